@@ -15,7 +15,6 @@ import released
 
 BUILDS = {
     **{f"release {name}": partial(released.environment, each) for name, each in released.RELEASES.items()},
-    "release 0.4.0": partial(released.environment, released.LATEST),
     **{f"examples/{each}": partial(client_builds.example, each) for each in client_builds.EXAMPLES},
     "python-liftbridge": client_builds.python_liftbridge,
     "the tests of gufo-liftbridge": client_builds.gufo_tests,

@@ -22,10 +22,9 @@ from build_cache import cached
 from waiting import until
 
 ROOT = Path(__file__).parents[2]
-RELEASES = {"0.1.0": "b2ea1f6", "0.2.0": "820495f", "0.3.0": "d92c7d8"}
+RELEASES = {"0.1.0": "b2ea1f6", "0.2.0": "820495f", "0.3.0": "d92c7d8", "0.4.0": "6590698"}
 COMMIT = RELEASES["0.1.0"]
-# Release 0.4.0 has the current feature level, so an upgrade from it has nothing to finish or to roll back.
-LATEST = "6590698"
+LATEST = RELEASES["0.4.0"]
 # Read at import, because `prebuild.py` has threads and `sysconfig` returns None while another one loads it.
 _ABI = sysconfig.get_config_var("SOABI")
 
@@ -54,7 +53,10 @@ def assert_refuses(server, version: str) -> None:
     server.environment = environment(RELEASES[version])
     server.spawn()
     assert server.wait_end() != 0
-    until(lambda: "start the version that wrote it" in "".join(server.lines[first_line:]))
+    advice = (
+        "start the version that wrote it" if version < "0.4.0" else "Nothing was changed; start liftbridge"
+    )
+    until(lambda: advice in "".join(server.lines[first_line:]))
     assert stored() == before
 
 

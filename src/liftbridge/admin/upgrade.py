@@ -44,9 +44,9 @@ def describe_upgrade(upgrade: UpgradeStatus) -> Iterator[str]:
         yield "The upgrade is held until `liftbridge cluster upgrade finish`."
     elif upgrade.finish_time is not None and upgrade.rollback_version:
         yield (
-            f"The upgrade finishes at {upgrade.finish_time:%Y-%m-%d %H:%M} UTC if all servers are running, "
-            "or when a client asks for a new feature. `liftbridge cluster upgrade finish` finishes it now, "
-            "and `liftbridge cluster upgrade hold` keeps it open."
+            f"The upgrade finishes at {upgrade.finish_time:%Y-%m-%d %H:%M} UTC if all servers are running. "
+            "`liftbridge cluster upgrade finish` finishes it now, and `liftbridge cluster upgrade hold` "
+            "keeps it open."
         )
     if upgrade.disabled:
         yield f"Off until the upgrade is finished: {plain('; '.join(upgrade.disabled))}."

@@ -20,6 +20,7 @@ from servers import Servers, until
 
 from liftbridge import __version__
 from liftbridge.client import AckPolicy, RpcError, sync
+from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import api_pb2
 
 pytestmark = pytest.mark.timeout(900)  # the released versions may have to be built first
@@ -131,7 +132,7 @@ def test_upgrade_finishes_by_itself_and_an_open_publisher_begins_to_number(tmp_p
         assert client.cluster.status().upgrade.finished
 
 
-def test_directory_of_the_last_release_keeps_out_the_ones_before_it(tmp_path):
+def test_directory_of_0_3_keeps_out_the_releases_before_it(tmp_path):
     """0.3.0 has written producer numbers and message ids, and nothing that stops 0.2.0."""
     with started_with(tmp_path, "0.3.0") as (server, client):
         restart(server)
@@ -143,7 +144,7 @@ def test_directory_of_the_last_release_keeps_out_the_ones_before_it(tmp_path):
         assert values(client, "s") == [b"before"]
 
 
-def test_work_queue_of_the_last_release_continues_after_a_rollback(tmp_path):
+def test_work_queue_of_0_3_continues_after_a_rollback(tmp_path):
     with started_with(tmp_path, "0.3.0") as (server, client):
         for offset, version in enumerate((None, "0.3.0", None)):
             with Worker(server.api(), "s") as worker:
@@ -216,10 +217,67 @@ def test_only_an_operator_finishes_while_a_server_is_down(tmp_path):
         until(lambda: client.cluster.status().upgrade.finished)
 
 
-def test_interrupted_finish_is_resumed(tmp_path):
+def test_keyed_streams_wait_for_the_end_of_the_upgrade_and_a_rollback_keeps_the_hold(tmp_path):
+    backup = str(tmp_path / "s.backup")
+    with started_with(tmp_path, "0.4.0") as (server, client):
+        restart(server)
+        assert (
+            "until the upgrade is finished: keyed streams." in cli(server, "cluster", "upgrade", "hold").out
+        )
+        for command in (
+            ["create", "orders", "--keyed"],
+            ["create", "orders", "--subject", "a.*,b.*", "--key-from-subject", "2"],
+            ["edit", "s", "--keyed"],
+        ):
+            assert "`liftbridge cluster upgrade finish`" in cli(server, "stream", *command, status=1).err
+        # What 0.4.0 has introduced keeps working.
+        client.create_stream("plain", nats_plain=True)
+        with Worker(server.api(), "s") as worker:
+            worker.settle(done=worker.offsets(1))
+        cli(server, "backup", "s", "-o", backup)
+        assert "left out" not in cli(server, "restore", backup, "--as", "restored").err
+
+        restart(server, "0.4.0")
+        cli(server, "restore", backup, "--as", "again")
+        assert values(client, "s") == values(client, "restored") == values(client, "again") == [b"before"]
+        restart(server)
+        upgrade = client.cluster.status().upgrade
+        assert (upgrade.held, upgrade.feature_level, upgrade.rollback_version) == (True, 5, "0.4.0")
+
+        cli(server, "cluster", "upgrade", "finish")
+        cli(server, "stream", "create", "orders", "--keyed")
+        until(lambda: not list(server.data_dir.glob("upgrade*")))
+        server.kill()
+        released.assert_refuses(server, "0.4.0")
+
+
+def test_hold_of_an_earlier_upgrade_also_holds_the_next(tmp_path):
     with started_with(tmp_path, "0.3.0") as (server, client):
+        restart(server, "0.4.0")
+        client.cluster.hold_upgrade()
+        restart(server)
+        upgrade = client.cluster.status().upgrade
+        assert (upgrade.held, upgrade.rollback_version) == (True, "0.3.0")
+        # This is what 0.4.0 leaves if it is killed while it finishes its upgrade.
+        (server.data_dir / "format").write_text("5\n0.4.0\n")
+        restart(server)
+        assert client.cluster.status().upgrade.rollback_version == "0.4.0"
+
+
+def test_server_of_the_last_release_does_not_make_the_upgrade_look_finished(tmp_path):
+    servers = Servers(tmp_path, 2)
+    old, _ = servers.all
+    old.environment = released.environment(released.LATEST)
+    with servers:
+        assert "An upgrade is under way: s0" in cli(old, "cluster", "status", "--wait").out
+        for server in servers.all:
+            assert "older release" in cli(server, "cluster", "upgrade", "finish", status=1).err
+
+
+def test_interrupted_finish_is_resumed(tmp_path):
+    with started_with(tmp_path, "0.4.0") as (server, client):
         restart(server)
         client.cluster.hold_upgrade()
-        (server.data_dir / "format").write_text("5\n0.4.0\n")
+        (server.data_dir / "format").write_text(f"{FEATURE_LEVEL}\n{__version__}\n")
         restart(server)
         until(lambda: client.cluster.status().upgrade.finished)

@@ -7,8 +7,9 @@ first, a follower could receive data in a new format before it knows the level. 
 second step.
 
 The metadata cannot record a hold, because the previous release has to replay the journal after a rollback. So
-each server keeps the hold in its file `upgrade`, together with the time at which it saw that all servers were
-upgraded.
+each server keeps the hold in a file, together with the time at which it saw that all servers were upgraded.
+Each feature level has its own file, because after a rollback the previous release finds its own upgrade
+finished, and deletes the file that it knows.
 
 Invariants:
 - Only an operator or the timer finishes an upgrade. A request for a new feature is refused until then.
@@ -39,7 +40,12 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter, answered
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
-from liftbridge.core.metadata.features import FEATURE_LEVEL, disabled_features, first_release_with
+from liftbridge.core.metadata.features import (
+    EXPLICIT_UPGRADE_LEVEL,
+    FEATURE_LEVEL,
+    disabled_features,
+    first_release_with,
+)
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.proto import cluster_pb2
 from liftbridge.proto.internal_pb2 import UpgradeReport, UpgradeRequest
@@ -48,7 +54,9 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.util.durable_files import replace_file
 
 UPGRADE = PeerRequest("cluster.upgrade", UpgradeRequest, UpgradeReport)
-UPGRADE_FILE = "upgrade"
+UPGRADE_FILE = f"upgrade-{FEATURE_LEVEL}"
+# The files of earlier releases, which remain if the upgrade to that release was not finished.
+_EARLIER_FILES = ("upgrade", *(f"upgrade-{n}" for n in range(EXPLICIT_UPGRADE_LEVEL + 1, FEATURE_LEVEL)))
 POLL_INTERVAL = 1.0
 REQUEST_TIMEOUT = 2.0
 # An upgrade is never finished automatically within this time after startup. This gives an operator time to
@@ -60,7 +68,7 @@ logger = logging.getLogger("liftbridge.cluster")
 
 @dataclass(frozen=True)
 class _UpgradeProgress:
-    """The content of the file `upgrade`.
+    """The content of `UPGRADE_FILE`.
 
     Attributes:
         held: whether an operator holds the upgrade.
@@ -94,6 +102,8 @@ class UpgradeManager:
         self._data_dir, self._requests, self._delay = data.path, requests, delay
         self._format = data.format_version
         self._progress = _UpgradeProgress() if self._finished else _read_progress(data.path / UPGRADE_FILE)
+        if not self._finished and any(_read_progress(data.path / name).held for name in _EARLIER_FILES):
+            self._progress = replace(self._progress, held=True)
         self._grace_end = trio.current_time() + min(delay, STARTUP_GRACE_SECONDS)
         self._lock = trio.Lock()
         controller.before_new_level(self._follow_level)
@@ -126,7 +136,9 @@ class UpgradeManager:
         status.outdated.extend(self._outdated())
         status.disabled.extend(disabled_features(state.feature_level, state.usable_level))
         if not _any_sealed(reports):
-            status.rollback_version = first_release_with(state.usable_level)
+            # A server has a higher format version if the end of an earlier upgrade was interrupted.
+            needed = max([state.usable_level, *(report.format_version for report in reports)])
+            status.rollback_version = first_release_with(needed)
             status.held = any(report.held for report in reports)
         if not status.held and not status.outdated:
             status.finish_time = time.time_ns() + int(_remaining(reports) * 1e9)
@@ -176,8 +188,9 @@ class UpgradeManager:
             await trio.sleep(POLL_INTERVAL)
         if was_open:
             logger.info("the upgrade to liftbridge %s is finished; a rollback is not possible", __version__)
-        with suppress(OSError):
-            await trio.Path(self._data_dir / UPGRADE_FILE).unlink()
+        for name in (UPGRADE_FILE, *_EARLIER_FILES):
+            with suppress(OSError):
+                await trio.Path(self._data_dir / name).unlink()
 
     async def _note_upgrade(self) -> None:
         """Once all servers run the new release, start the timer for finishing the upgrade.

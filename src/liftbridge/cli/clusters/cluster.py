@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
-from liftbridge.admin.upgrade import describe_upgrade, upgrade_document
+from liftbridge.admin.upgrade import describe_upgrade, describe_versions, upgrade_document
 from liftbridge.admin.values import check_text
 from liftbridge.cli.clusters import moves as cluster_moves
 from liftbridge.cli.clusters.status import brokers, hint_at_brokers, status_command, wait_until_done
@@ -361,7 +361,15 @@ def add_upgrade(actions: argparse._SubParsersAction[CommandParser]) -> None:
 
 
 async def _finish(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    output.document(upgrade_document(await client.cluster.finish_upgrade()))
+    upgrade = await client.cluster.finish_upgrade()
+    brokers = (await client.cluster.status()).brokers
+    if any(broker.feature_level > upgrade.feature_level for broker in brokers):
+        # A server of an older release has answered, and means the upgrade to that release.
+        raise CommandError(
+            "the upgrade cannot be finished while an older release runs on a server; upgrade every server "
+            f"first. {describe_versions(brokers)}"
+        )
+    output.document(upgrade_document(upgrade))
     output.line("The upgrade is finished: all features are on, and a rollback is not possible.")
 
 

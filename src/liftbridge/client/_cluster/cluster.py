@@ -171,7 +171,7 @@ class ClusterStatus:
     failing: int = 0
     """The number of partitions whose leader cannot store or read messages."""
     upgrade: UpgradeStatus | None = None
-    """The upgrade status, or None if the responding server is older than 0.4.0."""
+    """The upgrade status, or None if the responding server is too old to know about the upgrade."""
 
     def broker(self, server: str) -> BrokerStatus | None:
         """Return the server with this id, or None if the cluster has none."""
@@ -373,6 +373,8 @@ def _status_of(found: Any) -> ClusterStatus:
         dataclass_of(PartitionStatus, each, problems=problems_of(each)) for each in found.troubled
     )
     upgrade = upgrade_status_of(found.upgrade) if found.HasField("upgrade") else None
+    if upgrade and upgrade.finished and any(b.feature_level > upgrade.feature_level for b in found.brokers):
+        upgrade = None  # the responding server means the upgrade to its own release
     return dataclass_of(ClusterStatus, found, brokers=brokers, troubled=troubled, upgrade=upgrade)
 
 
