@@ -36,6 +36,7 @@ from virtual_cluster.steps import (
 )
 
 from liftbridge.broker.datadir.format_version import FORMAT_FILE, read_format_version
+from liftbridge.broker.datadir.revision import REVISION_FILE
 from liftbridge.client import StatusCode
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 
@@ -200,3 +201,42 @@ async def test_format_version_is_stored_beside_the_event_loop_and_before_its_lev
     cluster.disks["s3"].repair()
     await calls.poll(is_finished)
     await calls.poll_for(FEATURE_LEVEL, lambda: read_format_version(cluster.directories["s3"]))
+
+
+@pytest.mark.parametrize("policy", ["always", "never"])
+@pytest.mark.parametrize("copied", ["leader", "follower"])
+@scenario
+async def test_copy_that_lacks_only_recent_messages_does_not_lead(cluster, copied, policy):
+    """The other replica is down for longer than an election waits, and would truncate its log afterwards."""
+    await form_quiet(cluster, {"streams.sync.policy": policy})
+    async with cluster.client() as client:
+        await client.create_stream(STREAM, replication_factor=2, min_isr=1)
+        await move(client, *(("s3", "s2") if copied == "leader" else ("s2", "s3")))
+        await publish(client, numbers(1, 10))
+        await trio.sleep(2)
+        shutil.copytree(cluster.directories["s3"], "copy")
+        await publish(client, numbers(11, 20))
+    await trio.sleep(2)
+    cluster.kill("s2", "s3")
+    shutil.rmtree(cluster.directories["s3"])
+    shutil.copytree("copy", cluster.directories["s3"])
+    cluster.start("s3")
+    await trio.sleep(15)
+    cluster.start("s2")
+    await wait_healthy(cluster)
+    assert await read_all(cluster) == numbers(1, 20)
+
+
+@scenario
+async def test_silent_server_does_not_delay_revisions(cluster):
+    await form_quiet(cluster, {"clustering.session.timeout": "30s"})  # so its link stays open
+    await calls.create("s1")
+    await calls.reassign("s1", ["s2"])
+    cluster.pause("s3")
+    revisions = set()
+    for _ in range(4):
+        await calls.send("s2")
+        await trio.sleep(2.5)
+        lines = (cluster.directories["s1"] / REVISION_FILE).read_text().splitlines()
+        revisions |= {line for line in lines if line.startswith("s2 ")}
+    assert len(revisions) == 4

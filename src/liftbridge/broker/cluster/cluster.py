@@ -335,7 +335,6 @@ class ClusterMembershipManager:
         roles: LocalPartitionCallbacks,
         *,
         power_lost: bool,
-        stored: Callable[[], object],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Run as a cluster member until cancelled. Reports `started` once other servers can connect.
@@ -343,7 +342,6 @@ class ClusterMembershipManager:
         Arguments:
             roles: the callbacks that inspect and move this broker's partitions.
             power_lost: whether the machine may have lost power or rebooted since the last run.
-            stored: returns a value that changes whenever messages are stored.
         """
         controller = self.controller
         await self._refuse_duplicate()
@@ -388,7 +386,9 @@ class ClusterMembershipManager:
             moving = ReplicaReassigner(controller, self.internal_factors)
             nursery.start_soon(self._keep_inventory)
             raft = controller.consensus
-            nursery.start_soon(self._exchange.run, stored, lambda: (raft.core.term, raft.core.log.persisted))
+            nursery.start_soon(
+                self._exchange.run, lambda: (roles.stored(), raft.core.term, raft.core.log.persisted)
+            )
             nursery.start_soon(self._note_refill)
             for role in (self._duplicates, registration, sessions, membership, moving):
                 nursery.start_soon(role.run)

@@ -1,6 +1,10 @@
-"""Periodically increases the revision of the data directory and sends it to the other servers.
+"""Increases the revision of the data directory after writes, and sends it to the other servers.
 
 `datadir/revision.py` explains revisions. Every handshake also carries them, so a lost message is harmless.
+
+Invariant: while another server is linked, the revision increases at the first poll after a write. A copy that
+is not recognized has forgotten messages, Raft entries and votes. It could lead a partition without acked
+messages, or help to elect a controller that lacks committed operations.
 
 Tests: tests/broker/datadir/test_revision.py, tests/virtual/test_virtual_lost_data.py.
 """
@@ -18,11 +22,9 @@ from liftbridge.broker.requests import NOTHING, PeerRequest, RequestRouter
 from liftbridge.proto import internal_pb2
 
 REVISION = PeerRequest("data.revision", internal_pb2.NewRevision, NOTHING)
-# How often the revision increases while messages are being written.
-REVISION_INTERVAL = 60.0
-# A change of the metadata increases it at the next poll. A copy that is not recognized has forgotten Raft
-# entries and votes, with which it could help to elect a controller that lacks committed operations.
 POLL_INTERVAL = 1.0
+# A silent server must not delay the next revision. A slow one still gets the request after this time.
+BROADCAST_TIMEOUT = POLL_INTERVAL / 2
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -33,20 +35,19 @@ class DataDirRevisionBroadcaster:
     def __init__(self, revisions: DataDirRevisionStore, requests: RequestRouter) -> None:
         self._revisions = revisions
         self._requests = requests
+        self._failing = False
 
-    async def run(self, messages: Callable[[], object], metadata: Callable[[], object]) -> None:
+    async def run(self, writes: Callable[[], object]) -> None:
         """Increase the data directory's revision after writes, until cancelled.
 
-        The arguments return values that change with every write of their kind.
+        `writes` returns a value that changes whenever messages or metadata are stored.
         """
-        seen, since = (messages(), metadata()), trio.current_time()
+        seen = writes()
         while True:
             await trio.sleep_until(next_check(POLL_INTERVAL))
-            is_urgent = metadata() != seen[1] and bool(self._requests.linked())
-            is_due = trio.current_time() >= since + REVISION_INTERVAL and (messages(), metadata()) != seen
-            if is_urgent or is_due:
-                seen, since = (messages(), metadata()), trio.current_time()
+            if (written := writes()) != seen and self._requests.linked():
                 if await self.renew():
+                    seen = written
                     await self._broadcast()
             elif self._revisions.unsaved:
                 await self._store(self._revisions.save)
@@ -59,15 +60,18 @@ class DataDirRevisionBroadcaster:
         try:
             await trio.to_thread.run_sync(store)
         except OSError as error:
-            logger.warning("the revision of the data directory cannot be stored: %s", error)
-            return False
-        return True
+            if not self._failing:
+                logger.warning("the revision of the data directory cannot be stored: %s", error)
+            self._failing = True
+        else:
+            self._failing = False
+        return not self._failing
 
     async def _broadcast(self) -> None:
         """Send the new revision to the connected servers."""
         revisions = self._revisions
         message = internal_pb2.NewRevision(server_id=revisions.server_id, revision=revisions.own)
-        await self._requests.ask_all(self._requests.linked(), REVISION, message)
+        await self._requests.ask_all(self._requests.linked(), REVISION, message, BROADCAST_TIMEOUT)
 
     async def answer(self, message: internal_pb2.NewRevision) -> None:
         """Remember the revision that another server has."""

@@ -87,12 +87,14 @@ class LocalPartitionCallbacks:
         change_leaders: transfers partitions away from leaders that are alive.
         stalled: returns the followed partitions whose leaders have stalled, with their leader epochs.
         proven: returns whether every local replica in an ISR is known to have all committed messages.
+        stored: returns a value that changes whenever a replica stores messages.
     """
 
     positions: Positions
     change_leaders: Move
     stalled: Callable[[], Mapping[PartitionKey, int]]
     proven: Callable[[], bool]
+    stored: Callable[[], object]
 
 
 logger = logging.getLogger("liftbridge.cluster")

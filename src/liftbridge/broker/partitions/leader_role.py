@@ -461,6 +461,7 @@ class LeaderRole(ReplicaRole):
         if count:
             log.writer.append(builder, replica.model.leader_epoch)
             builder.reset()
+        replica.services.replicator.other_appends += 1
         self._committer.note_appended(count, size)
         self._commit_appended()
 

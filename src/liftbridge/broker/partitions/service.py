@@ -127,6 +127,7 @@ class PartitionService(BaseServerService):
             self.transfer.change_leaders,
             stalled=lambda: replication.stalled_leaders.stalled,
             proven=lambda: self.streams.proven,
+            stored=lambda: (self.streams.counts.messages_received, replication.replicator.other_appends),
         )
 
     async def start(self) -> None:

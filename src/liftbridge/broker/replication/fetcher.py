@@ -41,6 +41,7 @@ class FetcherOwnerInterface(Protocol):
     """The interface of the `PartitionReplicator` that its fetchers use."""
 
     broker: str
+    other_appends: int
 
     @property
     def broker_epoch(self) -> int: ...
@@ -173,6 +174,7 @@ class ReplicaFetcher:
                 self.note_rejected(f"the batches cannot be stored: {error}")
                 self._spawn(self._begin_later)
             return
+        self._server.other_appends += 1
         self.machine.appended()
         self.partition.role.written()
 

@@ -74,7 +74,10 @@ class _PerLeaderFetcherGroup:
 
 
 class PartitionReplicator:
-    """Replicates all partitions that this broker leads or follows. Call `run`."""
+    """Replicates all partitions that this broker leads or follows. Call `run`.
+
+    `other_appends` counts the appends of messages that publishers did not send to this broker.
+    """
 
     def __init__(
         self,
@@ -104,6 +107,7 @@ class PartitionReplicator:
             max_lag * IDLE_REPORT_FRACTION, max(max_idle, MIN_IDLE_REPORT_INTERVAL)
         )
         self.lease = lease
+        self.other_appends = 0
         self._led = LedPartitionRegistry(controller, lease, max_lag, peers.read_cycle)
         self._upstreams: dict[str, _PerLeaderFetcherGroup] = {}
         self._sessions_epoch = 0
