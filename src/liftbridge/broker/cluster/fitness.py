@@ -32,6 +32,8 @@ from liftbridge.net.nats.connection import NatsUnavailableError
 POLL_INTERVAL = 0.5
 # How often a server in a cluster tests its disk, so that it notices a failure even when no messages arrive.
 TRIAL_INTERVAL = 2.0
+# After this long without a controller, the advice includes the way back from a permanent loss.
+LONG_OUTAGE_SECONDS = 20.0
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -126,10 +128,15 @@ class FitnessService(BaseServerService):
 
     def _no_controller(self) -> ServerProblem:
         reason = "this server cannot change metadata, because it can reach no controller with a majority"
-        advice = "start the servers that are down, or check the network between the servers"
+        advice = "check the network between the servers"
         if names := ", ".join(self._missing_voters()):
             reason += f": there is no connection to {names}"
             advice = f"start {names}, or check the network between the servers"
+        if self._polls_without_lease * POLL_INTERVAL >= LONG_OUTAGE_SECONDS:
+            advice += (
+                "; if most servers or their disks are lost for good, stop all, and run `liftbridge recover` "
+                "on the data directory of a survivor"
+            )
         return ServerProblem("no_controller", reason, advice)
 
     def _missing_voters(self) -> list[str]:
