@@ -18,7 +18,7 @@ import trio
 
 from liftbridge.broker.cluster.cluster import ClusterMembershipManager
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest
+from liftbridge.broker.requests import NOTHING, Codec, PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import replicates_paused
@@ -78,8 +78,5 @@ class SafeShutdownWaiter:
         """Whether any connected server will keep running."""
         requests = self._cluster.requests
         responses = await requests.ask_all(requests.linked(), STOPS, None, REQUEST_TIMEOUT)
-        # A server that is slow, or too old for the request, is assumed to keep running.
-        return any(
-            each.late or each.declined if isinstance(each, NoResponse) else not each
-            for each in responses.values()
-        )
+        # A connected server that does not answer may just be slow, busy or too old for the request.
+        return any(responses.get(server) is not True for server in requests.linked())
