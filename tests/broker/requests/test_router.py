@@ -48,7 +48,7 @@ async def test_own_server_is_called_without_a_timeout(autojump_clock):
     assert not routers.asked
 
 
-async def test_unreadable_answer_may_have_had_an_effect(autojump_clock):
+async def test_unreadable_answer_may_have_had_an_effect(autojump_clock, caplog):
     routers = Routers("own", "other")
 
     async def garble(_):
@@ -56,6 +56,7 @@ async def test_unreadable_answer_may_have_had_an_effect(autojump_clock):
 
     routers["other"].serve(PeerRequest("page", BYTES, BYTES), garble)
     assert (await routers["own"].ask("other", PeerRequest("page", BYTES, internal_pb2.CursorPage), b"")).lost
+    assert "a request of kind page cannot be decoded" in caplog.text
 
 
 async def test_each_leader_gets_one_question(autojump_clock):

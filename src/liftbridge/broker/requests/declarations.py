@@ -6,6 +6,7 @@ a name that it does not know. tests/broker/requests/test_declarations.py lists a
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -19,6 +20,8 @@ from .failures import NoResponse, RequestDeclinedError, ResponseLostError, Unrea
 T = TypeVar("T")
 Question = TypeVar("Question")
 Answer = TypeVar("Answer")
+
+logger = logging.getLogger("liftbridge.cluster")
 
 
 @dataclass(frozen=True)
@@ -64,6 +67,7 @@ class PeerRequest(Generic[Question, Answer]):
             except ResponseLostError as error:
                 return NoResponse(str(error), lost=True)
             except DecodeError as error:
+                logger.warning("the answer to a request of kind %s cannot be decoded: %s", self.name, error)
                 return NoResponse(f"the answer is unreadable: {error}", lost=True)
         return NoResponse(f"no answer within {seconds:g} seconds", late=True)
 
