@@ -24,13 +24,14 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.model import PartitionKey
@@ -40,6 +41,7 @@ from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.proto import internal_pb2
 
 _Request = PeerRequest[internal_pb2.PartitionsMoving, internal_pb2.PartitionsLeft]
+_Answers = Mapping[PartitionKey, internal_pb2.PartitionLeft]
 JOIN = PeerRequest("succession.join", internal_pb2.PartitionsMoving, internal_pb2.PartitionsLeft)
 TAKE = PeerRequest("succession.take", internal_pb2.PartitionsMoving, internal_pb2.PartitionsLeft)
 # The maximum size of the held messages in one response. A partition with more gets a response of its own.
@@ -73,42 +75,6 @@ class _HeldPartitionMessages:
     taken: trio.Event = field(default_factory=trio.Event)
 
 
-class _RequestBatch:
-    """The partitions in one request to their previous leader, and its response."""
-
-    def __init__(self) -> None:
-        self.keys: list[PartitionKey] = []
-        self.answer: Mapping[PartitionKey, internal_pb2.PartitionLeft] = {}
-        self.over = False
-
-
-class _RequestBatcher:
-    """Batches requests to one broker: those that arrive while one is in flight are sent together next."""
-
-    def __init__(
-        self,
-        ask: Callable[[Sequence[PartitionKey]], Awaitable[Mapping[PartitionKey, internal_pb2.PartitionLeft]]],
-    ):
-        self._ask = ask
-        self._lock = trio.Lock()
-        self._next = _RequestBatch()
-
-    async def ask(self, key: PartitionKey) -> internal_pb2.PartitionLeft | None:
-        """Add a partition to the next request, and return the previous leader's response for it.
-
-        Returns None if that broker holds no messages for the partition, or does not respond.
-        """
-        mine = self._next
-        mine.keys.append(key)
-        async with self._lock:
-            if not mine.over:
-                self._next = _RequestBatch()
-                mine.over = True
-                with trio.CancelScope(shield=True):  # the whole batch of callers needs this response
-                    mine.answer = await self._ask(mine.keys)
-        return mine.answer.get(key)
-
-
 class LeaderHandoverBuffer:
     """Buffers NATS messages during a leader change, and transfers them from the old to the new leader.
 
@@ -133,7 +99,8 @@ class LeaderHandoverBuffer:
         self._held: dict[PartitionKey, _HeldPartitionMessages] = {}
         self._finishing = trio.Lock()
         self._wakeup = trio.Event()
-        self._batchers: dict[tuple[str, _Request], _RequestBatcher] = {}
+        # For each broker and kind of request, the partitions of the next request and the call that sends it.
+        self._batches: dict[tuple[str, _Request], tuple[list[PartitionKey], CoalescedCall[_Answers]]] = {}
         self.dropped = 0  # total bytes of held messages that were dropped
         requests.serve(JOIN, self._answer_join)
         requests.serve(TAKE, self._answer_take)
@@ -179,7 +146,7 @@ class LeaderHandoverBuffer:
         if held is None:
             return b""
         if group not in ("", held.group) or newest_epoch > held.epoch:
-            self._expire(held)
+            self._drop(held, "another server has led without")
             return b""
         held.taken.set()
         return held.messages
@@ -213,7 +180,7 @@ class LeaderHandoverBuffer:
                     if refusals := held.sink.refusals():  # for the messages that did not fit in the buffer
                         self._acks.enqueue(refusals)
 
-    def _expire(self, held: _HeldPartitionMessages) -> None:
+    def _drop(self, held: _HeldPartitionMessages, cause: str) -> None:
         if held.sids:
             for sid in held.sids:
                 self._ingest.unsubscribe(sid)
@@ -222,9 +189,10 @@ class LeaderHandoverBuffer:
         if held.messages:
             self.dropped += len(held.messages)
             logger.warning(
-                "%s: its new leader has not asked for %d bytes of held messages; they are lost and get no "
-                "ack, unless NATS has delivered them to the new leader too",
+                "%s: %s %d bytes of held messages; they are lost and get no ack, unless NATS has delivered "
+                "them to that server too",
                 held.name,
+                cause,
                 len(held.messages),
             )
 
@@ -236,7 +204,7 @@ class LeaderHandoverBuffer:
             for key, held in [*self._held.items()]:
                 if held.until <= now:
                     del self._held[key]
-                    self._expire(held)
+                    self._drop(held, "its new leader has not asked for")
             with trio.move_on_at(min((held.until for held in self._held.values()), default=float("inf"))):
                 await self._wakeup.wait()
 
@@ -290,24 +258,28 @@ class LeaderHandoverBuffer:
     async def _ask_predecessor(
         self, broker: str, kind: _Request, key: PartitionKey
     ) -> internal_pb2.PartitionLeft | None:
+        """Return the previous leader's answer about a partition, or None if it holds nothing or is silent.
+
+        Partitions that are asked about while a request is in flight share the next one.
+        """
         if broker not in self._requests.linked():
             return None
-        questions = self._batchers.get((broker, kind))
-        if questions is None:
-            questions = _RequestBatcher(partial(self._ask_for, broker, kind))
-            self._batchers[broker, kind] = questions
-        return await questions.ask(key)
+        if (broker, kind) not in self._batches:
+            self._batches[broker, kind] = [], CoalescedCall(partial(self._ask_batch, broker, kind))
+        keys, call = self._batches[broker, kind]
+        keys.append(key)
+        return (await call.ask()).get(key)
 
-    async def _ask_for(
-        self, broker: str, kind: _Request, keys: Sequence[PartitionKey]
-    ) -> Mapping[PartitionKey, internal_pb2.PartitionLeft]:
+    async def _ask_batch(self, broker: str, kind: _Request) -> _Answers:
+        keys, _ = self._batches[broker, kind]
         question = internal_pb2.PartitionsMoving(
-            partitions=[encode_key(key) for key in keys], applied=self._controller.state.applied_index
+            partitions=map(encode_key, keys), applied=self._controller.state.applied_index
         )
-        answer = await self._requests.ask(broker, kind, question, self.timeouts.handover_response)
+        keys.clear()
+        with trio.CancelScope(shield=True):  # all callers of the batch need this answer
+            answer = await self._requests.ask(broker, kind, question, self.timeouts.handover_response)
         if isinstance(answer, NoResponse):
-            logger.warning(
-                "%s does not send the held messages of %d partitions: %s", broker, len(keys), answer
-            )
+            count = len(question.partitions)
+            logger.warning("%s does not send the held messages of %d partitions: %s", broker, count, answer)
             return {}
         return {decode_key(each.partition): each for each in answer.partitions}
