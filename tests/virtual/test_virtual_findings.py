@@ -240,3 +240,16 @@ async def test_silent_server_does_not_delay_revisions(cluster):
         lines = (cluster.directories["s1"] / REVISION_FILE).read_text().splitlines()
         revisions |= {line for line in lines if line.startswith("s2 ")}
     assert len(revisions) == 4
+
+
+@scenario
+async def test_starting_server_is_not_called_too_old(cluster):
+    await form_quiet(cluster)
+    await prepare(cluster, "s1")
+    cluster.kill("s3")
+    cluster.disks["s3"].hang(only=FORMAT_FILE + ".tmp")  # it then has links, but no handlers of requests
+    (cluster.directories["s3"] / FORMAT_FILE).write_text("1\n")
+    cluster.start("s3")
+    await trio.sleep(1.5)
+    (reason,) = (await calls.rpc("s1", "DescribeReaders", stream=STREAM)).incomplete
+    assert "s3" in reason and "no handler" in reason, reason

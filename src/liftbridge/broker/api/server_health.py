@@ -13,7 +13,7 @@ Tests: tests/cli/clusters/test_cli_health.py.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable
 from dataclasses import asdict
 
 from liftbridge import __version__
@@ -29,6 +29,7 @@ from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.requests import NOTHING, Answer, NoResponse, PeerRequest, Question, answered
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
+from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.names import SILENT_CAUSE
 
@@ -43,6 +44,7 @@ RESPONSE_TIMEOUT = 2.0
 
 # Problems that the requesting server can derive from its own copy of the metadata.
 _OF_METADATA = (PartitionProblemCause.NO_LEADER, PartitionProblemCause.TOO_FEW_IN_SYNC)
+_TOO_OLD = NoResponse("its version is too old", declined=True)
 
 
 def write_problem(entry: cluster_pb2.Problem, problem: PartitionHealthProblem) -> None:
@@ -189,15 +191,15 @@ class ClusterHealthCollector:
         A server whose version does not support the request appears in neither.
         """
         servers = dict.fromkeys([self._broker, *filter(self._state.registry.alive, self._state.brokers)])
-        responses = await self._requests.ask_all(servers, kind, question, RESPONSE_TIMEOUT)
+        responses = await self.ask_live(servers, kind, question)
         return answered(responses), {
             broker: each.reason
             for broker, each in responses.items()
-            if isinstance(each, NoResponse) and not each.declined
+            if isinstance(each, NoResponse) and each is not _TOO_OLD
         }
 
     async def ask_live(
-        self, servers: Sequence[str], kind: PeerRequest[Question, Answer], question: Question
+        self, servers: Collection[str], kind: PeerRequest[Question, Answer], question: Question
     ) -> dict[str, Answer | NoResponse]:
         """Ask those of `servers` that are alive, and return a response or a reason for every one."""
         live = [each for each in servers if each == self._broker or self._state.registry.alive(each)]
@@ -205,6 +207,9 @@ class ClusterHealthCollector:
             servers, NoResponse("it sends no heartbeats")
         )
         for broker, each in (await self._requests.ask_all(live, kind, question, RESPONSE_TIMEOUT)).items():
-            is_old = isinstance(each, NoResponse) and each.declined
-            responses[broker] = NoResponse("its version is too old") if is_old else each
+            # A server of this version declines only while it is starting or overloaded.
+            record = self._state.brokers.get(broker)
+            declined = isinstance(each, NoResponse) and each.declined
+            is_old = declined and record is not None and record.feature_level < FEATURE_LEVEL
+            responses[broker] = _TOO_OLD if is_old else each
         return responses
