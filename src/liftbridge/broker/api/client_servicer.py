@@ -42,7 +42,6 @@ from liftbridge.broker.partitions.subscriptions import (
     resolve,
 )
 from liftbridge.broker.quotas.service import QuotaService
-from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.groups import check_ids
@@ -82,7 +81,7 @@ class ApiServicer(PublishServicer):
     ) -> None:
         super().__init__(services)
         self._config = config = services.config
-        self._controller = controller = services[MetadataService].controller
+        self._controller = services[MetadataService].controller
         self._streams = services[PartitionService].streams
         self._readiness = services[PartitionService].readiness
         self._pausing = services[PartitionService].pausing
@@ -95,7 +94,6 @@ class ApiServicer(PublishServicer):
         self._subscriptions = subscriptions
         self._metadata = metadata
         self.forwarder = forwarder
-        self._refresh = CoalescedCall(partial(controller.refresh, REFRESH_TIMEOUT))
         self._frame_cache = EncodedMessageCache(config.streams.read_cache_max_bytes)
 
     # -- streams ---------------------------------------------------------------------------------------
@@ -187,11 +185,8 @@ class ApiServicer(PublishServicer):
             raise rpc_error(Reason.UNAVAILABLE, str(self._fitness.cut_off))
 
     async def _catch_up(self) -> None:
-        try:
-            await self._refresh.ask()
-        except MetadataError as error:
-            text = f"this server cannot tell whether the stream or partition exists: {error.text}"
-            raise rpc_error(Reason.UNAVAILABLE, text) from error
+        doubt = "this server cannot tell whether the stream or partition exists"
+        await self._controller.require_current(doubt, REFRESH_TIMEOUT)
 
     async def _metadata_of_leader(
         self, input_message: api_pb2.FetchMetadataRequest, number: int, authority: str

@@ -123,9 +123,7 @@ class ApiService(BaseServerService):
         broker, state, streams = controller.broker, controller.state, partitions.streams
         data, requests = self._services.data, self._metadata.cluster.requests
         internal = InternalPartitionAccessor(state, streams, partitions.pausing.ready)
-        cursors = CursorStore(
-            state, controller.refresh, internal, publisher, config.cursors.index_max_bytes, data.path
-        )
+        cursors = CursorStore(controller, internal, publisher, config.cursors.index_max_bytes, data.path)
         self.tasks.start_soon(cursors.warm)
         listing = ClusterCursorLister(state, cursors, requests)
         offsets = PartitionOffsetLookup(

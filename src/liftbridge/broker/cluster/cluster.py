@@ -312,7 +312,7 @@ class ClusterMembershipManager:
             send=self.peers.send,
             links=self.peers,
             guarantees=self._guarantees,
-            reaches=self.is_linked,
+            reaches=lambda broker: broker in self.peers.linked,
         )
 
     def _take_inventory(self) -> ReplicaFileInventory:
@@ -645,10 +645,6 @@ class ClusterMembershipManager:
         """Whether there are other active brokers."""
         brokers = self.controller.state.brokers.values()
         return any(broker.alive and broker.id != self.controller.broker for broker in brokers)
-
-    def is_linked(self, broker: str) -> bool:
-        """Whether there is a connection to another broker."""
-        return broker in self.peers.linked
 
     @property
     def unreachable(self) -> dict[str, str]:

@@ -46,23 +46,21 @@ from liftbridge.broker.internal_streams.cursor_positions import (
     new_position,
 )
 from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher, MessageNotStoredError
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.subscriptions import ended
-from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.model import StreamRecord
-from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.net.rpc import Metadata, RpcFailedError, rpc_error
-from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GROUP_CURSORS, STREAM_CREATED_HEADER
 from liftbridge.protocol.reasons import Reason
 
 # The timeout of a call without a deadline.
 DEFAULT_TIMEOUT = 5.0
-# How long a call waits for the controller. It must fail with UNAVAILABLE before its own timeout, even if it
-# first waits for the request of another call, so that the client tries another server.
+# How long a call waits for the controller. It must fail with UNAVAILABLE before its own timeout, so that the
+# client tries another server.
 REFRESH_TIMEOUT = 2.0
 # How many positions are stored concurrently, so that they share disk syncs.
 POSITIONS_AT_ONCE = 64
@@ -93,23 +91,19 @@ class CursorStore:
     """The store of named cursors, which serves the partitions of `__cursors` that this server leads.
 
     Arguments:
-        refresh: waits up to the given seconds until `state` has all committed operations, or raises
-            MetadataError.
         max_bytes: the memory limit for all indexes together.
         directory: where the indexes keep the cursors that exceed that limit.
     """
 
     def __init__(
         self,
-        state: ClusterState,
-        refresh: Callable[[float], Awaitable[None]],
+        controller: MetadataController,
         partitions: InternalPartitionAccessor,
         publisher: InternalStreamPublisher,
         max_bytes: int,
         directory: Path,
     ) -> None:
-        self._state = state
-        self._refresh = CoalescedCall(partial(refresh, REFRESH_TIMEOUT))
+        self._controller, self._state = controller, controller.state
         self._partitions = partitions
         self._publisher = publisher
         self._max_bytes = max_bytes
@@ -250,11 +244,8 @@ class CursorStore:
 
     async def _refresh_metadata(self) -> None:
         """Apply all metadata operations that were committed before the call."""
-        try:
-            await self._refresh.ask()
-        except MetadataError as error:
-            text = f"cannot confirm that this server still leads the cursor's partition: {error.text}"
-            raise rpc_error(Reason.UNAVAILABLE, text) from error
+        doubt = "cannot confirm that this server still leads the cursor's partition"
+        await self._controller.require_current(doubt, REFRESH_TIMEOUT)
 
     async def read(self, number: int, use: Callable[[CursorIndex], Awaitable[T]]) -> T:
         """Call `use` with the index of a locally led partition of `__cursors`. Raises RpcFailedError.

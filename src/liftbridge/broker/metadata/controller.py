@@ -93,6 +93,7 @@ from liftbridge.core.metadata.validation import (
     resolve_replication_factor,
 )
 from liftbridge.core.raft import EntryKind, RaftMessageBase, RaftNodeOptions, RaftStateSnapshot
+from liftbridge.net.rpc import rpc_error
 from liftbridge.proto.internal_pb2 import ClusterSnapshot, MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
@@ -129,6 +130,7 @@ class MetadataController:
         state: the metadata. Read only.
         broker: the id of this server.
         consensus: the Raft node of this server.
+        wait_until: waits for a condition on the metadata or the Raft role (`RaftNode.wait_until`).
         guarantees_of: returns the guarantees of a stream with the given settings.
     """
 
@@ -151,6 +153,7 @@ class MetadataController:
         self.namespace = namespace
         self._closed = False
         self.consensus = consensus
+        self.wait_until = consensus.wait_until
         self._metadata = metadata
         self._client = ControllerClient(consensus, links)
         self.guarantees_of = guarantees
@@ -426,18 +429,17 @@ class MetadataController:
                 return await self._shared_refresh.ask()
             await trio.sleep(RETRY_DELAY)
 
-    async def wait_until(self, condition: Callable[[], bool], seconds: float = math.inf) -> bool:
-        """Wait up to `seconds` for a condition on the metadata or the Raft role, and return whether it holds.
+    async def require_current(
+        self, doubt: str, seconds: float = CONTROLLER_TIMEOUT, reason: Reason = Reason.UNAVAILABLE
+    ) -> None:
+        """Call `wait_current` for a client, before an answer that stale metadata would make wrong.
 
-        The condition is checked whenever an entry is applied or the role changes, and its errors are passed
-        on. Raises MetadataError if the controller is closed first.
+        After `seconds`, this raises RpcFailedError with UNAVAILABLE, so that the client tries another server.
+        `doubt` begins its text, and says what this server cannot tell.
         """
-        with trio.move_on_at(trio.current_time() + seconds):
-            try:
-                await self.consensus.wait_until(condition)
-            except NotRaftLeaderError:
-                raise _no_leader() from None
-        return condition()
+        with trio.move_on_after(seconds):
+            return await self.wait_current()
+        raise rpc_error(reason, f"{doubt}: {LEADER_UNKNOWN_TEXT}", Reason.UNAVAILABLE)
 
     async def register(self, operation: RegisterBrokerOperation) -> None:
         """Register a broker. This works even if this server does not know the controller yet.

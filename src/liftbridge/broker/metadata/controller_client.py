@@ -15,9 +15,8 @@ from liftbridge.broker.metadata.forwarding import PROPOSE, REGISTER, BrokerReque
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, RaftNode
 from liftbridge.broker.requests import NoResponse, PeerRequest, Question
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
-from liftbridge.net.rpc import StatusCode
+from liftbridge.net.rpc.errors import relayed_error
 from liftbridge.proto.internal_pb2 import MetadataAnswer
-from liftbridge.protocol.error_texts import reason_in_text
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -56,12 +55,9 @@ def _index(response: MetadataAnswer | NoResponse, *, changes: bool) -> int:
     if isinstance(response, NoResponse):
         raise NotRaftLeaderError(begun=changes and response.lost)
     if response.code:
-        # An older controller sends no reason, and a newer one may send an unknown code or reason.
-        code = next(
-            (Reason[each.name] for each in StatusCode if each.value == response.code), Reason.INTERNAL
-        )
-        reason = response.reason or reason_in_text(code, response.text)
-        raise MetadataError(Reason.__members__.get(reason, code), response.text, code)
+        status = relayed_error(response.code, response.text, response.reason).status
+        code = Reason[status.status_code.name]
+        raise MetadataError(Reason.__members__.get(status.reason, code), response.text, code)
     if response.not_controller:
         raise NotRaftLeaderError
     if not response.index:

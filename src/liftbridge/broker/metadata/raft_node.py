@@ -27,6 +27,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -187,15 +188,18 @@ class RaftNode:
         """Return for how many seconds the running write to the journal has completed no sync."""
         return 0.0 if self._writing is None else self._writing.seconds
 
-    async def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition, which is checked whenever an entry is applied or the role changes.
+    async def wait_until(self, condition: Callable[[], bool], seconds: float = math.inf) -> bool:
+        """Wait up to `seconds` for a condition, and return whether it holds.
 
-        Raises NotRaftLeaderError if the node is closed first.
+        It is checked whenever an entry is applied or the role changes, and its errors are passed on. Raises
+        NotRaftLeaderError if the node is closed first.
         """
-        while not condition():
-            if self._closed:
-                raise NotRaftLeaderError
-            await self._moved.wait()
+        with trio.move_on_at(trio.current_time() + seconds):
+            while not condition():
+                if self._closed:
+                    raise NotRaftLeaderError
+                await self._moved.wait()
+        return condition()
 
     async def wait_role_change(self, known: RaftRole) -> None:
         """Call `wait_until` for a role other than `known`."""

@@ -32,7 +32,6 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import controller_answer
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.partitions.group_fencing import GroupSubscriptionFencer
-from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.core.metadata.coordinator_reports import CoordinatorFailureTracker
 from liftbridge.core.metadata.groups import (
@@ -54,7 +53,6 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.metadata.validation import shown
-from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import internal_pb2
 from liftbridge.proto.internal_pb2 import MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -119,7 +117,6 @@ class ConsumerGroupManager:
         self._controller = controller
         self._liveness = MemberHeartbeats(config.consumer_timeout / 1e9)
         self._reports = CoordinatorFailureTracker(config.coordinator_timeout / 1e9)
-        self._refresh = CoalescedCall(controller.refresh)
         self._gate = trio.Lock()
         self._watched = trio.Event()
         self._removal_fails = False
@@ -210,13 +207,8 @@ class ConsumerGroupManager:
         Raises RpcFailedError UNAVAILABLE, after which clients try again.
         """
         group = self._controller.state.groups.get(group_id)
-        if group is not None and epoch <= group.epoch:
-            return
-        try:
-            await self._refresh.ask()
-        except MetadataError as error:
-            text = f"the epoch of group {shown(group_id)} cannot be verified: {error.text}"
-            raise rpc_error(Reason.UNAVAILABLE, text) from error
+        if group is None or epoch > group.epoch:
+            await self._controller.require_current(f"the epoch of group {shown(group_id)} cannot be verified")
 
     async def report(self, group_id: str, consumer_id: str, coordinator: str, epoch: int) -> None:
         """Record a member's report that its coordinator is unresponsive. Once most members have reported it,

@@ -138,10 +138,8 @@ class PartitionLeaderClient:
 
     async def refresh(self) -> None:
         """Apply all metadata operations that were committed before the call."""
-        try:
-            await self.controller.refresh()
-        except MetadataError as error:
-            raise rpc_error(Reason.NO_CONTROLLER, error.text, Reason.UNAVAILABLE) from error
+        doubt = "this server cannot tell which streams and partitions exist"
+        await self.controller.require_current(doubt, reason=Reason.NO_CONTROLLER)
 
 
 def deposed(partition: PartitionReplica) -> RpcFailedError:

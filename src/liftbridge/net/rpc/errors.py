@@ -48,9 +48,10 @@ def rpc_error(reason: Reason, message: str, code: Reason | None = None) -> RpcFa
 def relayed_error(code: int, message: str, reason: str) -> RpcFailedError:
     """Return the exception for the error of another server.
 
-    An older server sends no reason, and a newer one may send a reason that this server does not know.
+    An older server sends no reason, and a newer one may send a code or reason that this server does not know.
     """
-    status = ErrorStatus(Reason[StatusCode(code).name], message)
+    known = (Reason[each.name] for each in StatusCode if each.value == code)
+    status = ErrorStatus(next(known, Reason.INTERNAL), message)
     status.reason = reason or reason_in_text(status.reason, message)
     return RpcFailedError(status)
 
