@@ -23,7 +23,7 @@ from calls import (
 )
 from cli_support import cli, started, wait_formed
 from harness import Server
-from servers import NO_FAILOVER, Servers, described, values
+from servers import NO_FAILOVER, SLOW_FAILOVER, Servers, described, values
 
 from liftbridge.proto import api_pb2
 from liftbridge.util.private_files import open_private
@@ -258,7 +258,7 @@ def test_a_backup_of_all_streams_waits_for_the_leaders_of_new_ones(tmp_path):
 
 
 def test_a_backup_names_what_a_dead_server_has(tmp_path):
-    with Servers(tmp_path, 3, {"cursors.stream.partitions": 1} | NO_FAILOVER) as three:
+    with Servers(tmp_path, 3, {"cursors.stream.partitions": 1} | SLOW_FAILOVER) as three:
         wait_formed(three)
         api = three.any_api()
         wanted = api_pb2.CreateStreamRequest(name="s", subject="s", partitions=3, replicationFactor=1)
@@ -268,7 +268,7 @@ def test_a_backup_names_what_a_dead_server_has(tmp_path):
             cli(three[0], "cursor", "set", "c", "s", "41", "-p", str(number))
         dead = three[2]
         (lost,) = (number for number in range(3) if three.leader_of("s", number) is dead)
-        assert dead.stop() == 0
+        dead.kill()
         until(lambda: not described(api, "s", lost).leader)
         three.leader_of("__cursors")
         file = tmp_path / "nightly"

@@ -1,20 +1,20 @@
 """Servers that start for the first time, all as seeds, in any order and timing.
 
 They may create one cluster only, and all have to be in it. NATS starts beside them, alone or as a
-cluster, and a server may be killed and started again meanwhile, as by an impatient service manager. The one
-exception is a server that is killed just after it has created a cluster: the others cannot know of that one.
+cluster, and a server may be killed and started again meanwhile, as by an impatient service manager.
+tests/virtual/test_virtual_seeds.py covers a founder that is killed before any other server knows of it.
 """
 
 from __future__ import annotations
 
 import random
-import shutil
+import signal
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
-from harness import Nats, Server
+from harness import Nats, Server, freeze
 from ports import free_port
 from servers import metadata, until
 
@@ -49,31 +49,18 @@ def start_seeds(directory: Path, chance: random.Random, count: int = 3) -> list[
         if chance.random() < 0.5:
             time.sleep(_moment(chance))
             victim = chance.choice(servers)
-            victim.kill()
-            founders = [server for server in servers if "creating cluster" in server.log]
+            _kill(victim, servers)
             victim.spawn()
-            if founders == [victim]:
-                _rejoin_if_refused(victim, servers)
         return _wrong_with(servers)
 
 
-def _rejoin_if_refused(founder: Server, servers: list[Server]) -> None:
-    """Follow the advice of servers that exit because a second cluster was created without the founder."""
-    if _exits_with(founder, "of which no other server was found"):
-        shutil.rmtree(founder.data_dir)
-        founder.spawn()
-        for server in servers:
-            if _exits_with(server, "there are several clusters"):
-                server.spawn()
-
-
-def _exits_with(server: Server, text: str) -> bool:
-    """Wait until a server is up or has exited, and close it if its log contains `text`."""
-    with suppress(AssertionError):  # `_wrong_with` reports any other failure
-        server.wait_up()
-    if text in server.log:
-        server.close()
-    return text in server.log
+def _kill(victim: Server, servers: list[Server]) -> None:
+    """Kill a server, but not while it is the only one that knows of its cluster."""
+    freeze(victim.process.pid)
+    if "creating cluster" in victim.log:
+        victim.process.send_signal(signal.SIGCONT)
+        until(lambda: any("serving clients" in each.log for each in servers if each is not victim))
+    victim.kill()
 
 
 def _moment(chance: random.Random) -> float:

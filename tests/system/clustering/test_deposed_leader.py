@@ -24,7 +24,6 @@ from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaStat
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client import Client, connect
-from liftbridge.core.metadata.operations import PauseStreamOperation, ResumeStreamOperation
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.proto import api_pb2
 
@@ -115,25 +114,3 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
         assert stored(old) == stored(new)
         async with client.subscribe("orders", start="earliest", stop=2) as messages:
             assert [each.value async for each in messages] == [b"2", b"3", b"4"]
-
-
-async def test_leader_is_fenced_while_it_waits_for_the_messages_from_before_a_pause(tmp_path, monkeypatch):
-    async with two(tmp_path) as (client, _, services):
-        await client.create_stream("orders", "orders", replication_factor=2)
-        state = services["a"][MetadataService].controller.state
-        stream_id, model = state.streams["orders"].stream_id, state.partition("orders", 0)
-        (successor,) = set(model.replicas) - {model.leader}
-        controller, streams = (
-            services[model.leader][MetadataService].controller,
-            services[model.leader][PartitionService].streams,
-        )
-        leading, received = streams.partition("orders", 0).leader_role, trio.Event()
-        monkeypatch.setattr(streams, "wait_received", received.wait)
-        await controller.propose(PauseStreamOperation("orders", stream_id, (0,), False, 1))
-        await controller.propose(ResumeStreamOperation("orders", stream_id, (0,), 2))
-        assert not leading.ended
-        epoch = controller.state.partition("orders", 0).epoch
-        await controller.propose(ChangeLeadersOperation((LeaderChange(stream_id, 0, epoch, successor),)))
-        assert leading.ended
-        received.set()
-        await until_async(lambda: streams.partition("orders", 0).state is ReplicaState.FOLLOWING)

@@ -8,19 +8,19 @@ Invariants:
 
 from __future__ import annotations
 
-import contextvars
 import json
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import trio
 
 from liftbridge.broker.app import LiftbridgeServer
 from liftbridge.broker.config import load
 from liftbridge.broker.obs.endpoint import MonitoringEndpoint
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client import Client, Options, connect
 from liftbridge.proto.health_pb2 import HealthCheckResponse
 from virtual_cluster import raw_rpc
@@ -164,7 +164,8 @@ class Cluster:
     def stop(self, name: str) -> None:
         """Begin a graceful shutdown, like SIGTERM."""
         world.log(f"stop {name}")
-        self._in_process(name, self._lives[name].server.stop)
+        with self._as_process(name):
+            self._lives[name].server.stop()
 
     def kill(self, *names: str, power_lost: bool = False, torn: bool = False) -> None:
         """Act like kill -9. With `power_lost`, the disk loses what was not synced, or if `torn` a part."""
@@ -218,9 +219,19 @@ class Cluster:
         return self._page(name, "/metrics")[2].decode()
 
     def _page(self, name: str, path: str) -> tuple[int, str, bytes]:
-        return self._in_process(name, MonitoringEndpoint(self._lives[name].server.services).pages[path])
+        with self.inside(name) as services:
+            return MonitoringEndpoint(services).pages[path]()
 
-    def _in_process(self, name: str, function: Any) -> Any:
-        context = contextvars.copy_context()
-        context.run(CURRENT.set, self._lives[name].process)
-        return context.run(function)
+    @contextmanager
+    def inside(self, name: str) -> Iterator[ServiceRegistry]:
+        """Run the block as code of a server, for what no client can cause or see."""
+        with self._as_process(name):
+            yield self._lives[name].server.services
+
+    @contextmanager
+    def _as_process(self, name: str) -> Iterator[None]:
+        token = CURRENT.set(self._lives[name].process)
+        try:
+            yield
+        finally:
+            CURRENT.reset(token)
