@@ -20,7 +20,7 @@ settings and the data types. The other modules are private:
 - `_queues`: the work queue worker.
 - `_tables`: streams as Arrow tables.
 - `_cluster`: the operator API, `client.cluster`.
-- `_streams`: helpers for creating and editing streams.
+- `_streams`: helpers for creating and editing streams, and the requests for one key of a keyed stream.
 - `_sync`: the synchronous wrappers and their event loop thread.
 - `_tracing`: OpenTelemetry spans.
 - `_connections`: the path of every call. `routing` chooses a server and retries, `pool` keeps the

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ssl
 import zlib
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
@@ -23,13 +23,14 @@ from liftbridge.client._connections.credentials import AuthTokenProvider, Token
 from liftbridge.client._connections.routing import RpcRouter, open_router
 from liftbridge.client._groups.consumer import Consumer
 from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
-from liftbridge.client._publish.partitioners import Partitioner
+from liftbridge.client._publish.partitioners import Partitioner, partition_for
 from liftbridge.client._publish.producers import ProducerPool
 from liftbridge.client._publish.publisher import Publisher
-from liftbridge.client._publish.single import choose_partition, publish_one, refusal_of
+from liftbridge.client._publish.single import STALE_PARTITION_STATUSES, publish_one, refusal_of
 from liftbridge.client._queues.delays import DeliverAt, delayed
 from liftbridge.client._queues.methods import ClientWorkQueueMixin
 from liftbridge.client._streams.existing_stream import check_existing_stream
+from liftbridge.client._streams.keyed import append_request, check_key, fetch_key
 from liftbridge.client._streams.stream_subjects import (
     NO_KEYED_STREAMS,
     log_warnings,
@@ -46,6 +47,7 @@ from liftbridge.client._tracing.traced_publishing import TracedPublisher
 from liftbridge.client._tracing.tracing import reading_of, spans_of, with_send_span
 from liftbridge.client._util.background import ScopedTask
 from liftbridge.client.errors import (
+    ConflictError,
     CursorsDisabledError,
     NotFoundError,
     Reason,
@@ -56,8 +58,11 @@ from liftbridge.client.errors import (
 )
 from liftbridge.client.options import Options
 from liftbridge.client.values import (
+    ANY_OFFSET,
     Ack,
     AckPolicy,
+    AnyOffset,
+    Event,
     Message,
     Metadata,
     PartitionInfo,
@@ -70,6 +75,7 @@ from liftbridge.client.values import (
 )
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
+from liftbridge.protocol.keys import MAX_KEY_BYTES, partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM, STREAM_CREATED_HEADER
 from liftbridge.protocol.stream_settings import SETTINGS
 
@@ -100,7 +106,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         self._router = router
         self._options = options
         self._producers = ProducerPool()
-        self._warnings = IgnoredArgumentWarner(router, options)
+        self._warnings = IgnoredArgumentWarner(router)
         self.cluster = Cluster(router, options)
         """The operator API."""
         self.partition_watch = PartitionWatcher(router, options)
@@ -354,7 +360,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             headers: Headers to deliver to subscribers with the message.
             partition: The target partition. Defaults to the choice of `partitioner`, or else to
                 0. In the latter case, a warning is logged once if the message has a key and the
-                stream has several partitions.
+                stream has several partitions. In a keyed stream, a message with a key goes to the partition
+                of that key, and the server refuses any other.
             partitioner: `by_key`, a `RoundRobin()`, or your own `Partitioner`.
             ack_policy: When the server acknowledges the message.
             expected_offset: The offset that the message must get in a stream with optimistic concurrency
@@ -384,13 +391,12 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         ack_policy = ack_policy_of(ack_policy)
         if deliver_at is not None:
             headers = delayed(deliver_at, headers)
-        chosen = await choose_partition(self._router, stream, key, value, partition, partitioner)
         try:
             request = api_pb2.PublishRequest(
                 key=key,
                 value=value,
                 stream=stream,
-                partition=chosen,
+                partition=partition,
                 headers=headers,
                 correlationId=correlation_id,
                 ackPolicy=int(ack_policy),  # type: ignore[arg-type]
@@ -398,30 +404,119 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             )
         except TypeError as error:
             raise wrong_type(error, value, key, headers) from None
-        if key and partition is None and partitioner is None:
-            self._warnings.note_key(stream)
+        if partition is None and (key or partitioner is not None):
+            request.partition = await self._choose_partition(stream, key, value, partitioner)
         if expected_offset != -1:
             await self._warnings.check_expected_offset(stream)
-        options = self._options
+        send = partial(self._send_one, "Publish", stream, ack_policy, timeout, at_least_once)
+        try:
+            return await send(request.partition, request.SerializeToString())
+        except RpcError as error:
+            # Since its metadata was cached, the stream may have become keyed or may have been recreated.
+            if (
+                partition is not None
+                or not key
+                or error.cut_off
+                or error.code not in STALE_PARTITION_STATUSES
+            ):
+                raise
+            refused, request.partition = (
+                request.partition,
+                await self._choose_partition(stream, key, value, partitioner),
+            )
+            if request.partition == refused:
+                raise
+        return await send(request.partition, request.SerializeToString())
+
+    async def _choose_partition(
+        self, stream: str, key: bytes, value: bytes, partitioner: Partitioner | None
+    ) -> int:
+        if partitioner is not None:
+            return partition_for(await self._router.stream(stream), key, value, partitioner)
+        info = await self._router.streams.recent(stream)
+        self._warnings.check_key(info)
+        return partition_for(info, key, value, None)
+
+    async def _send_one(
+        self,
+        method: str,
+        stream: str,
+        ack_policy: AckPolicy,
+        timeout: float | None,
+        at_least_once: bool,
+        partition: int,
+        request: bytes,
+    ) -> Ack | None:
+        """Send a publish or an append with a sequence number, so that it is safe to retry."""
+        options, now = self._options, self._router.tasks.now
         producer = None
         if ack_policy is not AckPolicy.NONE and await self._router.takes_numbers():
-            producer = self._producers.take(stream, chosen, self._router.tasks.now())
+            producer = self._producers.take(stream, partition, now())
         attempt_timeout = timeout or options.ack_timeout
         may_retry = at_least_once or (producer is not None and timeout is None)
-        ack = await publish_one(
-            self._router,
-            request.SerializeToString(),
-            ack_policy,
-            chosen,
-            timeout=attempt_timeout,
-            retry_timeout=max(options.retry_timeout, attempt_timeout) if may_retry else attempt_timeout,
-            pause=options.retry_pause,
-            at_least_once=at_least_once,
-            fields=None if producer is None else producer.next_fields(),
-            stream=stream,
-        )
+        try:
+            ack = await publish_one(
+                self._router,
+                request,
+                ack_policy,
+                partition,
+                timeout=attempt_timeout,
+                retry_timeout=max(options.retry_timeout, attempt_timeout) if may_retry else attempt_timeout,
+                pause=options.retry_pause,
+                at_least_once=at_least_once,
+                fields=None if producer is None else producer.next_fields(),
+                stream=stream,
+                method=method,
+            )
+        except ConflictError as error:
+            # Conflicts are routine, and the leader has to remember every new producer for minutes.
+            if producer is not None and not error.cut_off:
+                self._producers.put_back(stream, partition, producer, now())
+            raise
         if producer is not None:
-            self._producers.put_back(stream, chosen, producer, self._router.tasks.now())
+            self._producers.put_back(stream, partition, producer, now())
+        return ack
+
+    @with_send_span("stream")
+    async def append(
+        self,
+        stream: str,
+        key: bytes,
+        values: Iterable[bytes | Event],
+        *,
+        after: int | AnyOffset | None = ANY_OFFSET,
+        headers: Mapping[str, bytes] | None = None,
+        ack_policy: AckPolicy = AckPolicy.ALL,
+        timeout: float | None = None,
+    ) -> Ack:
+        """Store messages of one key in a keyed stream: all of them at consecutive offsets, or none.
+
+        If the ack is lost, the append is resent, and returns the result of the original. The errors are those
+        of `publish` and the following.
+
+        Args:
+            key: 1 to 1,024 bytes.
+            values: 1 to 1,000 values, or `Event`s with their own headers. Together they must fit the server's
+                size limit for one message.
+            after: The offset that the newest message of the key must have, or None if it must have none.
+            headers: Headers for all of the messages.
+            ack_policy: `AckPolicy.ALL` or `AckPolicy.LEADER`.
+            timeout: As in `publish`.
+
+        Returns:
+            The ack of the last message. Its offset is the `after` of the next append.
+
+        Raises:
+            ConflictError: `after` does not hold.
+            InvalidArgumentError: The stream is not keyed.
+            ValueError: The key, the number of values or another argument is invalid.
+        """
+        ack_policy = ack_policy_of(ack_policy)
+        request = append_request(stream, key, values, after, headers, ack_policy)
+        info = await self._router.streams.recent(stream) or await self._router.stream(stream, timeout)
+        partition = partition_of_key(key, len(info.partitions))
+        ack = await self._send_one("Append", stream, ack_policy, timeout, False, partition, request)
+        assert ack is not None
         return ack
 
     @overload
@@ -552,6 +647,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         headers: Mapping[str, bytes | None] | None = None,
         on_gap: OnGap | None = None,
         keep_paused: bool = False,
+        on_caught_up: Callable[[], object] | None = None,
     ) -> Subscription:
         """Read a stream: `async with client.subscribe("s", all_partitions=True) as messages`.
 
@@ -564,7 +660,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             all_partitions: Read all partitions, including those that are added later. Messages are ordered
                 within each partition, but not across partitions.
             start: Where to start in each partition.
-            stop: Where to stop, inclusive.
+            stop: Where to stop, inclusive. With `start="latest_per_key"`, only "latest" is possible, which
+                stops when the reader has caught up.
             reverse: Read from `start` towards older messages, and end at the oldest one.
             resume: Resume the partition if it is paused, now or during the subscription.
             read_replica: Read from any in-sync replica, which may lag behind the leader.
@@ -575,6 +672,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 is also logged, and `Subscription.missing` counts the messages.
             keep_paused: With `resume`, read a paused partition to its end, like a read-only one, and leave it
                 paused. Servers before version 0.4 resume it anyway.
+            on_caught_up: With `start="latest_per_key"`, called once when the reader has taken the current
+                values of all keys and asks for more. Changes may arrive before that.
 
         Returns:
             The subscription. Entering it may raise `NotFoundError` and the errors of `Subscription`.
@@ -584,6 +683,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         """
         if all_partitions and partition is not None:
             raise ValueError("give either a partition or all_partitions=True")
+        if on_caught_up is not None and start != "latest_per_key":
+            raise ValueError('on_caught_up needs start="latest_per_key"')
         only = SubscriptionFilter.of(subjects, keys, headers)
         wanted = SubscriptionSpec(
             stream,
@@ -607,7 +708,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             )
         else:
             found = Subscription(self._router, wanted, self._options, on_gap)
-        found._spans = reading_of(self._options)
+        found._spans, found._on_caught_up = reading_of(self._options), on_caught_up
         return found
 
     async def latest(
@@ -623,9 +724,9 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
     ) -> Message | None:
         """Return the newest message with the given key, subject and headers, or None if there is none.
 
-        The servers search backwards from the end of the stream, so an old or missing key takes longer
-        than a recent one. In a compacted stream, a key counts as missing if its newest message has
-        expired or is a tombstone.
+        A keyed stream looks a key up in its index. Otherwise the servers search backwards from the end of the
+        stream, so an old or missing key takes longer than a recent one. In a compacted stream, a key counts
+        as missing if its newest message has expired or is a tombstone.
 
         Args:
             subject: The subject to match. NATS wildcards are allowed.
@@ -640,11 +741,55 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             PartitionPausedError: A partition is paused, and `resume` is False.
             ValueError: The subject is invalid.
         """
+        if (
+            isinstance(key, bytes)
+            and 0 < len(key) <= MAX_KEY_BYTES
+            and subject is None
+            and not headers
+            and partition is None
+        ):
+            info = self._router.streams.peek(stream) or await self._router.stream(stream, timeout)
+            try:
+                if info.keyed:
+                    found = await fetch_key(
+                        self._router,
+                        self._options,
+                        stream,
+                        key,
+                        newest_only=True,
+                        resume=resume,
+                        timeout=timeout,
+                    )
+                    return found[0] if found else None
+            except RpcError as error:
+                if error.reason != Reason.NOT_KEYED:  # otherwise the stream was recreated
+                    raise
         only = SubscriptionFilter.of(
             None if subject is None else [subject], None if key is None else [key], headers
         )
         wanted = SubscriptionSpec(stream, resume=resume, filter=only)
         return await LatestMessageSearch(self._router, self._options, wanted).run(partition, timeout)
+
+    async def history(
+        self, stream: str, key: bytes, *, resume: bool = False, timeout: float | None = None
+    ) -> list[Message]:
+        """Return the committed messages of a key in a keyed stream, oldest first.
+
+        Args:
+            resume: Resume the key's partition if it is paused.
+            timeout: Seconds for each request, which returns about 1 MiB.
+
+        Raises:
+            NotFoundError: The stream does not exist.
+            InvalidArgumentError: The stream is not keyed.
+            PartitionPausedError: The partition is paused, and `resume` is False.
+            ValueError: The key is empty or too long.
+        """
+        check_key(key)
+        found = await fetch_key(
+            self._router, self._options, stream, key, newest_only=False, resume=resume, timeout=timeout
+        )
+        return found[::-1]
 
     @asynccontextmanager
     async def consumer(

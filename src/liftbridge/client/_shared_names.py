@@ -40,14 +40,16 @@ from liftbridge.client._cluster.streams import (
 )
 from liftbridge.client._cluster.upgrades import UpgradeStatus
 from liftbridge.client._connections.tls import tls_context
-from liftbridge.client._publish.partitioners import Partitioner, RoundRobin, by_key, partition_of_key
+from liftbridge.client._publish.partitioners import Partitioner, RoundRobin, by_key
 from liftbridge.client._queues.delays import delayed
 from liftbridge.client._tracing.tracing import process_span
 from liftbridge.client.options import Options
 from liftbridge.client.values import (
+    ANY_OFFSET,
     Ack,
     AckPolicy,
     Broker,
+    Event,
     EventTimestamps,
     Gap,
     GroupInfo,
@@ -62,6 +64,7 @@ from liftbridge.client.values import (
     StreamInfo,
     Timestamp,
 )
+from liftbridge.protocol.keys import partition_of_key
 from liftbridge.util.termination import interrupt_on_sigterm
 
 __all__ = [
@@ -70,6 +73,8 @@ __all__ = [
     "interrupt_on_sigterm",
     "process_span",
     "Outgoing",
+    "Event",
+    "ANY_OFFSET",
     "Ack",
     "AckPolicy",
     "Message",

@@ -23,6 +23,7 @@ __all__ = [
     "AckTimeoutError",
     "AlreadyMemberError",
     "ClientClosedError",
+    "ConflictError",
     "ConsumerFencedError",
     "ConsumerReplacedError",
     "CursorsDisabledError",
@@ -256,6 +257,14 @@ class IncorrectOffsetError(PublishError):
     """The partition's next offset is not `expected_offset`, so the message was not stored."""
 
     advice = "somebody else has published: read the newest message and decide again"
+
+
+class ConflictError(PublishError):
+    """The newest message of the key is not the one in `after`, so nothing was appended."""
+
+    advice = "read the key's history, and decide again"
+    actual_offset: int | None = None
+    """The offset of the key's newest message, or None if the key has no messages."""
 
 
 class MessageTooLargeError(PublishError, ResourceExhaustedError):

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import enum
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from functools import cache
 from typing import Any, Literal, NamedTuple
 
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.keys import partition_of_key
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 # For detecting a `Timestamp` given in the wrong unit. Each value is the Unix time of the year 2001 in that
@@ -44,9 +45,10 @@ class Timestamp:
     """Nanoseconds since the Unix epoch."""
 
 
-StartPosition = Literal["new", "earliest", "latest"] | int | datetime | Timestamp
+StartPosition = Literal["new", "earliest", "latest", "latest_per_key"] | int | datetime | Timestamp
 """Where a subscription starts: at the next published message ("new"), the oldest message ("earliest"), the
-newest message ("latest"), an offset, or the first message at or after a time."""
+newest message ("latest"), an offset, or the first message at or after a time. In a keyed stream,
+"latest_per_key" delivers the newest message of each key that is not deleted, and then every change."""
 
 StopPosition = Literal["latest"] | int | datetime | Timestamp | None
 """Where a subscription stops, inclusive: at the currently newest message ("latest"), an offset, the last
@@ -70,6 +72,17 @@ class Message(NamedTuple):
     reply_subject: str
     headers: dict[str, bytes]
     """The publisher's headers, plus `subject` and `reply`, which the server adds."""
+
+    @property
+    def continued(self) -> bool:
+        """Whether the next message of the partition belongs to the same `Client.append`."""
+        return isinstance(self, ContinuedMessage)
+
+
+class ContinuedMessage(Message):
+    """A message whose append continues. One more field would break programs that unpack a `Message`."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +143,26 @@ class Outgoing(NamedTuple):
     headers: Mapping[str, bytes] = {}  # the shared default is never modified
     partition: int | None = None
     """The target partition, or None to let the partitioner choose."""
+
+
+class Event(NamedTuple):
+    """A value with its own headers, for `Client.append`."""
+
+    value: bytes
+    headers: Mapping[str, bytes] = {}  # the shared default is never modified
+
+
+class AnyOffset(enum.Enum):
+    """The type of `ANY_OFFSET`."""
+
+    ANY_OFFSET = enum.auto()
+
+    def __repr__(self) -> str:
+        return self.name
+
+
+ANY_OFFSET = AnyOffset.ANY_OFFSET
+"""The value of `after` with which `Client.append` has no condition."""
 
 
 def ack_policy_of(given: AckPolicy) -> AckPolicy:
@@ -247,6 +280,12 @@ class StreamInfo:
         """All NATS subjects that the stream records."""
         return (self.subject, *self.more_subjects)
 
+    def partitions_with(self, keys: Collection[bytes]) -> list[int]:
+        """Return the partitions that may have messages that pass a filter with these keys, or without any."""
+        if not self.keyed or not keys or b"" in keys:
+            return sorted(self.partitions)
+        return sorted({partition_of_key(key, len(self.partitions)) for key in keys})
+
 
 @dataclass(frozen=True, slots=True)
 class GroupInfo:
@@ -272,18 +311,16 @@ class Metadata:
 
 def message_of(raw: bytes) -> Message:
     """Decode a message. Raises google.protobuf.message.DecodeError."""
-    m = api_pb2.Message.FromString(raw)
-    return Message(
-        m.offset,
-        m.key,
-        m.value,
-        m.timestamp,
-        m.stream,
-        m.partition,
-        m.subject,
-        m.replySubject,
-        dict(m.headers),
-    )
+    return message_from(api_pb2.Message.FromString(raw))
+
+
+def message_from(m: api_pb2.Message) -> Message:
+    """Convert a protobuf message. This runs for each message, so it avoids the slower constructors."""
+    found, headers = m.headers, {}
+    for name in found:
+        headers[name] = found[name]
+    fields = m.offset, m.key, m.value, m.timestamp, m.stream, m.partition, m.subject, m.replySubject, headers
+    return tuple.__new__(ContinuedMessage if m.continued else Message, fields)
 
 
 def ack_of(ack: Any, partition: int) -> Ack:

@@ -10,5 +10,5 @@ MAX_EVENTS = 1000
 
 
 def partition_of_key(key: bytes, partitions: int) -> int:
-    """Return the partition that a keyed stream keeps a key in. The key partitioners of clients agree."""
+    """Return the partition in which a keyed stream keeps a key, and which `by_key` chooses for it."""
     return crc32(key) % partitions

@@ -6,14 +6,15 @@ their original offsets.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._cluster.streams import requested
-from liftbridge.client._streams.stream_subjects import log_warnings
-from liftbridge.proto import cluster_pb2
+from liftbridge.client._streams.stream_subjects import NO_KEYED_STREAMS, log_warnings
+from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.protocol.names import CLUSTER_SERVICE
 
 
@@ -163,6 +164,16 @@ class ClusterBackupMixin(ClusterMixinBase):
         request = cluster_pb2.BeginRestoreRequest(definition=definition, restore_id=restore_id)
         response = await self._call("BeginRestore", request, timeout)
         log_warnings(response)
+        wanted = api_pb2.CreateStreamRequest.FromString(definition)
+        if wanted.keyed.value or wanted.keyFromSubject.value:
+            created = (await self._router.metadata([wanted.name], timeout=timeout)).streams.get(wanted.name)
+            if created is not None and not created.keyed:
+                logging.getLogger("liftbridge.client").warning(
+                    "stream %r becomes an ordinary stream, without appends and with the server's retention "
+                    "unless it has its own: %s",
+                    wanted.name,
+                    NO_KEYED_STREAMS,
+                )
         return int(response.replication_factor)
 
     async def restore_messages(

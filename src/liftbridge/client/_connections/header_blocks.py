@@ -15,7 +15,7 @@ from hpack import Decoder, HPACKError
 
 from liftbridge import __version__
 from liftbridge.client._connections.proxies import http_error
-from liftbridge.client.errors import Reason, RpcError, StatusCode, from_status
+from liftbridge.client.errors import ConflictError, Reason, RpcError, StatusCode, from_status
 from liftbridge.protocol import http2, reasons
 from liftbridge.protocol.error_texts import damaged_offsets_in_text
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
@@ -106,6 +106,9 @@ def status_error(
             first, _, last = trailers.get(reasons.DAMAGED_OFFSETS_TRAILER, "").partition("-")
             is_sent = first.isdecimal() and last.isdecimal()
             error.damaged_offsets = (int(first), int(last)) if is_sent else damaged_offsets_in_text(text)
+        elif error.reason == Reason.KEY_CONFLICT:
+            error, newest = error.reworded(ConflictError), trailers.get(reasons.NEWEST_OFFSET_TRAILER, "")
+            error.actual_offset = int(newest) if newest.isdecimal() else None
         return error
     if head.get(":status", "200") != "200" or not is_grpc(head):
         return http_error(head.get(":status", "none"), head.get("content-type"), streaming=streaming)

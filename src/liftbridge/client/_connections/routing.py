@@ -47,6 +47,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.client.values import Broker, Metadata, PartitionInfo, StreamInfo, metadata_of, names_of
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM
 from liftbridge.util.user_text import composition_hint
 
@@ -209,7 +210,7 @@ class RpcRouter:
                 error.cut_off = cut_off
                 if isinstance(error, DeadlineExceededError) and last is not None:
                     raise last from None  # the previous error is more informative than a timeout
-                if error.code not in codes:
+                if error.code not in codes or error.reason == Reason.PARTITION_PAUSED:
                     raise
                 cut_off = cut_off or error.may_have_run
                 last = error
@@ -297,12 +298,17 @@ class RpcRouter:
             )
         return info
 
-    async def partition(self, stream: str, partition: int, timeout: float | None = None) -> PartitionInfo:
+    async def partition(
+        self, stream: str, partition: int | bytes, timeout: float | None = None
+    ) -> PartitionInfo:
         """Return a partition's metadata, even if it has expired: a call to the wrong leader corrects it.
 
-        Raises NotFoundError and RpcError.
+        Here and below, `partition` may be a key of a keyed stream. Raises NotFoundError and RpcError.
         """
         info = self.streams.peek(stream)
+        if isinstance(partition, bytes):
+            info = info or await self.stream(stream, timeout)
+            partition = partition_of_key(partition, len(info.partitions))
         if info is None or partition not in info.partitions:  # the partition may have been added since
             if info is not None:
                 self.forget(stream)
@@ -351,7 +357,7 @@ class RpcRouter:
         return self.forwards and len(self._brokers) > 1 and address not in self._bootstrap
 
     async def leader(
-        self, stream: str, partition: int, *, replica: bool = False, lasting: bool = False
+        self, stream: str, partition: int | bytes, *, replica: bool = False, lasting: bool = False
     ) -> GrpcClientConnection:
         """Return a connection to a partition's leader or, with `replica`, to any in-sync replica.
 
@@ -374,7 +380,7 @@ class RpcRouter:
             self._distrust_metadata()
             raise NoLeaderError.of(
                 Reason.NO_LEADER,
-                f"partition {partition} of stream {stream!r} has no leader: start the servers that have its "
+                f"partition {info.id} of stream {stream!r} has no leader: start the servers that have its "
                 f"replicas ({', '.join(info.replicas)})",
             )
         return await self.server(server, lasting=lasting)
@@ -384,7 +390,7 @@ class RpcRouter:
         method: str,
         request: bytes,
         stream: str,
-        partition: int,
+        partition: int | bytes,
         timeout: float,
         metadata: Mapping[str, str] = NO_METADATA,
     ) -> bytes:

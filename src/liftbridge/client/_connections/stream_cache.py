@@ -69,6 +69,10 @@ class StreamMetadataCache:
             self._due[name], entry.refreshed = entry, anyio.Event()
         return entry.info
 
+    async def recent(self, name: str) -> StreamInfo | None:
+        """Like `current`, but wait only if nothing is cached. This suits facts that servers verify."""
+        return self.peek(name, self._max_age / 2) or await self.current(name)
+
     async def current(self, name: str) -> StreamInfo | None:
         """Like `peek`, but wait for the refresh of an entry that has expired."""
         self.peek(name, self._max_age / 2)

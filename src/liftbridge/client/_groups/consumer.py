@@ -644,7 +644,9 @@ def _encoded(start: StartPosition) -> api_pb2.GroupStart:
         return api_pb2.GroupStart(position=api_pb2.TIMESTAMP, timestamp=nanoseconds_of(start))
     words = {"new": api_pb2.NEW_ONLY, "earliest": api_pb2.EARLIEST, "latest": api_pb2.LATEST}
     if start not in words:
-        raise ValueError(f'start must be "new", "earliest", "latest", an offset or a time, not {start!r}')
+        raise ValueError(
+            f'a group\'s start must be "new", "earliest", "latest", an offset or a time, not {start!r}'
+        )
     return api_pb2.GroupStart(position=words[start])
 
 

@@ -1,7 +1,8 @@
 """Warnings, one for each stream, about arguments of a publish that do not have the expected effect.
 
 Without a partition or partitioner, a message goes to partition 0, as in the official Go client. Kafka users
-expect the key to choose the partition. An expected offset is checked only by streams that are set up for it.
+expect the key to choose the partition, which it does only in keyed streams. An expected offset is checked
+only by streams that are set up for it.
 
 Invariant: a check never fails a publish.
 """
@@ -9,10 +10,9 @@ Invariant: a check never fails a publish.
 from __future__ import annotations
 
 import logging
-import math
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client.options import Options
+from liftbridge.client.values import StreamInfo
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -20,28 +20,19 @@ logger = logging.getLogger("liftbridge.client")
 class IgnoredArgumentWarner:
     """The checks that compare the arguments of a publish with the stream's metadata."""
 
-    def __init__(self, router: RpcRouter, options: Options) -> None:
+    def __init__(self, router: RpcRouter) -> None:
         self._router = router
-        self._interval = options.metadata_interval
-        self._next_key_check: dict[str, float] = {}
+        self._warned_of_key: set[str] = set()
         self._warned_of_offset: set[str] = set()
 
-    def note_key(self, stream: str) -> None:
-        """Note that a keyed message defaulted to partition 0, and check the partition count if due."""
-        tasks = self._router.tasks
-        if (now := tasks.now()) >= self._next_key_check.get(stream, -math.inf):
-            tasks.check_loop()
-            self._next_key_check[stream] = now + self._interval
-            tasks.start_soon(self._check_key, stream)
-
-    async def _check_key(self, stream: str) -> None:
-        info = await self._router.streams.current(stream)
-        if info is not None and len(info.partitions) > 1 and self._next_key_check[stream] != math.inf:
-            self._next_key_check[stream] = math.inf
+    def check_key(self, info: StreamInfo | None) -> None:
+        """Warn if a message with a key, but no partition or partitioner, leaves partitions unused."""
+        if info and not info.keyed and len(info.partitions) > 1 and info.name not in self._warned_of_key:
+            self._warned_of_key.add(info.name)
             logger.warning(
                 "messages to stream %r have keys, but all go to partition 0 of %d. partitioner=by_key "
                 "spreads them by key; partition=0 silences this warning",
-                stream,
+                info.name,
                 len(info.partitions),
             )
 

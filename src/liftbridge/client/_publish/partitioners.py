@@ -6,9 +6,11 @@ of partitions, so publishers in both languages send a key to the same partition.
 
 from __future__ import annotations
 
-import zlib
 from collections import defaultdict
 from typing import Protocol
+
+from liftbridge.client.values import StreamInfo
+from liftbridge.protocol.keys import partition_of_key
 
 
 class Partitioner(Protocol):
@@ -19,9 +21,22 @@ class Partitioner(Protocol):
         ...
 
 
-def partition_of_key(key: bytes, partitions: int) -> int:
-    """Return the partition that `by_key` chooses for a key. A missing key counts as empty."""
-    return zlib.crc32(key) % partitions
+def partition_for(
+    stream: StreamInfo | None, key: bytes, value: bytes, partitioner: Partitioner | None
+) -> int:
+    """Return the partition of a message that names none. In a keyed stream, a key decides it.
+
+    Raises ValueError if the partitioner chooses a partition that does not exist.
+    """
+    if stream is None:
+        return 0
+    count = len(stream.partitions)
+    if key and stream.keyed and isinstance(key, bytes):  # the publish reports a key of another type
+        return partition_of_key(key, count)
+    chosen = 0 if partitioner is None else partitioner(stream.name, key, value, count)
+    if not 0 <= chosen < count:
+        raise ValueError(f"the partitioner chose {chosen}; there are {count} partitions, numbered from 0")
+    return chosen
 
 
 def by_key(stream: str, key: bytes, value: bytes, partitions: int) -> int:

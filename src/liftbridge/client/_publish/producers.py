@@ -89,9 +89,9 @@ class ProducerPool:
         return ProducerSequenceCounter()
 
     def put_back(self, stream: str, partition: int, producer: ProducerSequenceCounter, now: float) -> None:
-        """Put a producer back into the pool after its message was acknowledged.
+        """Put a producer back into the pool after its message was acknowledged, or had a conflict.
 
-        Do not call this after a failed publish: it is then unknown which number the server expects next.
+        Do not call this after another failure: it is then unknown which number the server expects next.
         """
         producer.used = now
         if len(self._idle) >= _MAX_POOLED_PARTITIONS:

@@ -25,6 +25,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -38,11 +39,11 @@ from liftbridge.client._publish.fire_and_forget import FireAndForgetTracker
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
 from liftbridge.client._publish.leader_calls import LeaderPublishCallPool
-from liftbridge.client._publish.partitioners import Partitioner
+from liftbridge.client._publish.partitioners import Partitioner, partition_for
 from liftbridge.client._publish.producers import FIELDS_SIZE, PartitionSendQueue
 from liftbridge.client._publish.quota_delays import REPORT_DELAYS, QuotaDelayTracker
 from liftbridge.client._publish.single import (
-    check_partition,
+    STALE_PARTITION_STATUSES,
     final_error,
     is_outcome_unknown,
     lost_ack,
@@ -69,7 +70,7 @@ from liftbridge.client.errors import (
     UnknownOutcomeError,
 )
 from liftbridge.client.options import Options
-from liftbridge.client.values import Ack, AckPolicy, Outgoing, ack_of, wrong_type
+from liftbridge.client.values import Ack, AckPolicy, Outgoing, StreamInfo, ack_of, wrong_type
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 from liftbridge.util.backoff import ExponentialBackoff
@@ -128,9 +129,11 @@ class Publisher:
         self._options = options
         self._policy = policy
         self._partitioner = partitioner
-        self._warnings = key_warnings or IgnoredArgumentWarner(router, options)
+        self._warnings = key_warnings or IgnoredArgumentWarner(router)
         self._has_checked_offsets = False
-        self._partitions = 0  # looked up again after each batch, so that a message costs no lookup
+        self._info: StreamInfo | None = None
+        self._has_info = False  # cleared after each batch, so that a message costs no lookup
+        self._has_fetched_info = False
         self._max_in_flight = max_in_flight
         self._max_bytes = max_bytes
         self._ack_timeout = ack_timeout
@@ -186,7 +189,7 @@ class Publisher:
         Args:
             key: The message key, which partitioners and compaction use.
             headers: Headers to deliver to subscribers with the message.
-            partition: The target partition, or None to let the partitioner choose.
+            partition: The target partition, or None to let a keyed stream or the partitioner choose.
             expected_offset: The offset that the message must get, or -1 for any, as in `Client.publish`.
 
         Returns:
@@ -288,13 +291,23 @@ class Publisher:
             await self._settled.wait()
 
     async def _choose_partition(self, key: bytes, value: bytes) -> int:
-        if self._partitioner is None:
-            self._warnings.note_key(self._stream)
-            return 0
-        if not self._partitions:
-            self._partitions = len((await self._router.stream(self._stream)).partitions)
-        chosen = self._partitioner(self._stream, key, value, self._partitions)
-        return check_partition(chosen, self._partitions)
+        if not self._has_info:
+            await self._look_up_stream()
+            self._has_info = True
+        return partition_for(self._info, key, value, self._partitioner)
+
+    async def _look_up_stream(self) -> None:
+        if self._partitioner is not None:
+            self._info = await self._router.stream(self._stream)
+            return
+        if not self._has_fetched_info:
+            # The cache may not know yet that the stream is keyed. Messages that are refused for their
+            # partition cannot be sent to another one, because later ones could have overtaken them.
+            self._has_fetched_info = True
+            with suppress(RpcError):  # the messages report it
+                await self._router.metadata([self._stream])
+        self._info = await self._router.streams.recent(self._stream) or self._info
+        self._warnings.check_key(self._info)
 
     def _make_request(self) -> api_pb2.PublishRequest:
         return api_pb2.PublishRequest(
@@ -441,7 +454,7 @@ class Publisher:
             if not self._numbered and anyio.current_time() >= self._next_numbers_check:
                 await self._begin_numbering()
                 continue
-            self._partitions = 0
+            self._has_info = False
             max_size = max(self._safe_bytes, self._largest_acked)
             if unsent[0].bytes > max_size:
                 await self._send_alone()
@@ -637,9 +650,9 @@ class Publisher:
     def _refusal_of(self, error: api_pb2.PublishAsyncError) -> RpcError:
         """Return the exception for a rejected message, and drop metadata that it shows to be stale."""
         kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
-        if kind is NotFoundError:
+        if status in STALE_PARTITION_STATUSES:
             self._router.forget(self._stream)
-            self._partitions = 0
+            self._has_info = False
         return kind(status, error.message, reason=error.reasonCode)
 
     def _on_fire_and_forget_refusal(self, correlation_id: str, error: api_pb2.PublishAsyncError) -> None:

@@ -17,9 +17,9 @@ import anyio
 
 from liftbridge.client._connections.retries import TRANSIENT, RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client.errors import (
     AckTimeoutError,
+    ConflictError,
     DeadlineExceededError,
     IncorrectOffsetError,
     MessageTooLargeError,
@@ -35,34 +35,8 @@ from liftbridge.client.values import Ack, AckPolicy, ack_of
 from liftbridge.proto import api_pb2
 
 _SERVER_TIMEOUT_MARGIN = 0.2  # seconds reserved for the server to report why there is no ack
-
-
-async def choose_partition(
-    router: RpcRouter,
-    stream: str,
-    key: bytes,
-    value: bytes,
-    partition: int | None,
-    partitioner: Partitioner | None,
-) -> int:
-    """Return `partition` if it is given, otherwise the partitioner's choice, otherwise 0.
-
-    Raises:
-        NotFoundError: The stream does not exist.
-        ValueError: The partitioner chose a partition that does not exist.
-    """
-    if partition is not None:
-        return partition
-    if partitioner is None:
-        return 0
-    count = len((await router.stream(stream)).partitions)
-    return check_partition(partitioner(stream, key, value, count), count)
-
-
-def check_partition(partition: int, count: int) -> int:
-    if not 0 <= partition < count:
-        raise ValueError(f"the partitioner chose {partition}; there are {count} partitions, numbered from 0")
-    return partition
+STALE_PARTITION_STATUSES = (StatusCode.NOT_FOUND, StatusCode.INVALID_ARGUMENT)
+"""Refusals that may mean that the partition was chosen from outdated metadata."""
 
 
 async def publish_one(
@@ -78,11 +52,12 @@ async def publish_one(
     fields: Callable[[float], bytes] | None = None,
     may_be_stored: bool = False,
     stream: str | None = None,
+    method: str = "Publish",
 ) -> Ack | None:
     """Publish a message and wait for its ack. Raises the errors of `Client.publish`.
 
     Args:
-        request: The serialized PublishRequest. `policy`, `partition` and `stream` repeat its fields.
+        request: The serialized request of `method`. `policy`, `partition` and `stream` repeat its fields.
         timeout: Seconds to wait for the ack in each attempt.
         retry_timeout: Seconds for all attempts together.
         pause: The delay before the first retry.
@@ -109,13 +84,13 @@ async def publish_one(
                 began, left = anyio.current_time(), retries.left
             attempt_timeout = min(timeout, left)
             margin = min(_SERVER_TIMEOUT_MARGIN, attempt_timeout / 10)
-            response = await connection.unary("Publish", numbered, attempt_timeout, margin=margin)
+            response = await connection.unary(method, numbered, attempt_timeout, margin=margin)
             return _acknowledged(api_pb2.PublishResponse.FromString(response), policy, partition)
         except TlsError:
             raise
         except RpcError as error:
             may_be_stored |= connection is not None and error.may_have_run and may_have_stored(error)
-            if stream is not None and error.code is StatusCode.NOT_FOUND:
+            if stream is not None and error.code in STALE_PARTITION_STATUSES:
                 router.forget(stream)
             failure = error
         except TimeoutError:
@@ -129,9 +104,11 @@ async def publish_one(
             connection.on_failure()
         leader = None
         if not retry or not await retries.wait():
-            raise final_error(
+            final = final_error(
                 _publish_error(failure, may_be_stored), may_be_stored, numbered=fields is not None
-            ) from failure
+            )
+            final.cut_off = may_be_stored
+            raise final from failure
         began, left = anyio.current_time(), retries.left
 
 
@@ -210,10 +187,10 @@ def final_error(error: RpcError, may_be_stored: bool, *, numbered: bool) -> RpcE
     """Return the error for a message whose last attempt has failed with `error`.
 
     A refusal says nothing about an earlier attempt, unless the message is too large for either, or the leader
-    has looked up its sequence number, as it does before it checks the expected offset.
+    has looked up its sequence number, as it does before it checks an expected offset or a condition.
     """
     covers_all_attempts = isinstance(error, MessageTooLargeError) or (
-        numbered and isinstance(error, IncorrectOffsetError)
+        numbered and isinstance(error, IncorrectOffsetError | ConflictError)
     )
     if (
         not may_be_stored

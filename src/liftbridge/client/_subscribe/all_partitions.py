@@ -1,6 +1,7 @@
 """A subscription to all partitions of a stream: `subscribe(..., all_partitions=True)`.
 
-Each partition has a task that reads its own `Subscription` and puts the batches into a shared queue.
+Each partition has a task that reads its own `Subscription` and puts the batches into a shared queue. In a
+keyed stream, a filter by keys needs only the partitions of those keys.
 
 Invariants:
 - Messages are ordered within each partition, but not across partitions.
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import replace
+from functools import partial
 from types import TracebackType
 
 import anyio
@@ -50,6 +52,7 @@ class AllPartitionsSubscription(Subscription):
         self._tasks: anyio.abc.TaskGroup | None = None
         self._known: set[int] = set()
         self._reading: dict[int, Subscription | None] = {}  # None until subscribed
+        self._behind: set[int] = set()  # with "latest_per_key", the partitions that have not caught up
         self._queue: deque[tuple[list[bytes], Progress, anyio.Event]] = deque()
         self._changed = ReusableEvent()
         self._read_only: PartitionReadonlyError | None = None
@@ -59,7 +62,8 @@ class AllPartitionsSubscription(Subscription):
         self._router.forget(self._wanted.stream)
         info = await self._router.stream(self._wanted.stream)
         self._known = set(info.partitions)
-        self._reading = dict.fromkeys(sorted(info.partitions))
+        self._reading = dict.fromkeys(info.partitions_with(self._wanted.keys))
+        self._behind = set(self._reading)
         await self._task.__aenter__()
         self._entered = True
         try:
@@ -105,6 +109,7 @@ class AllPartitionsSubscription(Subscription):
     async def _take(self) -> list[bytes]:
         # Checkpoint before dequeuing a batch, because a cancellation afterwards would lose its messages.
         await anyio.lowlevel.checkpoint()
+        self._announce_caught_up()
         while not self._queue:
             if not self._entered and not self._ended:
                 raise ClientClosedError("a subscription must be read inside its `async with` block")
@@ -118,6 +123,7 @@ class AllPartitionsSubscription(Subscription):
                     raise self._read_only
                 return []
             await self._changed.wait()
+            self._announce_caught_up()
         messages, self._reached, taken = self._queue.popleft()
         taken.set()
         return messages
@@ -158,6 +164,8 @@ class AllPartitionsSubscription(Subscription):
         # With `asked=True`, the subscription uses the cached metadata instead of refetching it for each
         # partition.
         subscription = Subscription(self._router, wanted, self._options, self._note_gap, asked=True)
+        if self._catching_up:
+            subscription._on_caught_up = partial(self._note_caught_up, wanted.partition)
         try:
             async with subscription:
                 self._reading[wanted.partition] = subscription
@@ -175,6 +183,11 @@ class AllPartitionsSubscription(Subscription):
         except LiftbridgeError as error:
             self._failure = self._failure or error
         del self._reading[wanted.partition]
+        self._changed.wake()
+
+    def _note_caught_up(self, partition: int) -> None:
+        self._behind.discard(partition)
+        self._catching_up = bool(self._behind)
         self._changed.wake()
 
     def _note_gap(self, gap: Gap) -> None:

@@ -1,7 +1,7 @@
 """The search behind `Client.latest`, which finds the newest message that matches a filter.
 
-Publishers choose partitions freely, so a key may be in any of them. Each partition is read backwards with the
-filter, until a message matches or the messages are older than the best match so far.
+Unless the stream is keyed, a key may be in any partition. Each partition is read backwards with the filter,
+until a message matches or the messages are older than the best match so far.
 
 The request sets the field `newestOnly`. The server then waits until the messages already in its log are
 committed, and returns nothing for a deleted key. Servers without filter support ignore that field.
@@ -41,8 +41,11 @@ class LatestMessageSearch:
         stream = self._wanted.stream
         with anyio.move_on_after(timeout) as limit:
             self._router.forget(stream)
+            keys = self._wanted.keys
             numbers = (
-                list((await self._router.stream(stream)).partitions) if partition is None else [partition]
+                (await self._router.stream(stream)).partitions_with(keys)
+                if partition is None
+                else [partition]
             )
             async with anyio.create_task_group() as tasks:
                 for number in numbers:

@@ -11,6 +11,9 @@ With a filter, the server reports its position in the same way, so that the subs
 server that does not confirm the filter sends all messages, and the client filters them. The client checks for
 the confirmation on each call, because the servers of a cluster may run different versions.
 
+With "latest_per_key", a third kind of report says that the current values were sent, and at which offset the
+changes continue. Until then, the client resubscribes with the same start position and its next offset.
+
 Invariants:
 - Messages are returned once each, in offset order.
 - Received messages are returned before an error is raised.
@@ -64,6 +67,7 @@ from liftbridge.client.values import (
     StartPosition,
     StopPosition,
     Timestamp,
+    message_from,
     message_of,
     nanoseconds_of,
     partition_of,
@@ -121,9 +125,15 @@ class SubscriptionSpec:
 
     def __post_init__(self) -> None:
         exact = (int, datetime, Timestamp)  # a float, as from time.time(), is neither an offset nor a time
-        if not isinstance(self.start, exact) and self.start not in ("new", "earliest", "latest", None):
+        if self.start == "latest_per_key":
+            if self.reverse or self.read_replica or self.stop not in ("latest", None):
+                raise ValueError(
+                    'start="latest_per_key" allows no reverse, no read_replica, and no stop but "latest"'
+                )
+        elif not isinstance(self.start, exact) and self.start not in ("new", "earliest", "latest", None):
             raise ValueError(
-                f'start must be "new", "earliest", "latest", an offset or a time, not {self.start!r}'
+                f'start must be "new", "earliest", "latest", "latest_per_key", an offset or a time, '
+                f"not {self.start!r}"
             )
         if not isinstance(self.stop, exact) and self.stop not in ("latest", None):
             raise ValueError(f'stop must be None, "latest", an offset or a time, not {self.stop!r}')
@@ -134,6 +144,11 @@ class SubscriptionSpec:
             now = datetime.now(timezone.utc)
             if nanoseconds_of(self.stop) > nanoseconds_of(now):
                 raise ValueError("the stop time lies in the future, so the last message is not known yet")
+
+    @property
+    def keys(self) -> frozenset[bytes]:
+        """The keys of the filter, if there are any."""
+        return self.filter.keys if self.filter else frozenset()
 
     @property
     def is_endless(self) -> bool:
@@ -196,6 +211,8 @@ class Subscription:
         # The previous gRPC message was empty, so the next one reports a gap or the server's read position.
         self._gap_follows = False
         self._gap_end = 0  # the end of the last reported gap, so that none is reported twice
+        self._catching_up = wanted.start == "latest_per_key"  # current values have yet to be received
+        self._on_caught_up: Callable[[], object] | None = None  # cleared when it is called
         # The error that ended the last call; cleared once resubscribing succeeds.
         self._lost: RpcError | None = None
         self._skip_backoff = False  # whether to resubscribe without an initial backoff
@@ -327,6 +344,7 @@ class Subscription:
         while True:
             # Checkpoint first, because a cancellation after `receive` would lose its messages.
             await anyio.lowlevel.checkpoint()
+            self._announce_caught_up()
             if self._ended:
                 if self._failure is not None:
                     raise self._failure
@@ -355,6 +373,12 @@ class Subscription:
                     continue
             return raw
 
+    def _announce_caught_up(self) -> None:
+        """Call `on_caught_up` if that is due. The reader must have taken all messages received so far."""
+        if self._on_caught_up is not None and not self._catching_up:
+            callback, self._on_caught_up = self._on_caught_up, None
+            callback()
+
     def _take_filtered(self, raw: list[bytes], wanted: SubscriptionFilter) -> list[bytes]:
         """Return the messages that match the filter, report gaps, and update `_reached`."""
         kept: list[bytes] = []
@@ -366,13 +390,12 @@ class Subscription:
                 continue
             if self._gap_follows:
                 self._gap_follows = False
-                left_out = api_pb2.Message.FromString(run[0]).skipped
-                notice = message_of(run.pop(0))
-                if left_out:
-                    last, skipped = notice, skipped + left_out
-                    self._note(notice, notice)
+                report = api_pb2.Message.FromString(run.pop(0))
+                if report.skipped and not report.caughtUp:
+                    last, skipped = message_from(report), skipped + report.skipped
+                    self._note(last, last)
                 else:
-                    self._report_gap([], notice.offset)
+                    self._take_report([], report)
             if run:
                 last = message_of(run[-1])
                 self._note(message_of(run[0]), last)
@@ -389,12 +412,25 @@ class Subscription:
         for item in raw:
             if self._gap_follows:
                 self._gap_follows = False
-                self._report_gap(kept, message_of(item).offset)
+                self._take_report(kept, api_pb2.Message.FromString(item))
             elif item:
                 kept.append(item)
             else:
                 self._gap_follows = True
         return kept
+
+    def _take_report(self, arrived: list[bytes], report: api_pb2.Message) -> None:
+        """Handle the report of a gap, or of the end of the current values. It follows `arrived`."""
+        if report.caughtUp:
+            self._catching_up = False
+            self._skip_to(arrived, report.offset)
+        else:
+            self._report_gap(arrived, report.offset)
+
+    def _skip_to(self, arrived: list[bytes], following: int) -> None:
+        self._gap_end = following
+        if not arrived:  # otherwise `_note` does this
+            self._last = following - 1
 
     def _report_gap(self, arrived: list[bytes], following: int) -> None:
         last = message_of(arrived[-1]).offset if arrived else self._last
@@ -403,9 +439,7 @@ class Subscription:
         if gap.count <= 0:
             return
         self.missing += gap.count
-        self._gap_end = following
-        if not arrived:
-            self._last = following - 1
+        self._skip_to(arrived, following)
         logger.warning(
             "%s: %d messages from offset %d on were removed by retention or a purge before they were read; "
             "reading continues at offset %d. Unless the stream was purged, read faster or raise its "
@@ -452,7 +486,7 @@ class Subscription:
             self._filter.fill(request)
             request.reportSkipped = True
         relative = wanted.stop == "latest" or (wanted.start in ("new", "latest") and not wanted.reverse)
-        newest = await self._newest() if relative else None
+        newest = await self._newest() if relative and not self._catching_up else None
         if wanted.stop == "latest" and newest == -1:
             self._ended = True  # nothing to read; the server would reject this subscription with an error
         self._set_start(request, newest)
@@ -478,6 +512,8 @@ class Subscription:
             request.startPosition, request.startTimestamp = api_pb2.TIMESTAMP, nanoseconds_of(start)
         elif isinstance(start, int):
             request.startPosition, request.startOffset = api_pb2.OFFSET, start
+        elif start == "latest_per_key":
+            request.startPosition = api_pb2.LATEST_PER_KEY
         elif start == "earliest":
             request.startPosition = api_pb2.EARLIEST
         elif newest is None or self._wanted.reverse:
@@ -587,7 +623,9 @@ class Subscription:
     def _finish(self, end: RpcError) -> None:
         """End the subscription for one of the `END_REASONS`. Raises RpcError unless the read is complete."""
         self.close()
+        self._catching_up = False
         request = self._request
+        self._announce_caught_up()
         if self._wanted.is_endless:
             text = f"{self._name} is read-only and was read to its end"
             raise PartitionReadonlyError.of(Reason.END_OF_READONLY, text) from end
@@ -649,6 +687,8 @@ class Subscription:
         """Return whether the last requested message has arrived, so that resubscribing is unnecessary."""
         if self._last is None:
             return False
+        if self._wanted.start == "latest_per_key":
+            return self._wanted.stop is not None and not self._catching_up
         stop = self._request.stopOffset if self._request.stopPosition == api_pb2.STOP_OFFSET else None
         if self._wanted.reverse:
             return self._last <= (0 if stop is None else stop)
@@ -656,7 +696,7 @@ class Subscription:
 
     def _continue_at_last(self) -> None:
         if self._last is not None:
-            self._request.startPosition = api_pb2.OFFSET
+            self._request.startPosition = api_pb2.LATEST_PER_KEY if self._catching_up else api_pb2.OFFSET
             self._request.startOffset = self._last - 1 if self._wanted.reverse else self._last + 1
 
 

@@ -426,6 +426,8 @@ class Client(_SyncWrapper[client.Client]):
     )
     subscribe = _wrapping(client.Client.subscribe, Subscription, "Subscription")
     latest = _blocking(client.Client.latest)
+    append = _blocking(client.Client.append)
+    history = _blocking(client.Client.history)
     consumer = _wrapping(
         client.Client.consumer,
         lambda loop, block: _SyncContextManager(loop, block, Consumer),
