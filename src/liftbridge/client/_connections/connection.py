@@ -1,8 +1,8 @@
 """One HTTP/2 connection to a server and the gRPC calls on it, for Trio and asyncio.
 
 `transport.py` moves the bytes, and `liftbridge.protocol.http2` parses the frames. A keepalive task applies
-the rule of `silence.py`. docs/internals/data-path.md explains why purerpc's client is not
-suitable here.
+the rule of `silence.py`. Another task enforces the deadlines of all unary calls, because a cancel scope for
+each would cost a third of the call. docs/internals/data-path.md explains why purerpc's client is not used.
 
 Invariants:
 - The connection's flow control window is replenished when data arrives, but a call's window only when
@@ -52,7 +52,7 @@ from liftbridge.client._connections.socket_errors import (
     words,
 )
 from liftbridge.client._connections.transport import ByteTransport, SocketTransport, connect_socket
-from liftbridge.client._util.background import current_clock, protected
+from liftbridge.client._util.background import current_clock, current_event_class, protected
 from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
     DeadlineExceededError,
@@ -98,6 +98,10 @@ _STATUS_OF_RESET: dict[int, StatusCode] = {
 }
 
 
+class _OverdueCallError(DeadlineExceededError):
+    """A unary call has passed its deadline here, as opposed to at the server."""
+
+
 class GrpcClientCall:
     """One gRPC call. Used as a context manager, it is cancelled if the block exits before the call ends."""
 
@@ -110,6 +114,7 @@ class GrpcClientCall:
         "_needed",
         "_precredited",
         "_window_owed",
+        "deadline",
         "id",
         "is_idle",
         "leading",
@@ -146,6 +151,8 @@ class GrpcClientCall:
         self.max_silence = math.inf
         """Seconds without data for this call after which it fails with UNAVAILABLE."""
         self.silence = SilenceTimer()
+        self.deadline = math.inf
+        """When a unary call is given up, on the event loop's clock."""
         self._arrived: anyio.Event | None = None
         self._needed = 0  # bytes that `receive` is waiting for, or 0 if it is not waiting
         self._finished = False
@@ -190,7 +197,7 @@ class GrpcClientCall:
         """The number of bytes that `send_at_once` can currently accept."""
         return 0 if self._finished else min(self.send_window, self._connection.send_room())
 
-    def send_at_once(self, data: bytes) -> bool:
+    def send_at_once(self, data: bytes, *, last: bool = False) -> bool:
         """Send complete length-prefixed messages without waiting. No other task may be sending.
 
         Returns False, having sent nothing, if they do not all fit. The caller must then use `send`.
@@ -201,7 +208,7 @@ class GrpcClientCall:
             return False
         self.send_window -= size
         connection.send_window -= size
-        connection.write_data(self.id, memoryview(data), last=False)
+        connection.write_data(self.id, data, last=last)
         return True
 
     async def _reserve(self, wanted: int) -> int:
@@ -293,6 +300,17 @@ class GrpcClientCall:
                 return []
             await self._wait_for(needed)
 
+    async def response(self) -> bytes:
+        """Wait for the end of the call, and return its only message. Raises RpcError."""
+        if not self._inbound and not self._finished:
+            await self._wait_for(PREFIX_SIZE)
+        messages: list[bytes] = []
+        while not self._finished or self._inbound or self._error is not None:
+            messages += await self.receive()
+        if len(messages) != 1:
+            raise _malformed(f"{self.method} returned {len(messages)} responses instead of one")
+        return messages[0]
+
     async def receive_bytes(self, least: int = 1) -> bytearray:
         """Wait until `least` bytes are buffered or the call has ended, then return the buffer unparsed."""
         while len(self._inbound) < least and not self._finished:
@@ -305,7 +323,7 @@ class GrpcClientCall:
 
     async def _wait_for(self, size: int) -> None:
         self._replenish_early()
-        self._needed, self._arrived = size, anyio.Event()
+        self._needed, self._arrived = size, self._connection.new_event()
         try:
             await self._arrived.wait()
         finally:
@@ -402,6 +420,8 @@ class GrpcClientConnection:
         self._handshake_error = UnavailableError.of(Reason.UNAVAILABLE, "")  # `ready` adds the text
         self._transport = transport
         self._now = current_clock()
+        self.new_event = current_event_class()
+        self._alarm = anyio.CancelScope()  # its deadline is not later than that of any call
         head = {":method": "POST", ":scheme": scheme, ":authority": address}
         self._head = b"".join(http2.literal(name, value) for name, value in head.items())
         self._metadata = b"".join(http2.literal(name, value) for name, value in metadata.items())
@@ -450,6 +470,7 @@ class GrpcClientConnection:
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(protected(self._transfer))
                     tasks.start_soon(protected(self._keep_alive))
+                    tasks.start_soon(protected(self._end_overdue_calls))
         finally:
             self.close("the client was closed")
             self._transport.close()
@@ -568,6 +589,16 @@ class GrpcClientConnection:
                 text = f"{call.method}: nothing has arrived from {self.address} for {call.max_silence:g} s"
                 call.cancel(SilentCallError.of(Reason.UNAVAILABLE, text, may_have_run=True))
 
+    async def _end_overdue_calls(self) -> None:
+        while True:
+            with self._alarm:
+                await anyio.sleep_forever()
+            now = self._now()
+            for call in [each for each in self._calls.values() if each.deadline <= now]:
+                call.cancel(_OverdueCallError.of(Reason.DEADLINE_EXCEEDED, ""))
+            due = min((each.deadline for each in self._calls.values()), default=math.inf)
+            self._alarm = anyio.CancelScope(deadline=due)
+
     # Calls.
 
     @property
@@ -625,7 +656,8 @@ class GrpcClientConnection:
             block += http2.literal(HEADER, f"Bearer {token}")
         if self.maybe_proxied and method == "Subscribe":
             metadata = {HEARTBEAT_HEADER: heartbeat_header(self.options.keepalive_interval), **metadata}
-        block += b"".join(http2.literal(name, value) for name, value in metadata.items())
+        for name, value in metadata.items():
+            block += http2.literal(name, value)
         call_id, self._next_id = self._next_id, self._next_id + 2
         self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, call_id, block))
         call = GrpcClientCall(self, call_id, method, self._peer_window)
@@ -652,12 +684,14 @@ class GrpcClientConnection:
         The timeout sent to the server is `margin` seconds shorter than `timeout`, so that the server's
         explanation of a timeout still arrives.
         """
-        server_timeout = timeout - margin
-        with anyio.move_on_after(timeout):
+        attempt = method, message_frame(request), timeout - margin, metadata, retries, self._now() + timeout
+        try:
             try:
-                return await self._unary_attempt(method, request, server_timeout, metadata, retries)
+                return await self._unary_attempt(*attempt)
             except TokenRefusedError:
-                return await self._unary_attempt(method, request, server_timeout, metadata, retries)
+                return await self._unary_attempt(*attempt)
+        except _OverdueCallError:
+            pass
         reason, text = Reason.DEADLINE_EXCEEDED, f"{method}: no answer from {self.address} in {timeout:g} s"
         if len(self._calls) >= self._max_calls:
             reason = Reason.TOO_MANY_CALLS
@@ -668,16 +702,28 @@ class GrpcClientConnection:
         raise DeadlineExceededError.of(reason, text, may_have_run=True)
 
     async def _unary_attempt(
-        self, method: str, request: bytes, timeout: float, metadata: Mapping[str, str], retries: int | None
+        self,
+        method: str,
+        frame: bytes,
+        timeout: float,
+        metadata: Mapping[str, str],
+        retries: int | None,
+        deadline: float,
     ) -> bytes:
-        with await self.call(method, timeout, metadata, retries=retries) as call:
-            await call.send(message_frame(request), last=True)
-            messages: list[bytes] = []
-            while more := await call.receive():
-                messages += more
-        if len(messages) != 1:
-            raise _malformed(f"{method} returned {len(messages)} responses instead of one")
-        return messages[0]
+        if len(self._calls) < self._max_calls and (self._credentials is None or self._credentials.is_ready):
+            call = await self.call(method, timeout, metadata, retries=retries)  # this cannot wait
+        else:
+            with anyio.CancelScope(deadline=deadline) as waiting:
+                call = await self.call(method, timeout, metadata, retries=retries)
+            if waiting.cancelled_caught:
+                raise _OverdueCallError.of(Reason.DEADLINE_EXCEEDED, "")
+        call.deadline = deadline
+        if deadline < self._alarm.deadline:
+            self._alarm.deadline = deadline
+        with call:
+            if not call.send_at_once(frame, last=True):
+                await call.send(frame, last=True)
+            return await call.response()
 
     def forget(self, call: GrpcClientCall, error: RpcError | None) -> None:
         """Release the slot of a call that has ended, and report an error that calls for another server."""
@@ -713,15 +759,16 @@ class GrpcClientConnection:
         self._written += len(frames)
         self._transport.write(frames)
 
-    def write_data(self, call_id: int, data: memoryview, *, last: bool) -> None:
+    def write_data(self, call_id: int, data: bytes | memoryview, *, last: bool) -> None:
         """Queue DATA frames. The caller must have reserved the flow control window."""
         if self._unanswered_since == math.inf:
             self._unanswered_since = self._now()
         size, step = len(data), self._peer_frame_size
-        for position in range(0, size or 1, step):  # END_STREAM may need an empty frame
-            end = min(position + step, size)
-            flags = http2.END_STREAM if last and end == size else 0
-            self.write(http2.frame(http2.DATA, flags, call_id, bytes(data[position:end])))
+        position = 0
+        while size - position > step:
+            self.write(http2.frame(http2.DATA, 0, call_id, bytes(data[position : position + step])))
+            position += step
+        self.write(http2.frame(http2.DATA, http2.END_STREAM if last else 0, call_id, bytes(data[position:])))
 
     def send_room(self) -> int:
         """Return how many bytes of DATA both the connection's window and its send buffer allow."""
@@ -796,7 +843,7 @@ class GrpcClientConnection:
 
     def _end(self, call: GrpcClientCall, trailers: dict[str, str]) -> None:
         """Finish a call with the status in the server's trailers."""
-        head = dict(call.leading) or trailers
+        head = call.leading or trailers
         error = status_error(head, trailers, streaming=call.method in _LONG_LIVED_METHODS)
         if isinstance(error, UnauthenticatedError) and self._credentials is not None:
             self._credentials.note_refusal(call.token)

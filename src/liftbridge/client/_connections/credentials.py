@@ -59,6 +59,11 @@ class AuthTokenProvider:
         """Whether the token comes from a file or function, and so can change."""
         return not isinstance(self._source, str)
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether `current` returns without waiting."""
+        return not callable(self._source) or self._cached() is not None
+
     def for_another_loop(self) -> AuthTokenProvider:
         """Return a copy for another thread's event loop. A token function is replaced by its last result."""
         return AuthTokenProvider(self._source if isinstance(self._source, (str, Path)) else self._token)

@@ -9,6 +9,7 @@ Invariant: a cached decoded block is reused only while the decoder's dynamic tab
 from __future__ import annotations
 
 import urllib.parse
+from collections.abc import Mapping
 from functools import lru_cache
 
 from hpack import Decoder, HPACKError
@@ -77,21 +78,21 @@ def _timeout(seconds: float) -> str:
     return f"{milliseconds}m" if milliseconds < 100_000_000 else f"{min(round(seconds), 99_999_999)}S"
 
 
-def is_grpc(headers: dict[str, str]) -> bool:
+def is_grpc(headers: Mapping[str, str]) -> bool:
     """Return whether a response has the content type of gRPC."""
     return headers.get("content-type", "").startswith("application/grpc")
 
 
 def status_error(
-    head: dict[str, str], trailers: dict[str, str], *, streaming: bool = False
+    head: Mapping[str, str], trailers: dict[str, str], *, streaming: bool = False
 ) -> RpcError | None:
     """Return the error for a finished response, or None for OK. `streaming` marks long-lived calls."""
-    text = urllib.parse.unquote(trailers.get("grpc-message", ""))
     status = trailers.get("grpc-status", "")
     if status.isdecimal():
         number = int(status)
         if number == 0:
             return None
+        text = urllib.parse.unquote(trailers.get("grpc-message", ""))
         if number > StatusCode.UNAUTHENTICATED:
             return from_status(
                 StatusCode.UNKNOWN, f"unknown gRPC status {number}: {text}", reason=Reason.UNKNOWN

@@ -17,9 +17,8 @@ from __future__ import annotations
 import math
 import random
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from typing import TypeVar
 
 import anyio
 
@@ -35,7 +34,6 @@ from liftbridge.client._connections.stream_cache import StreamMetadataCache
 from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import (
     DeadlineExceededError,
-    LiftbridgeError,
     NotFoundError,
     Reason,
     RpcError,
@@ -51,7 +49,6 @@ from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM
 from liftbridge.util.user_text import composition_hint
 
-_T = TypeVar("_T")
 _NUMBERS_RECHECK_INTERVAL = 1.0
 _BOOTSTRAP_DELAY = 0.25  # seconds before a bootstrap address is tried instead of an advertised one
 
@@ -112,15 +109,7 @@ class RpcRouter:
 
     async def call(self, method: str, request: bytes, timeout: float) -> bytes:
         """Send a call to any server, retrying on another one after UNAVAILABLE. Raises RpcError."""
-
-        async def attempt(left: float, retries: int) -> bytes:
-            connection = await self.any_connection()
-            response = await connection.unary(method, request, left, retries=retries)
-            if method == "FetchMetadata":
-                self._metadata_source = connection
-            return response
-
-        return await self._retry(attempt, timeout, (StatusCode.UNAVAILABLE,))
+        return await self._call(method, request, None, 0, timeout, NO_METADATA)
 
     def _current_address(self) -> str:
         """Return the address currently used for calls that any server can handle."""
@@ -194,23 +183,43 @@ class RpcRouter:
         self._addresses.prefer(address)
         return connection
 
-    async def _retry(
-        self, attempt: Callable[[float, int], Awaitable[_T]], timeout: float, codes: Sequence[StatusCode]
-    ) -> _T:
-        retries = RetryBudget(timeout, self._options.retry_pause)
+    async def _call(
+        self,
+        method: str,
+        request: bytes,
+        stream: str | None,
+        partition: int | bytes,
+        timeout: float,
+        metadata: Mapping[str, str],
+    ) -> bytes:
+        """Send a call to a partition's leader or, without `stream`, to any server, and retry it."""
+        retries, left = RetryBudget(timeout, self._options.retry_pause, self.tasks.now()), timeout
         cut_off = False
         last: RpcError | None = None
         while True:
             try:
-                with anyio.fail_after(retries.left):
-                    return await attempt(retries.left, retries.count)
+                connection = (
+                    self.connection_if_open() if stream is None else self._leader_if_open(stream, partition)
+                )
+                if connection is None:  # only this case pays for a cancel scope
+                    with anyio.fail_after(left):
+                        connection = await (
+                            self.any_connection() if stream is None else self.leader(stream, partition)
+                        )
+                    left = retries.left
+                response = await connection.unary(method, request, left, metadata, retries=retries.count)
             except TlsError:
                 raise
             except RpcError as error:
+                if stream is not None:
+                    self.forget_after(error, stream)
                 error.cut_off = cut_off
                 if isinstance(error, DeadlineExceededError) and last is not None:
                     raise last from None  # the previous error is more informative than a timeout
-                if error.code not in codes or error.reason == Reason.PARTITION_PAUSED:
+                has_moved = (
+                    error.code is StatusCode.FAILED_PRECONDITION and error.reason != Reason.PARTITION_PAUSED
+                )
+                if error.code is not StatusCode.UNAVAILABLE and not (has_moved and stream is not None):
                     raise
                 cut_off = cut_off or error.may_have_run
                 last = error
@@ -219,8 +228,13 @@ class RpcRouter:
                     text = f"no server answered in {timeout:g} s"
                     last = DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text)
                 raise last from None
+            else:
+                if method == "FetchMetadata":
+                    self._metadata_source = connection
+                return response
             if not await retries.wait():
                 raise last
+            left = retries.left
 
     # Metadata.
 
@@ -306,17 +320,15 @@ class RpcRouter:
         Here and below, `partition` may be a key of a keyed stream. Raises NotFoundError and RpcError.
         """
         info = self.streams.peek(stream)
-        if isinstance(partition, bytes):
-            info = info or await self.stream(stream, timeout)
-            partition = partition_of_key(partition, len(info.partitions))
-        if info is None or partition not in info.partitions:  # the partition may have been added since
+        if info is None or _number_of(partition, info) not in info.partitions:  # it may have been added since
             if info is not None:
                 self.forget(stream)
             info = await self.stream(stream, timeout)
-        if partition not in info.partitions:
-            text = f"stream {stream!r} has no partition {partition}"
+        number = _number_of(partition, info)
+        if number not in info.partitions:
+            text = f"stream {stream!r} has no partition {number}"
             raise NotFoundError.of(Reason.PARTITION_NOT_FOUND, text)
-        return info.partitions[partition]
+        return info.partitions[number]
 
     # Calls for one server.
 
@@ -329,7 +341,7 @@ class RpcRouter:
         if broker is None:
             self._distrust_metadata()
             raise UnavailableError.of(Reason.UNAVAILABLE, f"server {server!r} is not known")
-        address = self._current_address() if len(self._brokers) == 1 else broker.address
+        address = self._address_of(broker)
         if self._can_relay(address):
             if (direct := await self.relays.direct(address, lasting=lasting)) is not None:
                 return direct
@@ -348,6 +360,16 @@ class RpcRouter:
                 "address: set `host` and `port` in its configuration",
                 may_have_run=error.may_have_run,
             ) from error
+
+    def _address_of(self, broker: Broker) -> str:
+        return self._current_address() if len(self._brokers) == 1 else broker.address
+
+    def _leader_if_open(self, stream: str, partition: int | bytes) -> GrpcClientConnection | None:
+        """Return the connection of `leader` if it is known, direct and already open, and otherwise None."""
+        info = self.streams.peek(stream)
+        found = info and info.partitions.get(_number_of(partition, info))
+        broker = found and self._brokers.get(found.leader)
+        return self._pool.get_if_open(self._address_of(broker)) if broker else None
 
     def _can_relay(self, address: str) -> bool:
         """Return whether calls can be relayed through another server if `address` is unreachable.
@@ -398,16 +420,11 @@ class RpcRouter:
 
         Raises NotFoundError for an unknown partition, and otherwise the RpcError of the last attempt.
         """
+        return await self._call(method, request, stream, partition, timeout, metadata)
 
-        async def attempt(left: float, retries: int) -> bytes:
-            try:
-                connection = await self.leader(stream, partition)
-                return await connection.unary(method, request, left, metadata, retries=retries)
-            except LiftbridgeError as error:
-                self.forget_after(error, stream)
-                raise
 
-        return await self._retry(attempt, timeout, (StatusCode.UNAVAILABLE, StatusCode.FAILED_PRECONDITION))
+def _number_of(partition: int | bytes, stream: StreamInfo) -> int:
+    return partition_of_key(partition, len(stream.partitions)) if isinstance(partition, bytes) else partition
 
 
 @asynccontextmanager

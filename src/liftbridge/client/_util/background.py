@@ -23,7 +23,7 @@ import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import anyio
 import anyio.abc
@@ -197,6 +197,12 @@ def current_clock() -> Callable[[], float]:
     import asyncio
 
     return asyncio.get_running_loop().time
+
+
+def current_event_class() -> Callable[[], anyio.Event]:
+    """Return a faster equivalent of `anyio.Event`, for events that are awaited only before they are set."""
+    library: Any = sys.modules[sniffio.current_async_library()]
+    return cast("Callable[[], anyio.Event]", library.Event)
 
 
 async def call_when_readable(watched: socket.socket, callback: Callable[[], None]) -> None:
