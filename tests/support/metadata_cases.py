@@ -181,6 +181,8 @@ registers = st.builds(
     st.integers(0, 2**32 - 1),
     st.sampled_from(ShutdownKind),
     returns=st.booleans(),
+    machine=st.sampled_from(["", "m1", "m2"]),
+    unfit=st.booleans(),
 )
 of_brokers = (
     registers

@@ -77,6 +77,9 @@ def problems_of(found: ClusterStatus, *, past: bool = True) -> list[str]:
     stuck = {each.stream for each in found.troubled if any(map(_is_mirror_problem, each.problems))}
     if stuck and past:
         words.append(f"{counted(len(stuck), 'mirror')} {'does' if len(stuck) == 1 else 'do'} not copy")
+    # The other risks follow from the number of replicas, zones or machines, which may be intended.
+    if past:
+        words += [risk.reason for risk in found.risks if risk.cause == "zone_shared"]
     return words
 
 

@@ -9,6 +9,7 @@ from liftbridge.client._cluster.cluster import (
     ElectedLeader,
     Move,
     PartitionStatus,
+    PlacementRisk,
     ReachedQuota,
 )
 from liftbridge.client._cluster.erasures import Erasure, PendingErasure
@@ -103,6 +104,7 @@ __all__ = [
     "BrokerState",
     "PartitionContents",
     "PartitionStatus",
+    "PlacementRisk",
     "Problem",
     "StreamDescription",
     "StreamSettings",

@@ -116,6 +116,7 @@ def _of_status(status: ClusterStatus) -> Iterator[HealthFinding]:
         )
     yield from _problems_of_servers(status)
     yield from _partitions(status, explained=bool(explained))
+    yield from _risks(status)
     yield from _notices(status)
     yield from _quotas(status)
     yield from _operations_in_progress(status)
@@ -249,6 +250,18 @@ def _sentence(text: str) -> str:
     """Capitalise a server's message and end it with a full stop."""
     text = text.strip()
     return text if not text else text[0].upper() + text[1:] + ("" if text[-1] in ".!?" else ".")
+
+
+def _risks(status: ClusterStatus) -> Iterator[HealthFinding]:
+    """Yield what would not survive the loss of a zone or machine."""
+    for risk in status.risks:
+        yield HealthFinding(
+            f"risk:{risk.cause}",
+            "warn" if risk.cause == "zone_shared" else "note",
+            _sentence(risk.reason).rstrip("."),
+            advice=_sentence(risk.advice).replace("`", ""),
+            partitions=risk.partitions[:_MAX_NAMED_PARTITIONS],
+        )
 
 
 def _notices(status: ClusterStatus) -> Iterator[HealthFinding]:

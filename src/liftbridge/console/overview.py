@@ -126,6 +126,7 @@ def _server_document(broker: BrokerStatus) -> dict[str, object]:
         "id": broker.id,
         "address": ", ".join(broker.addresses),
         "rack": broker.rack or None,
+        "machine": broker.machine or None,
         "state": "silent" if _is_silent(broker) else broker.state.value,
         "controller": broker.controller,
         "votes": broker.votes,

@@ -43,7 +43,7 @@ class Problem(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., advice: _Optional[str] = ..., stores: bool = ..., reads: bool = ..., since: _Optional[int] = ..., broker: _Optional[str] = ..., peer: _Optional[str] = ...) -> None: ...
 
 class BrokerStatus(_message.Message):
-    __slots__ = ("id", "addresses", "rack", "state", "epoch", "replicas", "leaders", "votes", "controller", "feature_level", "hindrance", "problems", "stored_bytes", "checked_bytes", "version", "notices", "quotas")
+    __slots__ = ("id", "addresses", "rack", "state", "epoch", "replicas", "leaders", "votes", "controller", "feature_level", "hindrance", "problems", "stored_bytes", "checked_bytes", "version", "notices", "machine", "quotas")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -60,6 +60,7 @@ class BrokerStatus(_message.Message):
     CHECKED_BYTES_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
+    MACHINE_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     id: str
     addresses: _containers.RepeatedScalarFieldContainer[str]
@@ -77,8 +78,9 @@ class BrokerStatus(_message.Message):
     checked_bytes: int
     version: str
     notices: _containers.RepeatedScalarFieldContainer[str]
+    machine: str
     quotas: _containers.RepeatedCompositeFieldContainer[ReachedQuota]
-    def __init__(self, id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., replicas: _Optional[int] = ..., leaders: _Optional[int] = ..., votes: bool = ..., controller: bool = ..., feature_level: _Optional[int] = ..., hindrance: _Optional[str] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., replicas: _Optional[int] = ..., leaders: _Optional[int] = ..., votes: bool = ..., controller: bool = ..., feature_level: _Optional[int] = ..., hindrance: _Optional[str] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., machine: _Optional[str] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
 
 class ReachedQuota(_message.Message):
     __slots__ = ("quota", "limit", "client", "stream", "from_nats")
@@ -118,8 +120,27 @@ class PartitionStatus(_message.Message):
     problems: _containers.RepeatedCompositeFieldContainer[Problem]
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., leader: _Optional[str] = ..., replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., eligible: _Optional[_Iterable[str]] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., min_isr: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ...) -> None: ...
 
+class PlacementRisk(_message.Message):
+    __slots__ = ("cause", "reason", "advice", "partitions")
+    class Partition(_message.Message):
+        __slots__ = ("stream", "partition")
+        STREAM_FIELD_NUMBER: _ClassVar[int]
+        PARTITION_FIELD_NUMBER: _ClassVar[int]
+        stream: str
+        partition: int
+        def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ...) -> None: ...
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    ADVICE_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    cause: str
+    reason: str
+    advice: str
+    partitions: _containers.RepeatedCompositeFieldContainer[PlacementRisk.Partition]
+    def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., advice: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PlacementRisk.Partition, _Mapping]]] = ...) -> None: ...
+
 class StatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "controller", "brokers", "streams", "partitions", "offline", "under_min_isr", "under_replicated", "moving", "troubled", "feature_level", "rebalancing", "failing", "upgrade")
+    __slots__ = ("cluster_id", "controller", "brokers", "streams", "partitions", "offline", "under_min_isr", "under_replicated", "moving", "troubled", "feature_level", "rebalancing", "failing", "risks", "upgrade")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     CONTROLLER_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
@@ -133,6 +154,7 @@ class StatusResponse(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     REBALANCING_FIELD_NUMBER: _ClassVar[int]
     FAILING_FIELD_NUMBER: _ClassVar[int]
+    RISKS_FIELD_NUMBER: _ClassVar[int]
     UPGRADE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     controller: str
@@ -147,8 +169,9 @@ class StatusResponse(_message.Message):
     feature_level: int
     rebalancing: bool
     failing: int
+    risks: _containers.RepeatedCompositeFieldContainer[PlacementRisk]
     upgrade: UpgradeStatus
-    def __init__(self, cluster_id: _Optional[str] = ..., controller: _Optional[str] = ..., brokers: _Optional[_Iterable[_Union[BrokerStatus, _Mapping]]] = ..., streams: _Optional[int] = ..., partitions: _Optional[int] = ..., offline: _Optional[int] = ..., under_min_isr: _Optional[int] = ..., under_replicated: _Optional[int] = ..., moving: _Optional[int] = ..., troubled: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., feature_level: _Optional[int] = ..., rebalancing: bool = ..., failing: _Optional[int] = ..., upgrade: _Optional[_Union[UpgradeStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., controller: _Optional[str] = ..., brokers: _Optional[_Iterable[_Union[BrokerStatus, _Mapping]]] = ..., streams: _Optional[int] = ..., partitions: _Optional[int] = ..., offline: _Optional[int] = ..., under_min_isr: _Optional[int] = ..., under_replicated: _Optional[int] = ..., moving: _Optional[int] = ..., troubled: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., feature_level: _Optional[int] = ..., rebalancing: bool = ..., failing: _Optional[int] = ..., risks: _Optional[_Iterable[_Union[PlacementRisk, _Mapping]]] = ..., upgrade: _Optional[_Union[UpgradeStatus, _Mapping]] = ...) -> None: ...
 
 class UpgradeStatus(_message.Message):
     __slots__ = ("finished", "feature_level", "rollback_version", "outdated", "held", "finish_time", "disabled")

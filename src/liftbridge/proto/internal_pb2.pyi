@@ -445,26 +445,30 @@ class LeaderWish(_message.Message):
     def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class RegisterBroker(_message.Message):
-    __slots__ = ("broker", "incarnation", "addresses", "rack", "feature_level", "ended", "node_id", "lost", "returns")
+    __slots__ = ("broker", "incarnation", "addresses", "zone", "feature_level", "ended", "node_id", "lost", "returns", "machine", "unfit")
     BROKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    RACK_FIELD_NUMBER: _ClassVar[int]
+    ZONE_FIELD_NUMBER: _ClassVar[int]
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     RETURNS_FIELD_NUMBER: _ClassVar[int]
+    MACHINE_FIELD_NUMBER: _ClassVar[int]
+    UNFIT_FIELD_NUMBER: _ClassVar[int]
     broker: str
     incarnation: bytes
     addresses: _containers.RepeatedScalarFieldContainer[str]
-    rack: str
+    zone: str
     feature_level: int
     ended: int
     node_id: int
     lost: _containers.RepeatedCompositeFieldContainer[ReplicaId]
     returns: bool
-    def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., node_id: _Optional[int] = ..., lost: _Optional[_Iterable[_Union[ReplicaId, _Mapping]]] = ..., returns: bool = ...) -> None: ...
+    machine: str
+    unfit: bool
+    def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., node_id: _Optional[int] = ..., lost: _Optional[_Iterable[_Union[ReplicaId, _Mapping]]] = ..., returns: bool = ..., machine: _Optional[str] = ..., unfit: bool = ...) -> None: ...
 
 class FenceBroker(_message.Message):
     __slots__ = ("broker", "broker_epoch", "wishes")
@@ -555,30 +559,34 @@ class UpgradeReport(_message.Message):
     def __init__(self, held: bool = ..., format_version: _Optional[int] = ..., remaining_seconds: _Optional[float] = ..., error: _Optional[str] = ...) -> None: ...
 
 class BrokerRecord(_message.Message):
-    __slots__ = ("broker", "incarnation", "broker_epoch", "addresses", "rack", "feature_level", "ended", "state", "node_id", "drained", "removing")
+    __slots__ = ("broker", "incarnation", "broker_epoch", "addresses", "zone", "feature_level", "ended", "state", "node_id", "drained", "removing", "machine", "unfit")
     BROKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    RACK_FIELD_NUMBER: _ClassVar[int]
+    ZONE_FIELD_NUMBER: _ClassVar[int]
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     DRAINED_FIELD_NUMBER: _ClassVar[int]
     REMOVING_FIELD_NUMBER: _ClassVar[int]
+    MACHINE_FIELD_NUMBER: _ClassVar[int]
+    UNFIT_FIELD_NUMBER: _ClassVar[int]
     broker: str
     incarnation: bytes
     broker_epoch: int
     addresses: _containers.RepeatedScalarFieldContainer[str]
-    rack: str
+    zone: str
     feature_level: int
     ended: int
     state: int
     node_id: int
     drained: bool
     removing: bool
-    def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ...) -> None: ...
+    machine: str
+    unfit: bool
+    def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ..., machine: _Optional[str] = ..., unfit: bool = ...) -> None: ...
 
 class PartitionState(_message.Message):
     __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import uuid
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -124,21 +126,17 @@ nodes = st.integers(1, 6)
     st.dictionaries(nodes, st.sampled_from(BrokerState)),
     st.integers(0, 4),
     st.sets(nodes),
+    st.lists(st.tuples(st.sampled_from(["", "a", "b", "c"]), st.sampled_from(["", "x", "y"])), min_size=6),
 )
-def test_membership_changes_converge(voters, learners, states, most, marked):
+def test_membership_changes_converge(voters, learners, states, most, marked, places):
     who = members(voters | {1}, learners - voters - {1})
     registered = brokers(**{f"b{node}": (node, state) for node, state in states.items()})
     registered = {name: replace(each, drained=each.node_id in marked) for name, each in registered.items()}
-    for _ in range(50):
-        possible = changes(who, registered, most, own=1)
-        if not possible:
-            break
-        before = who
-        who = changed(who, possible[0])
-        assert len(before.voters ^ who.voters) <= 1
-        assert 1 in who.voters
-    else:
-        raise AssertionError(f"no end: {who}")
+    placed = zip(registered.items(), places, strict=False)
+    settled(
+        who, {name: replace(each, zone=zone, machine=host) for (name, each), (zone, host) in placed}, most
+    )
+    who = settled(who, registered, most)
     wanted = {node for node, state in states.items() if state is not REMOVED} | {1}
     assert who.voters | who.learners == wanted
     if 1 in marked:
@@ -148,6 +146,63 @@ def test_membership_changes_converge(voters, learners, states, most, marked):
     assert len(who.voters) % 2 == 1 or who.learners - alive
     # At most one waits for a companion.
     assert len(alive - who.voters) <= 1 or (most and len(who.voters) + 2 > most)
+
+
+def in_zones(zones: str, field: str = "zone") -> dict[str, RegisteredBroker]:
+    """Active brokers with the nodes 1, 2 and so on, one for each letter."""
+    found = brokers(**{f"b{node}": (node, ACTIVE) for node in range(1, len(zones) + 1)})
+    return {name: replace(each, **{field: zones[each.node_id - 1]}) for name, each in found.items()}
+
+
+@pytest.mark.parametrize("field", ["zone", "machine"])
+@pytest.mark.parametrize(
+    ("zones", "most", "wanted"),
+    [
+        ("aabbcc", 0, [2, 2, 1]),
+        ("aabbcc", 3, [1, 1, 1]),
+        ("aaabbbccc", 5, [2, 2, 1]),
+        ("aaabc", 0, [1, 1, 1]),  # five voters would give one zone the majority
+        ("aaaabbc", 0, [2, 2, 1]),
+        ("aaabbcc", 0, [3, 2, 2]),
+        ("aaab", 0, [2, 1]),  # nothing survives the loss of either zone
+        ("aaaaa", 0, [5]),
+    ],
+)
+def test_voters_are_spread_as_servers_join(zones, most, wanted, field):
+    who = members([1])
+    for count in range(1, len(zones) + 1):
+        who = settled(who, in_zones(zones[:count], field), most)
+    assert sorted(Counter(zones[node - 1] for node in who.voters).values(), reverse=True) == wanted
+
+
+@given(st.text("abcd", min_size=1, max_size=8), st.sets(st.integers(1, 8)), st.sampled_from([0, 3, 5]))
+def test_majority_survives_the_loss_of_a_zone_whenever_any_voters_would(zones, voters, most):
+    def survives(voters):
+        return 2 * max(Counter(zones[node - 1] for node in voters).values()) < len(voters)
+
+    every = set(range(1, len(zones) + 1))
+    voters = (voters & every) | {1}
+    who = settled(members(voters, every - voters), in_zones(zones), most)
+    assert survives(who.voters) == any(map(survives, itertools.combinations(every, 3)))
+
+
+def test_votes_return_to_a_zone_after_its_outage():
+    up = in_zones("abcabc")
+    down = up | {name: replace(up[name], state=FENCED) for name in ("b3", "b6")}
+    during = settled(members([1, 2, 3], [4, 5, 6]), down, 3)
+    assert during.voters == {1, 2, 4}
+    assert settled(during, up, 3).voters == {1, 2, 3}
+
+
+def settled(who: RaftMembership, registered, most: int) -> RaftMembership:
+    for _ in range(50):
+        possible = changes(who, registered, most, own=1)
+        if not possible:
+            return who
+        before, who = who, changed(who, possible[0])
+        assert len(before.voters ^ who.voters) <= 1
+        assert 1 in who.voters
+    raise AssertionError(f"no end: {who}")
 
 
 def changed(who: RaftMembership, change) -> RaftMembership:

@@ -108,6 +108,8 @@ OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "clustering.host": ("inner", lambda c: c.clustering.host, "inner"),
     "clustering.port": ("19292", lambda c: c.clustering.port, 19292),
     "clustering.rejoin": ("2027", lambda c: c.clustering.rejoin, "2027"),
+    "clustering.zone": ("eu-west-1a", lambda c: c.clustering.zone, "eu-west-1a"),
+    "clustering.machine": ("node7.example", lambda c: c.clustering.machine, "node7.example"),
     "clustering.session.timeout": ("10s", lambda c: c.clustering.session_timeout, 10_000_000_000),
     "clustering.leader.rebalance.enabled": ("false", lambda c: c.clustering.leader_rebalance_enabled, False),
     "clustering.upgrade.finish.delay": ("90s", lambda c: c.clustering.upgrade_finish_delay, 90_000_000_000),

@@ -18,11 +18,11 @@ NAMES = "abcdef"
 
 
 def broker(
-    name: str, rack: str = "", state: BrokerState = BrokerState.ACTIVE, **marks: bool
+    name: str, zone: str = "", state: BrokerState = BrokerState.ACTIVE, **marks: bool
 ) -> RegisteredBroker:
     number = ord(name)
     return RegisteredBroker(
-        name, uuid.UUID(int=number), number, (), rack, 1, ShutdownKind.CLEAN, number, state, **marks
+        name, uuid.UUID(int=number), number, (), zone, 1, ShutdownKind.CLEAN, number, state, **marks
     )
 
 
@@ -86,7 +86,7 @@ def test_stream_on_one_broker_is_spread_by_exchanges():
         assert set(held([each]).values()) == {1}
 
 
-def test_different_racks_take_precedence_over_even_load():
+def test_different_zones_take_precedence_over_even_load():
     brokers = [broker("a", "east"), broker("b", "east"), broker("c", "west")]
     streams = [stream(1, "ab", "ba", "ab", "ba")]
     after = carried_out(streams, plan(streams, brokers))
@@ -130,14 +130,14 @@ def test_rebalance_moves_as_few_partitions_as_possible():
 
 replicas = st.lists(st.sampled_from(NAMES[:5]), min_size=1, max_size=3, unique=True).map("".join)
 layouts = st.lists(st.lists(replicas, min_size=1, max_size=6), min_size=1, max_size=5)
-racks = st.lists(st.sampled_from(["", "", "east", "west"]), min_size=6, max_size=6)
+zones = st.lists(st.sampled_from(["", "", "east", "west"]), min_size=6, max_size=6)
 
 
 @settings(max_examples=60, deadline=None)  # each carries out a whole plan
-@given(layouts, racks, st.integers(1, 4), st.sets(st.sampled_from(NAMES), max_size=2))
-def test_plan_executed_in_steps_converges_to_an_equal_result(layout, racks, lot, going):
+@given(layouts, zones, st.integers(1, 4), st.sets(st.sampled_from(NAMES), max_size=2))
+def test_plan_executed_in_steps_converges_to_an_equal_result(layout, zones, lot, going):
     """The plan is computed again after each step, until it is empty."""
-    brokers = [broker(name, rack, removing=name in going) for name, rack in zip(NAMES, racks, strict=True)]
+    brokers = [broker(name, zone, removing=name in going) for name, zone in zip(NAMES, zones, strict=True)]
     streams = [stream(number, *held) for number, held in enumerate(layout)]
     whole = carried_out(streams, plan(streams, brokers))
     now, costs = streams, 0
@@ -159,6 +159,6 @@ def test_plan_executed_in_steps_converges_to_an_equal_result(layout, racks, lot,
                 assert going.isdisjoint(is_.replicas)
                 first, *others = (preferred(end)[name] for name in is_.replicas)
                 assert all(first - other < 2 for other in others)
-        if len({rack for rack in racks if rack}) == 0:
+        if len({zone for zone in zones if zone}) == 0:
             rest = "".join(sorted(set(NAMES) - going))
             assert spans(held(end), rest) <= 1

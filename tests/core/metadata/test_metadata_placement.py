@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement, place
+from liftbridge.core.metadata.topology import Topology
 
 broker_loads = st.lists(
     st.builds(BrokerLoad, st.text(min_size=1, max_size=3), st.integers(0, 50), st.integers(0, 50)),
@@ -19,7 +20,7 @@ broker_loads = st.lists(
 
 def test_partitions_of_one_request_go_to_different_brokers():
     idle = [BrokerLoad(broker, 0, 0) for broker in ("c", "a", "b")]
-    assert place(3, 1, idle) == (
+    assert place(3, 1, idle, Topology()) == (
         ReplicaPlacement(("a",), "a"),
         ReplicaPlacement(("b",), "b"),
         ReplicaPlacement(("c",), "c"),
@@ -28,13 +29,13 @@ def test_partitions_of_one_request_go_to_different_brokers():
 
 def test_least_loaded_brokers_get_new_partitions():
     loads = [BrokerLoad("a", 5, 0), BrokerLoad("b", 1, 4), BrokerLoad("c", 2, 3)]
-    assert place(1, 2, loads) == (ReplicaPlacement(("c", "b"), "c"),)
+    assert place(1, 2, loads, Topology()) == (ReplicaPlacement(("c", "b"), "c"),)
 
 
 @given(broker_loads, st.integers(1, 40), st.data())
 def test_placement_is_valid_and_balanced(loads, partitions, data):
     factor = data.draw(st.integers(1, len(loads)))
-    placements = place(partitions, factor, loads)
+    placements = place(partitions, factor, loads, Topology())
 
     assert len(placements) == partitions
     known = {load.broker for load in loads}
@@ -54,5 +55,7 @@ def test_placement_is_valid_and_balanced(loads, partitions, data):
 def test_placement_does_not_depend_on_the_order_of_brokers(loads, partitions, random):
     shuffled = list(loads)
     random.shuffle(shuffled)
-    assert place(partitions, 1, loads) == place(partitions, 1, shuffled)
-    assert place(partitions, len(loads), loads) == place(partitions, len(loads), shuffled)
+    assert place(partitions, 1, loads, Topology()) == place(partitions, 1, shuffled, Topology())
+    assert place(partitions, len(loads), loads, Topology()) == place(
+        partitions, len(loads), shuffled, Topology()
+    )

@@ -47,10 +47,10 @@ STREAM = uuid.UUID(int=1)
 class Cluster:
     """A state with brokers a, b, c, ... and one partition on a, b and c, led by a."""
 
-    def __init__(self, brokers: str = "abc", *, partitions: int = 1, racks=None, **guarantees) -> None:
+    def __init__(self, brokers: str = "abc", *, partitions: int = 1, zones=None, **guarantees) -> None:
         self.state = ClusterState()
         for name in brokers:
-            self.register(name, rack=(racks or {}).get(name, ""))
+            self.register(name, zone=(zones or {}).get(name, ""))
             self.unfence(name)
         placed = (ReplicaPlacement(("a", "b", "c"), "a"),) * partitions
         self.apply(create(partitions=placed, guarantees=DurabilitySettings(**guarantees)))
@@ -247,7 +247,7 @@ def test_broker_operation_takes_linear_time():
 
 
 def test_equal_replica_in_another_rack_is_elected():
-    cluster = Cluster(racks={"a": "east", "b": "east", "c": "west"})
+    cluster = Cluster(zones={"a": "east", "b": "east", "c": "west"})
     cluster.fence("a")
     assert cluster.partition.leader == "c"
 

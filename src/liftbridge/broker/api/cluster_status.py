@@ -24,6 +24,7 @@ from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, first_release_with, replicates_paused
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.partition_problems import PartitionProblem, with_problems
+from liftbridge.core.metadata.placement_risks import placement_risks
 from liftbridge.core.metadata.removal import hindrance
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
@@ -87,7 +88,8 @@ async def describe_cluster(
         entry = response.brokers.add(
             id=broker.id,
             addresses=broker.addresses,
-            rack=broker.rack,
+            rack=broker.zone,
+            machine=broker.machine,
             state=_state_of(broker),
             epoch=broker.epoch,
             replicas=held[broker.id],
@@ -118,7 +120,18 @@ async def describe_cluster(
                 broker=controller.broker,
             )
     _describe_problems(response, state, health, controller.broker)
+    _describe_risks(response, state, brokers)
     return response
+
+
+def _describe_risks(
+    response: cluster_pb2.StatusResponse, state: ClusterState, brokers: list[RegisteredBroker]
+) -> None:
+    voters = [each.id for each in response.brokers if each.votes]
+    for risk in placement_risks(state.streams.values(), brokers, voters):
+        entry = response.risks.add(cause=risk.cause, reason=risk.reason, advice=risk.advice)
+        for stream, partition in risk.partitions[:MAX_LISTED]:
+            entry.partitions.add(stream=stream, partition=partition)
 
 
 def _version_of(broker: RegisteredBroker, health: cluster_pb2.BrokerHealth | None) -> str:

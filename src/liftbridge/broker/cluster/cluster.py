@@ -52,6 +52,7 @@ from liftbridge.broker.cluster.sessions import (
 from liftbridge.broker.config.partition_settings import stored_defaults
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.datadir.boot_marker import boot_id
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
@@ -335,6 +336,7 @@ class ClusterMembershipManager:
         roles: LocalPartitionCallbacks,
         *,
         power_lost: bool,
+        unfit: bool,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Run as a cluster member until cancelled. Reports `started` once other servers can connect.
@@ -342,6 +344,7 @@ class ClusterMembershipManager:
         Arguments:
             roles: the callbacks that inspect and move this broker's partitions.
             power_lost: whether the machine may have lost power or rebooted since the last run.
+            unfit: whether it is already known that this server cannot store messages.
         """
         controller = self.controller
         await self._refuse_duplicate()
@@ -350,16 +353,23 @@ class ClusterMembershipManager:
         ended = (
             ShutdownKind.LOST if self.refill else ShutdownKind.UNCLEAN if power_lost else ShutdownKind.CLEAN
         )
+        # Containers on one host share its boot id, and clones of a virtual machine do not. The host name and
+        # /etc/machine-id have it the other way round.
+        machine = self._config.clustering.machine or (await trio.to_thread.run_sync(boot_id))[:8]
         record = RegisterBrokerOperation(
             controller.broker,
             self._incarnation,
             addresses=self._addresses.published,
+            zone=self._config.clustering.zone or "",
+            machine=machine,
             feature_level=FEATURE_LEVEL,
             ended=ended,
             node_id=controller.consensus.core.node_id,
             lost=self._lost(roles.positions),
         )
-        registration = self._registration = BrokerRegistrationTask(controller, record)
+        registration = self._registration = BrokerRegistrationTask(
+            controller, record, lambda: self.sessions.declines
+        )
         sessions = self._sessions = BrokerSessionManager(
             controller,
             registration,
@@ -369,6 +379,7 @@ class ClusterMembershipManager:
             timeouts=self.timeouts,
             rebalance_leaders=self._config.clustering.leader_rebalance_enabled,
         )
+        sessions.declines = unfit
         max_voters = self._config.clustering.raft_max_quorum_size
         membership = RaftMembershipManager(controller.consensus, controller.state, max_voters)
         self.requests.serve(PROPOSE, controller.answer_propose)

@@ -8,6 +8,10 @@ The number of voters is kept odd. One more voter would not let the cluster survi
 two voters the loss of either would block all changes. Learners are therefore promoted in pairs, and when a
 removal leaves an even number, one more voter is demoted.
 
+Voters are spread over zones and machines like replicas (`core/metadata/topology.py`): a learner takes the
+vote of a broker that is closer to the other voters. If one zone has so many brokers that it would hold the
+majority, there are fewer voters.
+
 A broker that an operator drains or removes should not be the controller. It transfers the leadership to
 another broker, if there is one, and its vote to a learner.
 
@@ -32,6 +36,7 @@ from liftbridge.broker.metadata.raft_node import MembershipChangeError, NotRaftL
 from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.topology import Topology
 from liftbridge.core.raft import MembershipRefusal, NodeId, RaftMembership, RaftStateMachine
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -102,11 +107,14 @@ def _vote_changes(
     members: RaftMembership, present: Mapping[NodeId, RegisteredBroker], max_voters: int, own: NodeId
 ) -> Sequence[Change]:
     """Return the promotions or demotions that would make the voter count odd, in order of preference."""
-    count, limit = len(members.voters), max_voters - 1 + max_voters % 2 if max_voters else math.inf
+    topology = Topology(present.values())
+    voters = [present[node].id for node in sorted(members.voters & present.keys())]
+    count, limit = len(members.voters), _voter_limit(topology, len({own, *present}), max_voters)
     marked = {node for node, broker in present.items() if broker.marked}
+    crowding = {node: topology.crowding(broker.id, voters) for node, broker in present.items()}
     waiting = sorted(
         (node for node in members.learners & present.keys() if present[node].alive),
-        key=lambda node: (node in marked, node),
+        key=lambda node: (node in marked, crowding[node], node),
     )
     others = sorted(members.voters - {own})
     dead = [node for node in others if not present[node].alive]
@@ -123,17 +131,32 @@ def _vote_changes(
         active = 1 + sum(present[node].state is BrokerState.ACTIVE for node in others)
         if 2 * active <= count:
             return []
-        if (waiting and count == limit) or 2 * len(leaving.union(dead)) > count:
+        if dead and ((waiting and count == limit) or 2 * len(leaving.union(dead)) > count):
             return [DemoteVoterAction(node) for node in dead]
-        return []
+        # Promote a learner that is further apart than a voter. The next change demotes that voter.
+        serving = {present[node].id: node for node in waiting if present[node].serves}
+        move = topology.move_apart(voters, serving) if active == count else None
+        return [PromoteLearnerAction(serving[move[1]])] if move else []
     if waiting and count < limit:
         return [PromoteLearnerAction(node) for node in waiting]
     spare = dead + [node for node in others if node in marked and node not in dead]
     # The voter count is even or too high. Demote a healthy voter only as a last resort: not if this leader is
     # about to leave, nor (within the limit) if an inactive learner may yet be promoted.
     if not spare and own not in marked and (count > limit or not members.learners):
-        spare = others[::-1]
+        spare = sorted(others, key=lambda node: (crowding[node], node), reverse=True)
     return [DemoteVoterAction(node) for node in spare]
+
+
+def _voter_limit(topology: Topology, brokers: int, max_voters: int) -> float:
+    """Return the odd number of voters that must not be exceeded.
+
+    That is the configured one, unless only fewer voters can survive the loss of a zone or else of a machine.
+    """
+    configured = max_voters - 1 + max_voters % 2 if max_voters else math.inf
+    counts = [count for count in range(1, brokers + 1, 2) if count <= configured]
+    levels = topology.zones, topology.machines
+    best = max(counts, key=lambda count: ([each.can_spread(count, count // 2) for each in levels], count))
+    return configured if best == counts[-1] else best
 
 
 def successors(brokers: Iterable[RegisteredBroker]) -> Sequence[NodeId]:

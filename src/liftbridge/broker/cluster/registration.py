@@ -3,7 +3,8 @@
 A registration identifies the process, states how the previous one ended, and lists the broker's addresses.
 The index of its log entry is the broker epoch, which distinguishes this process from earlier ones. The record
 can be lost when a cluster is restored from a copy, or when another process registers under the same id. The
-broker then registers again.
+broker then registers again. It also repeats its registration, which keeps the epoch, when the record has the
+wrong machine or fitness.
 
 Invariant: the record belongs to this process, or `epoch` is None. Without an epoch, the broker neither leads
 nor follows partitions.
@@ -16,6 +17,7 @@ directory or replaced metadata.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
 
 import trio
@@ -23,6 +25,7 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
+from liftbridge.core.metadata.features import TOPOLOGY_LEVEL
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
@@ -36,16 +39,19 @@ POLL_INTERVAL = 0.5
 
 
 class BrokerRegistrationTask:
-    """Registers this broker with `record`. Call `run`.
+    """Registers this broker with `record`, and with the fitness that `is_unfit` returns. Call `run`.
 
     Attributes:
         refusal: why this broker can never register, and the remedy. Empty while that is not known.
         hindrance: why it is not registered yet. Empty when it is.
     """
 
-    def __init__(self, controller: MetadataController, record: RegisterBrokerOperation) -> None:
+    def __init__(
+        self, controller: MetadataController, record: RegisterBrokerOperation, is_unfit: Callable[[], bool]
+    ) -> None:
         self._controller = controller
         self._record = record
+        self._is_unfit = is_unfit
         self.refusal = self.hindrance = ""
 
     @property
@@ -56,13 +62,22 @@ class BrokerRegistrationTask:
             return None
         return record.epoch
 
+    def _is_due(self) -> bool:
+        """Whether this process has no record, or one that is out of date."""
+        if self.epoch is None:
+            return True
+        state = self._controller.state
+        record = state.brokers[self._record.broker]
+        is_current = (record.machine, record.unfit) == (self._record.machine, self._is_unfit())
+        return state.in_effect(TOPOLOGY_LEVEL) and not is_current
+
     async def run(self) -> None:
         """Keep this broker registered until cancelled."""
         backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
-            if self.epoch is None:
+            if self._is_due():
                 try:
-                    await self._controller.register(self._record)
+                    await self._controller.register(replace(self._record, unfit=self._is_unfit()))
                 except MetadataError as error:
                     if error.code is Reason.FAILED_PRECONDITION:
                         if self._record.ended is ShutdownKind.LOST and not self._record.returns:

@@ -67,7 +67,8 @@ class MetadataService(BaseServerService):
 
     async def join(self, partitions: LocalPartitionCallbacks, storage: StorageService) -> None:
         """Start participating in the cluster. Returns when the other servers can connect to this one."""
-        await self.tasks.start(partial(self.cluster.run, partitions, power_lost=storage.power_lost))
+        run = partial(self.cluster.run, partitions, power_lost=storage.power_lost, unfit=storage.space.low)
+        await self.tasks.start(run)
         self.tasks.start_soon(self._nats_paths.run)
         self.tasks.start_soon(self._run_upgrade)
 

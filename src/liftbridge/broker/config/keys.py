@@ -152,6 +152,11 @@ class ClusteringConfig:
         cast("ConfigValueParser[str]", values.name(DEFAULT_NAMESPACE)), DEFAULT_NAMESPACE
     )
     """Separates clusters that share a NATS system. Allows the same characters as a server id."""
+    zone: str | None = _option(values.text(), None)
+    """† The availability zone or rack of this server. Replicas and Raft voters are spread over the zones."""
+    machine: str | None = _option(values.text(), None)
+    """† The name of this server's machine. Within a zone, replicas and Raft voters are spread over the
+    machines. By default, servers that run on the same kernel count as one machine."""
     host: str | None = _option(values.host_name(), None)
     """† This server's host for connections from other servers. They try it before the client address."""
     port: int = _option(values.integer(0, 65535), 0)

@@ -87,6 +87,7 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.placement import ReplicaPlacement, place
 from liftbridge.core.metadata.state import ClusterState, Outcome, SnapshotError
+from liftbridge.core.metadata.topology import Topology
 from liftbridge.core.metadata.validation import (
     check_create_stream,
     check_delete_stream,
@@ -635,10 +636,9 @@ class MetadataController:
         down = self.planned_brokers - len(brokers)
         replicas = resolve_replication_factor(replication_factor, len(brokers), marked, down)
         # A broker that has just died stays active until its session expires.
-        reached = [broker for broker in brokers if broker == self.broker or self._reaches(broker)]
-        if len(reached) >= replicas:
-            brokers = reached
-        return place(partitions, replicas, [state.load(broker) for broker in brokers])
+        unreachable = [broker for broker in brokers if broker != self.broker and not self._reaches(broker)]
+        topology = Topology(state.brokers.values(), unreachable)
+        return place(partitions, replicas, [state.load(broker) for broker in brokers], topology)
 
     @property
     def serving_brokers(self) -> Sequence[str]:

@@ -58,8 +58,8 @@ OUTCOME_UNKNOWN_TEXT = (
 
 P = ParamSpec("P")
 
-# The operations that are safe to retry. A repeated RegisterBrokerOperation from the same process has no
-# effect.
+# The operations that are safe to retry. A repeated RegisterBrokerOperation from the same process keeps
+# its broker epoch.
 _REPEATABLE = (
     CreateStreamOperation,
     DeleteStreamOperation,

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL = 0.5
 """Seconds between two checks of an operation in progress."""
+MAX_NAMED_PARTITIONS = 10
+"""How many partitions the line about a risk names. `--json` has more."""
 
 
 @contextmanager
@@ -71,7 +73,7 @@ async def brokers(options: argparse.Namespace, client: lc.Client, output: Comman
         )
         for broker in found
     ]
-    headings = ("SERVER", "ADDRESS", "RACK", "STATE", "PARTITIONS", "LEADS", "METADATA", "LEVEL")
+    headings = ("SERVER", "ADDRESS", "ZONE", "STATE", "PARTITIONS", "LEADS", "METADATA", "LEVEL")
     output.table(headings, rows)
 
 
@@ -80,6 +82,7 @@ def _broker_document(broker: BrokerStatus) -> dict[str, object]:
         "broker": broker.id,
         "addresses": list(broker.addresses),
         "rack": broker.rack,
+        "machine": broker.machine or None,
         "state": broker.state.value,
         "epoch": broker.epoch,
         "replicas": broker.replicas,
@@ -190,7 +193,7 @@ def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> 
         output.line(f"The check of the stored messages is at {100 * checked // stored}%.")
     for text in _problems_of_servers(found):
         output.line(text)
-    for text in (*_operations_in_progress(found), *_versions(found)):
+    for text in (*_risks(found), *_operations_in_progress(found), *_versions(found)):
         output.line(text)
     if found.troubled:
         output.line("")
@@ -220,6 +223,15 @@ def _problems_of_servers(found: ClusterStatus) -> Iterator[str]:
             saying.setdefault(notice, []).append(broker.id)
     for text, servers in saying.items():
         yield f"{listed(servers)}: {plain(text)}."
+
+
+def _risks(found: ClusterStatus) -> Iterator[str]:
+    """Yield a line for each reason why the cluster would not survive the loss of a zone or machine."""
+    for risk in found.risks:
+        names = [f"{stream}/{partition}" for stream, partition in risk.partitions[:MAX_NAMED_PARTITIONS]]
+        names += ["others"] if len(risk.partitions) > len(names) else []
+        named = f" ({listed(names)})" if names else ""
+        yield f"At risk: {plain(risk.reason)}{named}; {plain(risk.advice)}."
 
 
 def _states(partition: PartitionStatus) -> Iterator[str]:
@@ -267,6 +279,7 @@ def _status_document(found: ClusterStatus, *, healthy: bool) -> dict[str, object
         "rebalancing": found.rebalancing,
         "feature_level": found.feature_level,
         "upgrade": None if found.upgrade is None else upgrade_document(found.upgrade),
+        "risks": [asdict(risk) for risk in found.risks],
         "troubled": [
             {
                 "stream": partition.stream,

@@ -81,7 +81,7 @@ class BrokerStatus:
     id: str
     addresses: tuple[str, ...]
     rack: str
-    """The server's rack, or empty if none is configured."""
+    """The server's zone (`clustering.zone`), or empty if none is configured."""
     state: BrokerState
     epoch: int
     """The epoch of the server's registration, which changes with each start."""
@@ -108,6 +108,8 @@ class BrokerStatus:
     """Harmless mistakes in the server's configuration files, such as policy rules that never apply."""
     quotas: tuple[ReachedQuota, ...] = ()
     """The clients and streams that exceeded a quota in the last ten seconds, at most 20 of each kind."""
+    machine: str = ""
+    """The same for all servers on one machine; empty if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +148,18 @@ class PartitionStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class PlacementRisk:
+    """A reason why the cluster would not survive the loss of one zone or machine."""
+
+    cause: str
+    """A machine-readable name, such as `zone_shared`. Later versions may add names."""
+    reason: str
+    advice: str
+    partitions: tuple[tuple[str, int], ...]
+    """Up to 1000 affected partitions, as pairs of stream and partition id."""
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterStatus:
     """The servers, the controller, and the partitions that have problems."""
 
@@ -172,6 +186,8 @@ class ClusterStatus:
     """The number of partitions whose leader cannot store or read messages."""
     upgrade: UpgradeStatus | None = None
     """The upgrade status, or None if the responding server is too old to know about the upgrade."""
+    risks: tuple[PlacementRisk, ...] = ()
+    """What would not survive the loss of one zone or machine."""
 
     def broker(self, server: str) -> BrokerStatus | None:
         """Return the server with this id, or None if the cluster has none."""
@@ -265,7 +281,7 @@ class Cluster(
     async def rebalance(
         self, *, dry_run: bool = False, end: bool = False, timeout: float | None = None
     ) -> tuple[Move, ...]:
-        """Spread replicas and leaderships evenly over the servers.
+        """Spread replicas over zones and machines, and replicas and leaderships evenly over the servers.
 
         Args:
             dry_run: Only return the plan.
@@ -375,7 +391,13 @@ def _status_of(found: Any) -> ClusterStatus:
     upgrade = upgrade_status_of(found.upgrade) if found.HasField("upgrade") else None
     if upgrade and upgrade.finished and any(b.feature_level > upgrade.feature_level for b in found.brokers):
         upgrade = None  # the responding server means the upgrade to its own release
-    return dataclass_of(ClusterStatus, found, brokers=brokers, troubled=troubled, upgrade=upgrade)
+    risks = tuple(
+        dataclass_of(PlacementRisk, risk, partitions=tuple((p.stream, p.partition) for p in risk.partitions))
+        for risk in found.risks
+    )
+    return dataclass_of(
+        ClusterStatus, found, brokers=brokers, troubled=troubled, upgrade=upgrade, risks=risks
+    )
 
 
 def _moves_of(response: Any) -> tuple[Move, ...]:

@@ -26,7 +26,7 @@ function question(asked) {
         text: "Replicas that have already moved are not moved back." };
     case "rebalance":
       return { title: "Spread partitions evenly?", action: "rebalance", given: {}, button: "Rebalance",
-        text: "Replicas and leaderships move until every server has its share. Clients keep working meanwhile.",
+        text: "Replicas move apart over zones and machines, and every server gets its share of replicas and leaderships. Clients keep working meanwhile.",
         plan: (plan) => html`<${Moves} plan=${plan} />` };
     case "stop":
       return { title: "Stop rebalancing?", action: "rebalance", given: { end: true }, button: "Stop", text: "Moves that are in progress continue." };
@@ -46,7 +46,8 @@ function Server({ server, onAsk, several }) {
       <div><dt>On disk</dt><dd>${bytes(server.disk)}</dd></div>
       <div><dt>Checked for damage</dt><dd>${server.stored ? `${Math.floor((100 * server.checked) / server.stored)}%` : "–"}</dd></div>
       <div><dt>Version</dt><dd>${server.version || "–"}</dd></div>
-      ${server.rack && html`<div><dt>Rack</dt><dd>${server.rack}</dd></div>`}
+      ${server.rack && html`<div><dt>Zone</dt><dd>${server.rack}</dd></div>`}
+      ${several && server.machine && html`<div><dt>Machine</dt><dd>${server.machine}</dd></div>`}
     </dl>
     ${server.hindrance && html`<p class="wrong">${server.hindrance}</p>`}
     ${server.problems?.map((each) => html`<p class="wrong" key=${each.text}>${each.text}. ${each.advice}</p>`)}

@@ -7,15 +7,16 @@ simply by planning again.
 The goals, in this order:
 
 1. Replicas leave the brokers that are being removed.
-2. The replicas of a partition are in as many racks as possible. A broker without a rack counts as a rack.
+2. The replicas of a partition are spread over zones, and then over machines (`topology.py`).
 3. Brokers have equally many replicas.
 4. The partitions of one stream are spread over the brokers.
 5. Brokers are the preferred leader of equally many partitions. This moves no data.
 
-A broker that is down or drained gets no new replicas, and keeps its existing ones until it is removed. If a
-partition has a replica on a broker that is down, the partition is moved only in order to remove a broker:
-moving its other replicas would not restore the lost copy, and might never finish. A partition without a
-leader is not moved, because there is no replica to copy from.
+A broker that is down or drained gets no new replicas, and keeps its existing ones until it is removed. An
+unfit broker gets only replicas that must move and that no other can take. If a partition has a replica on a
+broker that is down, the partition is moved only in order to remove a broker: moving its other replicas would
+not restore the lost copy, and might never finish. A partition without a leader is not moved, because there is
+no replica to copy from. A paused partition is moved only for the first two goals.
 
 Invariants:
 - A step improves one goal and worsens no goal of higher priority, so the plan ends.
@@ -33,6 +34,7 @@ from typing import TypeAlias
 
 from liftbridge.core.metadata.brokers import RegisteredBroker
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
+from liftbridge.core.metadata.topology import Load, Topology
 
 # One step of a plan: the new replicas of each partition that it changes, the preferred leader first.
 Step: TypeAlias = Mapping[PartitionKey, tuple[str, ...]]
@@ -51,7 +53,7 @@ class ReplicaPlanner:
     def __init__(self, streams: Iterable[StreamRecord], brokers: Iterable[RegisteredBroker]) -> None:
         brokers = list(brokers)
         self.open = sorted(broker.id for broker in brokers if broker.serves)
-        self._racks = {broker.id: broker.rack or f"broker {broker.id}" for broker in brokers}
+        self._topology = Topology(brokers)
         self._removing = {broker.id for broker in brokers if broker.removing}
         self._keys: list[PartitionKey] = []
         self._numbers: dict[PartitionKey, int] = {}  # each partition's index, filled on first use
@@ -59,6 +61,7 @@ class ReplicaPlanner:
         self._replicas: list[tuple[str, ...]] = []
         # Partitions that are not rebalanced, except to move them off a broker that is being removed.
         self._fixed: set[int] = set()
+        self._paused: set[int] = set()
         # For each partition that is being reassigned, the dead brokers that must be replaced in its target
         # replicas.
         self._lost: dict[int, list[str]] = {}
@@ -71,7 +74,9 @@ class ReplicaPlanner:
         for number, stream in enumerate(streams):
             for partition in stream.partitions:
                 index = len(self._keys)
-                if partition.moving or partition.paused or not dead.isdisjoint(partition.replicas):
+                if partition.paused:
+                    self._paused.add(index)
+                if partition.moving or not dead.isdisjoint(partition.replicas):
                     self._fixed.add(index)
                 if not partition.leader:
                     self._fixed.add(index)
@@ -115,28 +120,25 @@ class ReplicaPlanner:
 
     # -- one partition
 
+    def _load(self, index: int) -> Load:
+        """Return the measure of load by which brokers are compared for a replica of a partition."""
+        return lambda broker: (self._held[broker], self._count(broker, self._stream_of[index]))
+
     def _place_for(self, index: int, instead: str) -> str:
         """Return the best new broker for the partition's replica on broker `instead`, or "" if none fits."""
-        replicas, stream = self._replicas[index], self._stream_of[index]
-        racks = {self._racks.get(broker) for broker in replicas if broker != instead}
-        return min(
-            (broker for broker in self.open if broker not in replicas),
-            key=lambda each: (self._racks[each] in racks, self._held[each], self._count(each, stream), each),
-            default="",
-        )
+        others = [broker for broker in self._replicas[index] if broker != instead]
+        return self._topology.best((each for each in self.open if each != instead), others, self._load(index))
 
     def _replaced(self, index: int, old: str, new: str) -> tuple[str, ...]:
         return tuple(new if broker == old else broker for broker in self._replicas[index])
 
     def _may_move(self, index: int, old: str, new: str) -> bool:
-        """Whether a replica can move to another broker without reducing the partition's rack count."""
-        replicas = self._replicas[index]
-        if new in replicas or index in self._fixed:
+        """Whether a replica can move to another broker without worsening the partition's spread."""
+        replicas, topology = self._replicas[index], self._topology
+        if new in replicas or new in topology.unfit or index in self._fixed or index in self._paused:
             return False
-        if self._racks[old] == self._racks[new]:
-            return True
-        others = {self._racks.get(broker) for broker in replicas if broker != old}
-        return self._racks[new] not in others or self._racks[old] in others
+        others = [broker for broker in replicas if broker != old]
+        return topology.crowding(new, others) <= topology.crowding(old, others)
 
     def _movable(self, stream: int, old: str, new: str) -> int | None:
         """Return a partition of `stream` whose replica on broker `old` can move to `new`, or None."""
@@ -174,7 +176,7 @@ class ReplicaPlanner:
     def steps(self) -> Iterator[Step]:
         """Yield all steps of the rebalance plan in execution order."""
         yield from self.evacuation()
-        yield from self._rack_steps()
+        yield from self.separation(self._keys)
         while step := self._even_out_brokers():
             yield step
         for stream in sorted(set(self._stream_of)):
@@ -194,26 +196,13 @@ class ReplicaPlanner:
                 if place and index not in self._lost and index not in self._leaderless:
                     yield self._take({index: self._replaced(index, going, place)})
 
-    def _rack_steps(self) -> Iterator[Step]:
-        if len(set(self._racks.values())) == len(self._racks):
-            return
-        for index in range(len(self._keys)):
-            while index not in self._fixed and (step := self._move_to_new_rack(index)):
-                yield step
-
-    def _move_to_new_rack(self, index: int) -> Step | None:
-        """If several replicas of a partition share a rack, move one of them to a rack that has none.
-
-        The replica on the most loaded broker is tried first.
-        """
-        replicas = self._replicas[index]
-        racks = Counter(self._racks.get(broker) for broker in replicas)
-        twice = [broker for broker in replicas if racks[self._racks.get(broker)] > 1]
-        for broker in sorted(twice, key=lambda each: (-self._held[each], each)):
-            place = self._place_for(index, broker)
-            if place and self._racks[place] not in racks:
-                return self._take({index: self._replaced(index, broker, place)})
-        return None
+    def separation(self, partitions: Iterable[PartitionKey]) -> Iterator[Step]:
+        """Move apart the replicas of some partitions that share a zone or a machine without need."""
+        for index in map(self._number, partitions):
+            while index not in self._fixed and (
+                move := self._topology.move_apart(self._replicas[index], self.open, self._load(index))
+            ):
+                yield self._take({index: self._replaced(index, *move)})
 
     def _even_out_brokers(self) -> Step | None:
         """Move a replica from a broker to another one that has at least two fewer."""
@@ -293,7 +282,7 @@ class ReplicaPlanner:
         for index, replicas in enumerate(self._replicas):
             if replicas and replicas[0] in places:
                 preferred[replicas[0]] += 1
-                if index not in self._fixed:
+                if index not in self._fixed and index not in self._paused:
                     for other in places.intersection(replicas[1:]):
                         passes[replicas[0], other][index] = None
         while path := self._path(preferred, passes):
@@ -328,7 +317,11 @@ class ReplicaPlanner:
                         path.append(before[path[-1]])
                     return path[::-1]
                 for other in self.open:
-                    if other not in before and passes.get((broker, other)):
+                    if (
+                        other not in before
+                        and other not in self._topology.unfit
+                        and passes.get((broker, other))
+                    ):
                         before[other] = broker
                         waiting.append(other)
         return []

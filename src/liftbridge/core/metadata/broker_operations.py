@@ -38,10 +38,10 @@ class RegisterBrokerOperation:
     removed, unless `returns` is set.
 
     Attributes:
-        incarnation: a UUID that is new each time the broker starts. The operation has no effect if this
-            incarnation is already registered.
+        incarnation: a UUID that is new each time the broker starts. If this incarnation is already
+            registered, the operation updates only `machine` and `unfit`.
         addresses: where other brokers and clients reach the broker.
-        rack: "" for none.
+        zone: its `clustering.zone`, or "" for none.
         feature_level: the highest feature level that the broker supports.
         ended: how the broker last shut down. A replica that may have lost committed messages cannot lead
             until it has caught up. Streams that fsync before they commit lose no committed messages in an
@@ -49,29 +49,36 @@ class RegisterBrokerOperation:
         node_id: its Raft node id; a wiped disk gets a new one.
         lost: (stream UUID, partition id) of the replicas that cannot be read.
         returns: whether a removed broker may register again, as a new Raft node with empty storage.
+        machine: the same for all brokers on one machine, or "" if unknown.
+        unfit: whether it cannot store messages. This and `machine` are ignored until `TOPOLOGY_LEVEL` is in
+            effect.
     """
 
     broker: str
     incarnation: uuid.UUID
     addresses: tuple[str, ...] = ()
-    rack: str = ""
+    zone: str = ""
     feature_level: int = 0
     ended: ShutdownKind = ShutdownKind.UNCLEAN
     node_id: int = 0
     lost: tuple[tuple[uuid.UUID, int], ...] = ()
     returns: bool = False
+    machine: str = ""
+    unfit: bool = False
 
     def encode(self) -> bytes:
         body = internal_pb2.RegisterBroker(
             broker=self.broker,
             incarnation=self.incarnation.bytes,
             addresses=self.addresses,
-            rack=self.rack,
+            zone=self.zone,
             feature_level=self.feature_level,
             ended=self.ended.value,
             node_id=self.node_id,
             lost=_encode_replicas(self.lost),
             returns=self.returns,
+            machine=self.machine,
+            unfit=self.unfit,
         )
         return envelope(internal_pb2.REGISTER_BROKER, body)
 
@@ -266,12 +273,14 @@ def _decode_register(body: bytes) -> RegisterBrokerOperation:
         broker=message.broker,
         incarnation=decode_uuid(message.incarnation, "incarnation of a broker"),
         addresses=tuple(message.addresses),
-        rack=message.rack,
+        zone=message.zone,
         feature_level=message.feature_level,
         ended=decode_ended(message.ended),
         node_id=message.node_id,
         lost=_decode_replicas(message.lost),
         returns=message.returns,
+        machine=message.machine,
+        unfit=message.unfit,
     )
 
 

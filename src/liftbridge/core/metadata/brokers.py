@@ -62,13 +62,15 @@ class RegisteredBroker:
     incarnation: uuid.UUID
     epoch: int
     addresses: tuple[str, ...]
-    rack: str
+    zone: str
     feature_level: int
     ended: ShutdownKind
     node_id: int
     state: BrokerState
     drained: bool = False
     removing: bool = False
+    machine: str = ""
+    unfit: bool = False
 
     @property
     def serves(self) -> bool:
@@ -174,7 +176,8 @@ class BrokerRegistry:
         record = self._by_id.get(operation.broker)
         if isinstance(operation, RegisterBrokerOperation):
             if record is not None and record.incarnation == operation.incarnation:
-                return record
+                self._by_id[record.id] = replace(record, machine=operation.machine, unfit=operation.unfit)
+                return self._by_id[record.id]
             if record is not None and record.state is BrokerState.REMOVED:
                 record = None  # a removed broker that rejoins loses its earlier maintenance flags
             record = RegisteredBroker(
@@ -182,13 +185,15 @@ class BrokerRegistry:
                 operation.incarnation,
                 index,
                 operation.addresses,
-                operation.rack,
+                operation.zone,
                 operation.feature_level,
                 operation.ended,
                 operation.node_id,
                 BrokerState.FENCED,
                 drained=record is not None and record.drained,
                 removing=record is not None and record.removing,
+                machine=operation.machine,
+                unfit=operation.unfit,
             )
         else:
             assert record is not None, operation
@@ -225,13 +230,15 @@ class BrokerRegistry:
                 incarnation=record.incarnation.bytes,
                 broker_epoch=record.epoch,
                 addresses=record.addresses,
-                rack=record.rack,
+                zone=record.zone,
                 feature_level=record.feature_level,
                 ended=record.ended.value,
                 node_id=record.node_id,
                 state=record.state.value,
                 drained=record.drained,
                 removing=record.removing,
+                machine=record.machine,
+                unfit=record.unfit,
             )
             for record in self._by_id.values()
         ]
@@ -254,13 +261,15 @@ class BrokerRegistry:
                 decode_uuid(message.incarnation, "incarnation of a broker"),
                 message.broker_epoch,
                 tuple(message.addresses),
-                message.rack,
+                message.zone,
                 message.feature_level,
                 decode_ended(message.ended),
                 message.node_id,
                 state,
                 message.drained,
                 message.removing,
+                message.machine,
+                message.unfit,
             )
         return brokers
 

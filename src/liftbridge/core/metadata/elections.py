@@ -60,10 +60,10 @@ class LeaderCandidateRanker:
 
         Brokers that are giving up leaderships come last, especially those about to stop. The others are
         ranked in this order: the proposer's suggestion, the preferred leader, the fewest leaderships, and a
-        different rack than the last leader's.
+        different zone than the last leader's.
         """
         records = self.brokers.by_id
-        rack = records[partition.leader].rack if partition.leader in records else ""
+        zone = records[partition.leader].zone if partition.leader in records else ""
 
         def order(broker: str) -> tuple[bool, bool, bool, bool, int, bool, str]:
             record = records[broker]
@@ -73,7 +73,7 @@ class LeaderCandidateRanker:
                 broker != self.suggested,
                 partition.replicas[:1] != (broker,),
                 self.led.get(broker, 0),
-                record.rack == rack,
+                record.zone == zone,
                 broker,
             )
 

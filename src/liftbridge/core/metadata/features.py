@@ -75,6 +75,8 @@ QUEUES_LEVEL = 4
 MIRRORS_LEVEL = 4
 # From this level on, mirrors copy their sources' settings and consumer state, and queues can be imported.
 FOLLOWING_LEVEL = 5
+# From this level on, the metadata has the machine and the fitness of each broker.
+TOPOLOGY_LEVEL = 6
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0"}
@@ -84,6 +86,7 @@ _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0"}
 _GUARANTEES = {
     COMPARISON_LEVEL: "comparison of the logs before a restarted replica leads",
     NUMBERS_LEVEL: "exactly-once publishing and the direct path",
+    TOPOLOGY_LEVEL: "placement that avoids shared machines and full disks",
 }
 _FEATURES = {
     3: "editing and purging streams",

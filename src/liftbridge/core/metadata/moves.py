@@ -5,7 +5,8 @@ replicas get all messages before old ones are removed (`replicas.py`), so a move
 also refused if the controller would undo it, or if a broker that is down would keep it from completing.
 
 The internal streams follow the size of the cluster automatically. They get more replicas when brokers join,
-up to a maximum, and fewer when a broker is removed and no other can replace it.
+up to a maximum, and fewer when a broker is removed and no other can replace it. They are created before most
+brokers have joined, so their replicas also move apart when that becomes possible.
 
 `next_moves` carries out the request of an operator, a few replicas at a time. It keeps no state: the
 controller calls it again after each change, and a new controller continues where the previous one stopped.
@@ -30,6 +31,7 @@ from liftbridge.core.metadata.replica_operations import (
     ReplicaReassignment,
 )
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.topology import Topology
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
@@ -78,6 +80,11 @@ def placed_by_hand(
             check_not_balancing(state)
         if len(move.replicas) < len(partition.target):
             _check_internal(state, stream, len(move.replicas), own)
+        if stream.name in own and _can_move_apart(state, [move.replicas]):
+            raise _failed(
+                f"the servers spread the internal stream {stream.name!r} over zones and machines, and would "
+                "undo this move; choose servers that are further apart"
+            )
         _check_can_end(state, stream, partition, move.replicas)
         found[stream.name, partition.id] = _move_and_reassignment(stream, partition, move.replicas)
     return [each for each in found.values() if each[0].replicas != each[0].before]
@@ -88,8 +95,8 @@ def resized(
 ) -> list[tuple[PlannedReplicaMove, ReplicaReassignment]]:
     """Return the moves that give each partition of a stream `factor` replicas.
 
-    New replicas go to the least loaded brokers. The least needed replicas are removed, but never the leader
-    or the last complete replica. See `placed_by_hand` for `own` and the errors raised.
+    New replicas are placed like any others. The least needed replicas are removed, but never the leader or
+    the last complete replica. See `placed_by_hand` for `own` and the errors raised.
     """
     stream = state.stream(name)
     if factor < 1:
@@ -97,10 +104,11 @@ def resized(
     _check_commits(stream, factor, f"stream {name!r}")
     _check_internal(state, stream, factor, own)
     layout = ReplicaPlanner(state.streams.values(), state.brokers.values())
+    topology = Topology(state.brokers.values())
     found = []
     for partition in stream.partitions:
         where = stream.stream_id, partition.id
-        replicas = layout.resized(where, factor, _dispensable(state, partition))
+        replicas = layout.resized(where, factor, _dispensable(state, partition, topology))
         if len(replicas) < factor:
             raise invalid(
                 f"partition {partition.id} of stream {name!r} cannot have {factor} replicas: "
@@ -141,16 +149,25 @@ def check_not_balancing(state: ClusterState) -> None:
 def is_anything_wanted(state: ClusterState, own: Mapping[str, int]) -> bool:
     """Whether `next_moves` could return an operation. This check is much cheaper than calling it."""
     places = sum(broker.serves for broker in state.brokers.values())
+    internal = [
+        (partition.target, factor)
+        for name, factor in own.items()
+        if name in state.streams
+        for partition in state.streams[name].partitions
+    ]
     return (
         state.balancing
         or any(broker.removing for broker in state.brokers.values())
-        or any(
-            len(partition.target) < min(factor, places)
-            for name, factor in own.items()
-            if name in state.streams
-            for partition in state.streams[name].partitions
-        )
+        or any(len(replicas) < min(factor, places) for replicas, factor in internal)
+        or _can_move_apart(state, {replicas for replicas, _ in internal})
     )
+
+
+def _can_move_apart(state: ClusterState, placements: Iterable[Sequence[str]]) -> bool:
+    """Whether any of these lists of replicas could be spread better over zones or machines."""
+    topology = Topology(state.brokers.values())
+    serving = [broker.id for broker in state.brokers.values() if broker.serves]
+    return any(topology.move_apart(replicas, serving) for replicas in placements)
 
 
 def next_moves(
@@ -163,8 +180,8 @@ def next_moves(
     """Return the next operation of a broker removal or rebalance, or None if there is nothing to do now.
 
     First, brokers that are being removed and have no replicas are unregistered, one after the other. Then the
-    internal streams get missing replicas, and replicas leave the other brokers that are being removed.
-    Finally, if an operator wants it, replicas are spread evenly.
+    internal streams get missing replicas, replicas leave the other brokers that are being removed, and
+    those of the internal streams move apart. Finally, if an operator wants it, replicas are spread evenly.
 
     `own` is the desired replica count of each internal stream, by name.
     """
@@ -177,10 +194,13 @@ def next_moves(
         if broker.id not in held:
             return UnregisterBrokerOperation(broker.id, broker.epoch)
     layout = ReplicaPlanner(streams, brokers)
-    followed = _resize_internal_streams(layout, [each for each in streams if each.name in own], going, own)
-    changes = _within_move_limit(
-        partitions, chain(followed, layout.steps() if balancing else layout.evacuation())
+    internal = [each for each in streams if each.name in own]
+    steps = chain(
+        _resize_internal_streams(layout, internal, going, own),
+        layout.steps() if balancing else layout.evacuation(),
+        layout.separation((stream.stream_id, each.id) for stream in internal for each in stream.partitions),
     )
+    changes = _within_move_limit(partitions, steps)
     if changes:
         return ReassignPartitionsOperation(changes)
     moving = any(partition.moving for partition in partitions.values())
@@ -326,18 +346,22 @@ def _move_and_reassignment(
     )
 
 
-def _dispensable(state: ClusterState, partition: PartitionRecord) -> list[str]:
+def _dispensable(state: ClusterState, partition: PartitionRecord, topology: Topology) -> list[str]:
     """Return the brokers whose replica of the partition may be dropped, the best one to drop first."""
     target, registry = partition.target, state.registry
     complete = [each for each in (*partition.isr, *partition.elr) if each in target]
     kept = partition.leader if partition.leader in target else next(iter(complete), "")
 
-    def needed(broker: str) -> tuple[bool, bool, bool, int]:
+    def dispensability(broker: str) -> tuple[bool, bool, bool, list[int], int]:
         return (
-            registry.alive(broker),
-            not registry.marked(broker),
-            broker in complete,
-            -state.load(broker).partitions,
+            not registry.alive(broker),
+            registry.marked(broker),
+            broker not in complete,
+            topology.crowding(broker, [each for each in target if each not in dropped]),
+            state.load(broker).partitions,
         )
 
-    return sorted((each for each in target if each != kept), key=lambda each: (*needed(each), each))
+    dropped: list[str] = []
+    while left := sorted({*target} - {kept, *dropped}):
+        dropped.append(max(left, key=dispensability))
+    return dropped

@@ -1,4 +1,4 @@
-"""Places each new partition on the least loaded brokers.
+"""Places the replicas of new partitions, by the rule of `topology.py`.
 
 The load includes the partitions already placed for the same request. Otherwise all partitions of a large
 stream would go to the broker that had the least load at first. If loads are equal, the broker id decides, so
@@ -7,9 +7,10 @@ the same request and state always give the same result.
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Sequence
 from dataclasses import dataclass
+
+from liftbridge.core.metadata.topology import Topology
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,7 @@ class ReplicaPlacement:
 
 
 def place(
-    partitions: int, replication_factor: int, brokers: Sequence[BrokerLoad]
+    partitions: int, replication_factor: int, brokers: Sequence[BrokerLoad], topology: Topology
 ) -> tuple[ReplicaPlacement, ...]:
     """Return the placement of each partition of a new stream, on the given brokers."""
     assert partitions >= 1, partitions
@@ -46,8 +47,10 @@ def place(
 
     placements = []
     for _ in range(partitions):
-        replicas = heapq.nsmallest(replication_factor, hosted, key=lambda broker: (hosted[broker], broker))
-        leader = min(replicas, key=lambda broker: (led[broker], hosted[broker], broker))
+        replicas: list[str] = []
+        while len(replicas) < replication_factor:
+            replicas.append(topology.best(hosted, replicas, lambda broker: (hosted[broker],)))
+        leader = min(replicas, key=lambda each: (each in topology.unfit, led[each], hosted[each], each))
         for broker in replicas:
             hosted[broker] += 1
         led[leader] += 1

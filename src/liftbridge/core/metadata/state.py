@@ -31,12 +31,17 @@ from typing import TypeAlias
 from google.protobuf.message import DecodeError
 
 from liftbridge.core.metadata import mirrors
-from liftbridge.core.metadata.broker_operations import BrokerOperation, SetMaintenanceFlagOperation
+from liftbridge.core.metadata.broker_operations import (
+    BrokerOperation,
+    RegisterBrokerOperation,
+    SetMaintenanceFlagOperation,
+)
 from liftbridge.core.metadata.brokers import BrokerRegistry, RegisteredBroker
 from liftbridge.core.metadata.features import (
     COMPARISON_LEVEL,
     EXPLICIT_UPGRADE_LEVEL,
     FEATURE_LEVEL,
+    TOPOLOGY_LEVEL,
     check_level,
     level_of,
     supported_level,
@@ -322,6 +327,8 @@ class ClusterState:
 
     def _apply_to_brokers(self, index: int, operation: BrokerOperation) -> RegisteredBroker:
         is_first, before = not self.brokers, supported_level(self.brokers.values())
+        if isinstance(operation, RegisterBrokerOperation) and not self.in_effect(TOPOLOGY_LEVEL):
+            operation = replace(operation, machine="", unfit=False)  # as on servers of earlier releases
         record = self._brokers.apply(index, operation)
         after = supported_level(self.brokers.values())
         if is_first and after >= EXPLICIT_UPGRADE_LEVEL:

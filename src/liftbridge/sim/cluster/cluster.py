@@ -23,6 +23,7 @@ from liftbridge.core.metadata.operations import (
 from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement, place
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, ElectionMode, LeaderChange
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.topology import Topology
 from liftbridge.core.raft import (
     NodeId,
     RaftMembership,
@@ -122,7 +123,7 @@ class SimulatedCluster:
             state.apply(epoch, registration)
             state.apply(epoch + 1, UnfenceBrokerOperation(name, epoch))
         self._streams += 1
-        placed = place(partitions, factor, [BrokerLoad(name, 0, 0) for name in self.brokers])
+        placed = place(partitions, factor, [BrokerLoad(name, 0, 0) for name in self.brokers], Topology())
         state.apply(state.applied_index + 1, self._creation(placed, guarantees))
         machine = SimulatedMetadataStore(self.decoded, lambda *_: None)
         machine.index, machine.term, machine.cluster = state.applied_index, 1, state
@@ -219,7 +220,9 @@ class SimulatedCluster:
         self._streams += 1
         names = sorted(self.brokers)
         factor = random.randint(1, len(names))
-        placed = place(1, factor, [BrokerLoad(name, 0, 0) for name in random.sample(names, factor)])
+        placed = place(
+            1, factor, [BrokerLoad(name, 0, 0) for name in random.sample(names, factor)], Topology()
+        )
         self.ask(self._creation(placed, DurabilitySettings(random.choice((1, 2)), False, False)))
 
     def delete(self) -> None:

@@ -1,0 +1,83 @@
+"""Finds what would not survive the loss of one zone, and says how to change that.
+
+A partition survives if enough replicas remain to commit messages, which is its minimum ISR. The metadata
+survives if a majority of the Raft voters remains. Replicas that are moving count as having arrived.
+
+A cluster with fewer than two zones is checked for the loss of a machine instead. Only what is lost because
+brokers share a machine is reported then, and nothing if all of them share one.
+
+Tests: tests/core/metadata/test_topology.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from liftbridge.core.metadata.brokers import RegisteredBroker
+from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.core.metadata.topology import FailureDomains, Topology
+from liftbridge.util.formatting import counted
+
+
+@dataclass(frozen=True, slots=True)
+class PlacementRisk:
+    """A weakness of the placement. The attributes are those of the message in `cluster.proto`."""
+
+    cause: str
+    reason: str
+    advice: str
+    partitions: Sequence[tuple[str, int]] = ()
+
+
+def placement_risks(
+    streams: Iterable[StreamRecord], members: Collection[RegisteredBroker], voters: Collection[str]
+) -> Iterator[PlacementRisk]:
+    """Yield the risks of a cluster, given its current brokers and the ids of those that vote."""
+    topology, zones = Topology(members), {each.zone for each in members}
+    if "" in zones and len(zones) > 1:
+        names = ", ".join(sorted(each.id for each in members if not each.zone))
+        reason = f"the zone of {names} is unknown, so replicas there may share a zone with others"
+        yield PlacementRisk("zone_unknown", reason, "set clustering.zone on every server")
+    if len(zones - {""}) > 1:
+        kind, domains, least = "zone", topology.zones, 1
+    # A broker that is down may still have the id that its machine had before a reboot.
+    elif len({each.machine for each in members if each.alive}) > 1:
+        kind, domains, least = "machine", topology.machines, 2
+    else:
+        return
+    if domains.most_lost(voters) >= max(least, len(voters) / 2):
+        reason = f"the loss of one {kind} would leave no majority of the voters, and so stop the cluster"
+        advice = f"spread the servers over three {kind}s or more"
+        if domains.can_spread(3, 1):
+            advice = "start all servers, end their drains, and allow three voters or more"
+        yield PlacementRisk("majority", reason, advice)
+    remedies = _remedies(kind, members)
+    for cause, partitions in sorted(_exposed(streams, kind, domains, least).items(), reverse=True):
+        reason = f"{counted(len(partitions), 'partition')} would not survive the loss of one {kind}"
+        yield PlacementRisk(cause, reason, remedies[cause], partitions)
+
+
+def _exposed(
+    streams: Iterable[StreamRecord], kind: str, domains: FailureDomains, least: int
+) -> dict[str, list[tuple[str, int]]]:
+    """Return, by cause, the partitions that cannot spare the `least` or more replicas in one domain."""
+    found: dict[str, list[tuple[str, int]]] = {}
+    for stream in streams:
+        for partition in stream.partitions:
+            replicas = partition.target
+            spare = max(0, len(replicas) - stream.guarantees.min_isr)
+            if domains.most_lost(replicas) >= max(least, spare + 1):
+                cause = f"{kind}_shared" if domains.can_spread(len(replicas), spare) else f"few_{kind}s"
+                found.setdefault(cause if spare else "few_replicas", []).append((stream.name, partition.id))
+    return found
+
+
+def _remedies(kind: str, members: Iterable[RegisteredBroker]) -> dict[str, str]:
+    rebalance = "run `liftbridge cluster rebalance`"
+    closed = ", ".join(sorted(each.id for each in members if each.unfit or not each.serves))
+    return {
+        f"{kind}_shared": rebalance + (f", which cannot move replicas to {closed} now" if closed else ""),
+        f"few_{kind}s": f"lower their minIsr, or add another {kind} and {rebalance}",
+        "few_replicas": "give them more replicas than their minIsr with `liftbridge cluster replicas`",
+    }

@@ -1,0 +1,91 @@
+"""Knows which brokers fail together, and has the one rule by which replicas and Raft voters are spread.
+
+Brokers fail together if they share a zone or a machine. A broker without a zone is in a zone of its machine,
+and a broker whose machine is unknown has a machine to itself.
+
+A new replica goes to the broker that comes first by these criteria (`Topology.best`):
+
+1. It is fit.
+2. Its zone has the fewest of the partition's other replicas.
+3. Its machine has the fewest of them.
+4. It has the least load.
+
+None of them is a condition, so too few zones never prevent a placement. If all brokers are apart, or all are
+together, only fitness and load decide.
+
+Invariant: the topology affects only which operations are proposed, never how they are applied.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import TypeAlias
+
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
+
+# Returns the load of a broker as a sort key.
+Load: TypeAlias = Callable[[str], tuple[int, ...]]
+
+
+class FailureDomains:
+    """A division of the brokers into groups that fail together. `domains` has the group of each broker."""
+
+    def __init__(self, domains: Mapping[str, str]) -> None:
+        self._domains = domains
+        self._sizes = Counter(domains.values()).values()
+        self.matters = 1 < len(self._sizes) < len(domains)
+
+    def shared(self, broker: str, others: Iterable[str]) -> int:
+        """Return how many of `others` fail together with a broker, not counting the broker itself."""
+        domain = self._domains.get(broker)
+        return sum(each != broker and self._domains.get(each) == domain for each in others)
+
+    def most_lost(self, brokers: Iterable[str]) -> int:
+        """Return how many of some brokers the failure of one group can take."""
+        return max(Counter(self._domains.get(each, each) for each in brokers).values(), default=0)
+
+    def can_spread(self, count: int, spare: int) -> bool:
+        """Whether `count` brokers can be chosen so that no group has more than `spare` of them."""
+        return sum(min(size, spare) for size in self._sizes) >= count
+
+
+class Topology:
+    """The zones, machines and fitness of the brokers. Those that are `unreachable` count as unfit."""
+
+    def __init__(self, brokers: Iterable[RegisteredBroker] = (), unreachable: Iterable[str] = ()) -> None:
+        members = [each for each in brokers if each.state is not BrokerState.REMOVED]
+        machines = {each.id: each.machine or f"broker {each.id}" for each in members}
+        zones = {each.id: each.zone or f"machine {machines[each.id]}" for each in members}
+        self.zones, self.machines = FailureDomains(zones), FailureDomains(machines)
+        self.unfit = {each.id for each in members if each.unfit}.union(unreachable)
+        self._levels = [level for level in (self.zones, self.machines) if level.matters]
+
+    def crowding(self, broker: str, others: Collection[str]) -> list[int]:
+        """Return a sort key that is lowest for the broker that is furthest apart from `others`."""
+        return [level.shared(broker, others) for level in self._levels]
+
+    def best(self, candidates: Iterable[str], others: Collection[str], load: Load) -> str:
+        """Return the candidate that should get a replica beside those on `others`, or "" if there is none."""
+        return min(
+            (each for each in candidates if each not in others),
+            key=lambda each: (each in self.unfit, self.crowding(each, others), load(each), each),
+            default="",
+        )
+
+    def move_apart(
+        self, replicas: Sequence[str], candidates: Collection[str], load: Load = lambda _: ()
+    ) -> tuple[str, str] | None:
+        """Return one of `replicas` and a fit candidate that would spread them better in its place, or None.
+
+        Each such move lowers the number of pairs that share a zone, or else a machine, so repeating it ends.
+        """
+        crowded = [each for each in replicas if any(self.crowding(each, replicas))]
+        for old in sorted(
+            crowded, key=lambda each: (self.crowding(each, replicas), load(each)), reverse=True
+        ):
+            others = [each for each in replicas if each != old]
+            new = self.best((each for each in candidates if each not in self.unfit), others, load)
+            if new and self.crowding(new, others) < self.crowding(old, others):
+                return old, new
+        return None
