@@ -230,7 +230,7 @@ async def provoke_errors(cluster, texts):
     without_cursors = cluster.another()
     await without_cursors.form({"cursors.stream.partitions": 0}, size=1)
     await expect("CURSORS_DISABLED", call("m1", "FetchCursor", stream="t0", cursorId="c0"))
-    assert not SERVER_REASONS - observer.covered, "these reasons were not provoked"
+    assert not SERVER_REASONS - observer.covered, f"not provoked: {SERVER_REASONS - observer.covered}"
 
 
 def test_nonsense_texts_change_nothing():
