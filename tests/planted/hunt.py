@@ -43,10 +43,11 @@ def main() -> int:
     parser.add_argument("bugs", nargs="*", metavar="BUG", help=f"default: all of {', '.join(BUGS)}")
     parser.add_argument("--minutes", default="60", help="the CPU time for which to search for each bug")
     parser.add_argument("--workers", default="1", help="how many runs of the search execute at once")
+    parser.add_argument("--only", default="", help="a regular expression that selects runs of the search")
     options = parser.parse_args()
     if unknown := set(options.bugs) - set(BUGS):
         parser.error(f"there is no bug named {', '.join(sorted(unknown))}; --help lists them")
-    search_options = ["--minutes", options.minutes, "--workers", options.workers]
+    search_options = ["--minutes", options.minutes, "--workers", options.workers, "--only", options.only]
     bugs = [BUGS[name] for name in options.bugs or BUGS]
     with built(bugs) as build:
         missed = [bug.name for bug in bugs if not hunt(bug, build, search_options)]

@@ -1,13 +1,15 @@
 """Bugs that bring back how servers once failed when they were stale, cut off or stuck.
 
-No test is named for them, because they measure the search: the matrix or a random run must find each. Where a
-fix has added several guards against one fault, the bug removes them all.
+They measure the search: the matrix or a random run must find each. Only heartbeats name a test, because they
+matter behind a proxy, which the virtual cluster lacks. Where a fix has added several guards against one
+fault, the bug removes them all.
 """
 
 from planted_bug import Bug, Edit
 
 _CLEANER = "broker/partitions/cleaner.py"
 _FITNESS = "broker/cluster/fitness.py"
+_SILENCE_TESTS = "tests/client/connections/test_client_silence.py"
 
 REVERTED_FIXES = (
     # Stale metadata destroys nothing.
@@ -48,6 +50,18 @@ REVERTED_FIXES = (
         "compaction-with-stale-setting",
         [Edit(_CLEANER, "try:\n                await self._wait_current()", "try:")],
     ),
+    Bug(
+        "erasure-with-stale-metadata",
+        [Edit("broker/partitions/eraser.py", "await self._wait_current()", "pass")],
+    ),
+    Bug(
+        "moved-replica-deleted-with-stale-metadata",
+        [Edit("broker/partitions/streams.py", "await self._wait_current()", "pass")],
+    ),
+    Bug(
+        "damaged-log-deleted-with-stale-metadata",
+        [Edit("broker/partitions/lifecycle.py", "await self._wait_current()", "pass")],
+    ),
     # A server that is not fit stops serving.
     Bug(
         "stuck-disk-keeps-serving", [Edit(_FITNESS, "seconds >= self._cluster.timeouts.stuck_disk", "False")]
@@ -66,6 +80,10 @@ REVERTED_FIXES = (
     Bug(
         "cut-off-server-keeps-subscriptions",
         [Edit("broker/partitions/service.py", "if problem is None and before is None:", "if True:")],
+    ),
+    Bug(
+        "cut-off-server-serves-groups",
+        [Edit("broker/api/client_servicer.py", "if self._fitness.cut_off is not None:", "if False:")],
     ),
     Bug(
         "health-disagrees-with-readiness",
@@ -117,6 +135,12 @@ REVERTED_FIXES = (
                 "if False:",
             )
         ],
+    ),
+    # Silence is noticed.
+    Bug(
+        "subscription-without-heartbeats",
+        [Edit("broker/api/subscription_heartbeats.py", "self._request.outlet.send_at_once(_FRAME)", "pass")],
+        [f"{_SILENCE_TESTS}::test_only_a_subscription_that_asks_gets_heartbeats"],
     ),
     Bug(
         "silent-source-shows-no-lag",

@@ -9,10 +9,11 @@ import math
 import pytest
 import trio
 from virtual_cluster import raw_rpc
-from virtual_cluster.faults import FAULTS, copy_disks, let_time_pass
+from virtual_cluster.faults import FAULTS, MIRROR_FAULTS, copy_disks, let_time_pass
+from virtual_cluster.probes import GROUP
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import STREAM, controller_of, leaderships
-from virtual_cluster.workload import GROUP, SERVER_SETTINGS, Workload
+from virtual_cluster.workload import SERVER_SETTINGS, Workload
 from virtual_cluster.world import world
 
 # The controller and the coordinator of the group are also followers. The forwarder is a fourth server, which
@@ -40,7 +41,7 @@ async def start(cluster, *cases):
     if "coordinator" in roles:
         await choose_next_coordinator(cluster, follower)
     copy_disks(cluster)
-    await workload.start()
+    await workload.start(mirror=not MIRROR_FAULTS.keys().isdisjoint(faults))
     if "coordinator" in roles:
         (group,) = (await raw_rpc.call(leader, "FetchMetadata", groups=[GROUP])).groupMetadata
         assert group.coordinator == follower

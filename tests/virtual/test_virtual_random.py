@@ -16,7 +16,7 @@ from virtual_cluster.workload import SERVER_SETTINGS, Workload
 from virtual_cluster.world import world
 
 SETTINGS = {
-    "clustering.raft.snapshot.threshold": (3, 10, 20, 30, 8192),
+    "clustering.raft.snapshot.threshold": (1, 1, 3, 10, 30, 8192),
     "clustering.raft.cache.size": (1, 20, 512),
     "clustering.leader.rebalance.enabled": (True, False),
     "streams.sync.policy": ("always", "always", "always", "interval", "never"),
@@ -32,11 +32,12 @@ FAMILIES = (
     (faults.PROCESS_FAULTS, 5),
     (faults.NETWORK_FAULTS, 3),
     (faults.DISK_FAULTS, 2),
-    (faults.FILE_FAULTS, 1),
+    (faults.FILE_FAULTS, 2),
     (faults.OTHER_FAULTS, 1),
 )
+MIRROR_FAMILY = (faults.MIRROR_FAULTS, 4)
 EPISODES = 2
-MOMENTS = ("calm", "election", "transfer", "drain", "reassignment", "snapshot", "administration")
+MOMENTS = ("calm", "election", "transfer", "drain", "reassignment", "snapshot", "erasure", "administration")
 
 
 class Episode:
@@ -44,6 +45,7 @@ class Episode:
 
     def __init__(self, cluster, workload, *, synced):
         self._cluster, self._workload, self._synced = cluster, workload, synced
+        self._families = (*FAMILIES, MIRROR_FAMILY) if workload.has_mirror else FAMILIES
         self._faulty = {}  # the fault of each server
         self._has_lost_data = False
 
@@ -53,7 +55,7 @@ class Episode:
     def strike(self, *servers):
         """Cause the same fault on these servers. At most one server of an episode loses data."""
         while True:
-            (family,) = world.choices.choices(*zip(*FAMILIES, strict=True))
+            (family,) = world.choices.choices(*zip(*self._families, strict=True))
             name = world.choices.choice(list(family))
             if not self._loses_data(name) or (len(servers) == 1 and not self._has_lost_data):
                 break
@@ -71,9 +73,19 @@ class Episode:
                 self.strike(*world.choices.choice((healthy, [world.choices.choice(healthy)])))
         await let_time_pass()
         for server in world.choices.sample(list(self._faulty), len(self._faulty)):
-            self._faulty.pop(server).end(self._cluster, server)
+            await self._end(server)
             if self._faulty:
                 await world.choices.choice((sleep_briefly, let_time_pass))()
+
+    async def _end(self, server):
+        """A server that starts may not reach the others at first, and then knows only its snapshot."""
+        cluster, was_down = self._cluster, not self._cluster.is_alive(server)
+        self._faulty.pop(server).end(cluster, server)
+        if was_down and world.choices.random() < 0.5:
+            others = cluster.others(server)
+            cluster.network.cut(server, *others)
+            await trio.sleep(world.choices.uniform(1, 6))
+            cluster.network.heal(server, *others)
 
     async def _wait_for_new_roles(self):
         with trio.move_on_after(8):
@@ -94,7 +106,7 @@ async def test_random_faults(cluster):
     size, upgrading, mirror = (
         world.choices.choice((3, 3, 3, 3, 4, 5)),
         world.choices.random() < 0.2,
-        world.choices.random() < 0.2,
+        world.choices.random() < 0.3,
     )
     world.log(f"{size} servers with {settings}")
     if upgrading:
@@ -114,6 +126,6 @@ async def test_random_faults(cluster):
             roles = [await leader_of(client, STREAM)] * 2 + [await controller_of(client)]
             victim = world.choices.choice([*roles, world.choices.choice(cluster.names)])
             moment = "upgrade" if upgrading and not number else world.choices.choice(MOMENTS)
-            await getattr(Moments(cluster, client), moment)()
+            victim = await getattr(Moments(cluster, client), moment)() or victim
             await Episode(cluster, workload, synced=settings["streams.sync.policy"] == "always").run(victim)
         await workload.finish()

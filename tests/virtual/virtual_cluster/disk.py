@@ -47,7 +47,7 @@ class Disk:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._seconds = 0.0
+        self._seconds = self._journal_lag = 0.0
         self._only: str | None = None
         self.fails = self._is_full = False
         self.before_truncation: Callable[[Path, int], None] | None = None
@@ -61,11 +61,16 @@ class Disk:
 
     @property
     def delays_syncs(self) -> bool:
-        return self._seconds > 0
+        return self._seconds > 0 or self._journal_lag > 0
 
     def slow_down(self, seconds: float, *, only: str | None = None) -> None:
         """Let each sync take this long."""
         self._set(f"take {seconds:g} s", seconds=seconds, only=only)
+
+    def delay_journal(self, seconds: float) -> None:
+        """Add this time to each sync of the metadata journal, whatever fault begins or ends."""
+        world.log(f"the journal of {self._name} is delayed by {seconds:g} s")
+        self._journal_lag = seconds
 
     def hang(self, *, only: str | None = None) -> None:
         """Let no sync return until `repair`."""
@@ -97,7 +102,9 @@ class Disk:
 
     def sync(self, descriptor: int) -> None:
         position, error = _CHANGES.stat().st_size, 0
-        if (self._seconds or self.fails) and self._affects(descriptor):
+        if self._journal_lag and self._is_in(descriptor, JOURNAL):
+            block_on(partial(trio.sleep, self._journal_lag), "a sync")
+        if (self._seconds or self.fails) and self._is_in(descriptor, self._only):
             if self._seconds:
                 block_on(partial(self._wait, world.now()), "a sync")
             error = errno.EIO if self.fails else 0
@@ -109,9 +116,9 @@ class Disk:
         if self.before_truncation is not None:
             self.before_truncation(Path(f"/proc/self/fd/{descriptor}").readlink(), length)
 
-    def _affects(self, descriptor: int) -> bool:
+    def _is_in(self, descriptor: int, folder: str | None) -> bool:
         path = Path(f"/proc/self/fd/{descriptor}").readlink()
-        return self._only is None or path.is_relative_to(self.directory.absolute() / self._only)
+        return folder is None or path.is_relative_to(self.directory.absolute() / folder)
 
     async def _wait(self, began: float) -> None:
         while world.now() < began + self._seconds:

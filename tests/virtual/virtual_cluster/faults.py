@@ -19,6 +19,7 @@ from virtual_cluster.disk import JOURNAL, LOGS
 from virtual_cluster.world import world
 
 Action = Callable[[Cluster, str], None]
+MIRROR = "m1"  # the server of the other cluster
 FAILOVER_SECONDS = 10.0
 LAG_SECONDS = 20.0  # a follower may lag for 15 s before it leaves the in-sync replicas
 # A server exits if it learns too late that its directory is outdated, or cannot copy its damaged metadata.
@@ -55,7 +56,7 @@ def _restart(cluster: Cluster, name: str) -> None:
 
 def _lose_power(cluster: Cluster, name: str) -> None:
     """Nothing closes the connections of a machine without power."""
-    cluster.network.cut(name, *cluster.others(name), cluster.nats, "client", "m1")
+    cluster.network.cut(name, *cluster.others(name), cluster.nats, "client", MIRROR)
     cluster.kill(name, power_lost=True, torn=world.choices.random() < 0.7)
 
 
@@ -105,6 +106,20 @@ def _damage(pattern: str) -> Action:
             path.write_bytes(content)
 
     return flip_bit
+
+
+def _restart_with_stray_segments(cluster: Cluster, name: str) -> None:
+    """A segment under a wrong name makes its log unreadable, so the server has to replace all of it."""
+    cluster.kill(name)
+    for path in cluster.directories[name].glob(f"streams/*/*/{0:020}.log"):
+        if sum(_replica_exists(cluster, other, path) for other in cluster.others(name)) > 1:
+            world.log(f"copy {path} to a wrong name")
+            shutil.copy(path, path.with_name(f"{10**9:020}.log"))
+    cluster.start(name)
+
+
+def _replica_exists(cluster: Cluster, name: str, segment: Path) -> bool:
+    return cluster.directories[name].joinpath(*segment.parts[-4:-1]).exists()
 
 
 def _restart_supervised(cluster: Cluster, name: str) -> None:
@@ -202,6 +217,7 @@ FILE_FAULTS = {
     "lost-disk": Fault(_lose_disk, _restart, loses_data=True),
     "old-copy": Fault(_restore_old_copy, _restart_supervised, loses_data=True),
     "damaged-log": Fault(_damage("streams/*/*/*.log"), _restart, loses_data=True),
+    "stray-segments": Fault(Cluster.stop, _restart_with_stray_segments, loses_data=True),
     "damaged-metadata": Fault(_damage("metadata/*"), _restart_supervised, loses_data=True),
 }
 DISK_FAULTS = {
@@ -235,7 +251,18 @@ OTHER_FAULTS = {
         _set_wrong_clock, lambda cluster, name: cluster.machines[name].set_clock(0), harmless=True
     ),
 }
-FAULTS = PROCESS_FAULTS | FILE_FAULTS | DISK_FAULTS | NETWORK_FAULTS | OTHER_FAULTS
+# These need a workload with a mirror, whose source goes on storing messages meanwhile.
+MIRROR_FAULTS = {
+    "cut-from-mirror": Fault(
+        lambda cluster, name: cluster.network.cut(name, MIRROR),
+        lambda cluster, name: cluster.network.heal(name, MIRROR),
+        harmless=True,
+    ),
+    "mirror-forgotten": Fault(
+        lambda cluster, name: cluster.network.forget(MIRROR, name), _nothing, harmless=True
+    ),
+}
+FAULTS = PROCESS_FAULTS | FILE_FAULTS | DISK_FAULTS | NETWORK_FAULTS | OTHER_FAULTS | MIRROR_FAULTS
 
 
 async def let_time_pass() -> None:

@@ -1,7 +1,7 @@
 """Operations that take the cluster through a delicate moment, so that a random run can cause a fault in it.
 
 Each function begins an operation in the background, and returns while that is probably still going on. The
-operation may fail, and nothing depends on its result.
+operation may fail, and nothing depends on its result. A function may return the server to strike.
 """
 
 from __future__ import annotations
@@ -19,12 +19,15 @@ from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.metadata.journal import MetadataJournal
 from liftbridge.client import AckPolicy, Client, LiftbridgeError, Move
 from liftbridge.core.raft import EntryKind, RaftLogEntry, RaftMembership, encode_members
+from liftbridge.log.segment_swap import CLEANED_SUFFIX
 from virtual_cluster.cluster import Cluster
+from virtual_cluster.disk import LOGS
 from virtual_cluster.steps import STREAM
 from virtual_cluster.world import world
 
 OTHER = "other"  # a stream that administrators change in ways that the main history cannot follow
 SHORT_SYNC = 0.004  # lets a fault hit between two syncs of one job
+JOURNAL_LAG = 0.2
 
 
 def create_unfinished_upgrade(directory: Path, name: str) -> None:
@@ -47,13 +50,16 @@ class Moments:
     def __init__(self, cluster: Cluster, client: Client) -> None:
         self._cluster, self._client, self._admin = cluster, client, client.cluster
 
-    async def _begin(self, name: str, operation: Callable[[], Awaitable[object]]) -> None:
+    def _start(self, name: str, operation: Callable[[], Awaitable[object]]) -> None:
         async def run() -> None:
             with suppress(LiftbridgeError):
                 await operation()
 
         world.log(f"begin {name}")
         self._cluster.tasks.start_soon(run)
+
+    async def _begin(self, name: str, operation: Callable[[], Awaitable[object]]) -> None:
+        self._start(name, operation)
         await sleep_briefly()
 
     async def calm(self) -> None:
@@ -90,14 +96,21 @@ class Moments:
             await trio.sleep(1)
 
     async def reassignment(self) -> None:
-        """With only three servers, the stream loses a replica and gets it back."""
+        """With only three servers, the stream loses a replica and gets it back.
+
+        The server that loses it may learn of each step only when the next one is already committed.
+        """
 
         async def reassign() -> None:
+            disk = self._cluster.disks[replicas[-1]]
+            disk.delay_journal(world.choices.choice((0, JOURNAL_LAG)))
             try:
                 await self._admin.reassign([Move(STREAM, 0, replicas[: len(self._cluster.names) - 1])])
                 await sleep_briefly(1)
             finally:
                 await self._insist(partial(self._admin.reassign, [Move(STREAM, 0, replicas[-3:])]))
+                await trio.sleep(1)
+                disk.delay_journal(0)
 
         replicas = tuple(world.choices.sample(self._cluster.names, len(self._cluster.names)))
         await self._begin(f"a reassignment among {', '.join(replicas)}", reassign)
@@ -122,6 +135,24 @@ class Moments:
             changing.cancel_scope.cancel()
         await sleep_briefly(4 * SHORT_SYNC)
         disk.repair()
+
+    async def erasure(self) -> str:
+        """Erase a message, and return a server that is rewriting its segment."""
+
+        async def erase() -> None:
+            ack = await self._client.publish(OTHER, b"x", partition=0, ack_policy=AckPolicy.ALL)
+            await self._admin.delete_message(OTHER, ack.offset, partition=0)
+
+        name = world.choices.choice((await self._client.stream(OTHER)).partitions[0].replicas)
+        stream_id = (await self._admin.contents([OTHER]))[OTHER, 0].stream_id
+        disk, log = self._cluster.disks[name], self._cluster.directories[name] / LOGS / stream_id / "0"
+        disk.slow_down(SHORT_SYNC, only=LOGS)
+        self._start("an erasure", erase)
+        with trio.move_on_after(1):
+            while not any(log.glob(f"*{CLEANED_SUFFIX}")):
+                await trio.sleep(SHORT_SYNC / 2)
+        disk.repair()
+        return name
 
     async def upgrade(self) -> None:
         await self._begin("to finish the upgrade", self._admin.finish_upgrade)

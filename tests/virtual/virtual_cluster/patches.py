@@ -15,6 +15,7 @@ import fcntl
 import logging
 import os
 import random
+import shutil
 import socket
 import sys
 import threading
@@ -110,7 +111,7 @@ def _replace_network() -> None:
 
 def _replace_disk() -> None:
     real_flock, real_read_text = fcntl.flock, Path.read_text
-    real_ftruncate, real_statvfs = os.ftruncate, os.statvfs
+    real_ftruncate, real_statvfs, real_rmtree = os.ftruncate, os.statvfs, shutil.rmtree
 
     def sync(descriptor: int) -> None:
         if machine := _machine():
@@ -120,6 +121,11 @@ def _replace_disk() -> None:
         if machine := _machine():
             machine.disk.note_truncation(descriptor, length)
         real_ftruncate(descriptor, length)
+
+    def rmtree(path: Path, *args: Any, **more: Any) -> None:
+        if machine := _machine():
+            world.log(f"delete {path}", machine.name)
+        real_rmtree(path, *args, **more)
 
     def flock(descriptor: int, operation: int) -> None:
         def release() -> None:
@@ -143,4 +149,4 @@ def _replace_disk() -> None:
     os.fsync = os.fdatasync = sync
     os.statvfs = lambda path: machine.disk.usage() if (machine := _machine()) else real_statvfs(path)
     os.sendfile = os.copy_file_range = no_sendfile
-    fcntl.flock, os.ftruncate, Path.read_text = flock, ftruncate, read_text
+    fcntl.flock, os.ftruncate, Path.read_text, shutil.rmtree = flock, ftruncate, read_text, rmtree

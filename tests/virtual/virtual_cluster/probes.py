@@ -9,7 +9,6 @@ Invariant: a message is sent again only with a `Nats-Msg-Id`, so none may be sto
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -22,14 +21,14 @@ from chaos.refusals import status_refuses
 
 from liftbridge.proto import api_pb2
 from virtual_cluster import raw_rpc
-from virtual_cluster.calls import poll
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.raw_rpc import CallEndedError
-from virtual_cluster.steps import STREAM, replica_messages
+from virtual_cluster.steps import STREAM
 from virtual_cluster.world import world
 
 INTERVAL = 0.5  # between two publishes, and between two questions
 TIMEOUT = 10
+GROUP = f"{STREAM}-group"
 FAILURES = (CallEndedError, ConnectionError, trio.BrokenResourceError)
 
 
@@ -39,11 +38,6 @@ async def publish_at(
     """Publish a message through one server, and return its ack. Raises `FAILURES`."""
     fields |= {"stream": stream, "value": value, "ackPolicy": policy}
     return (await raw_rpc.call(name, "Publish", metadata={"grpc-timeout": f"{TIMEOUT}S"}, **fields)).ack
-
-
-async def held_messages(name: str, stream: str = STREAM, *, last: float = math.inf) -> list[Any]:
-    """Return the messages of a replica. It refuses readers for a moment if a leadership returns meanwhile."""
-    return await poll(lambda: replica_messages(name, stream, last=last), accept=lambda _: True, seconds=5)
 
 
 @contextmanager
@@ -125,7 +119,13 @@ class Probes:
     # Questions whose answers claim to be current.
 
     async def _ask(self, name: str) -> None:
-        others = (self._ask_high_watermark, self._ask_queue, self._ask_stream, self._ask_health)
+        others = (
+            self._ask_high_watermark,
+            self._ask_queue,
+            self._ask_stream,
+            self._ask_group,
+            self._ask_health,
+        )
         await world.choices.choice((self._ask_latest, world.choices.choice(others)))(name)
 
     async def _ask_latest(self, name: str) -> None:
@@ -153,6 +153,17 @@ class Probes:
         ).streamMetadata:
             if found.error and found.name in self.existing:
                 self._history.fails(f"{name} denies that the stream {found.name} exists")
+
+    async def _ask_group(self, name: str) -> None:
+        def is_cut_off() -> bool:
+            reasons = self._cluster.readiness(name).reasons if self._cluster.is_serving(name) else ()
+            return any("can reach no controller" in reason for reason in reasons)
+
+        if is_cut_off():
+            began = world.now()
+            await raw_rpc.call(name, "FetchMetadata", groups=[GROUP])
+            if world.now() < began + 0.1 and is_cut_off():
+                self._history.fails(f"{name} names the coordinator of a group although it is cut off")
 
     async def _ask_health(self, name: str) -> None:
         if self._cluster.is_serving(name):

@@ -17,8 +17,8 @@ from chaos.history import Held, History
 from liftbridge.client import AckPolicy, Client, LiftbridgeError
 from virtual_cluster import raw_rpc
 from virtual_cluster.cluster import Cluster
-from virtual_cluster.probes import FAILURES, held_messages, noting_refusal, publish_at
-from virtual_cluster.steps import KEY, STREAM, until, within
+from virtual_cluster.probes import FAILURES, noting_refusal, publish_at
+from virtual_cluster.steps import KEY, STREAM, replica_messages, until, within
 from virtual_cluster.world import world
 
 INTERVAL = 2.0
@@ -73,7 +73,7 @@ class AgingStream:
         return [
             f"{name} has removed {sorted(lacking)} from {AGING} with an outdated setting"
             for name in replicas
-            if (lacking := young - {message.offset for message in await held_messages(name, AGING)})
+            if (lacking := young - {message.offset for message in await replica_messages(name, AGING)})
         ]
 
 
@@ -109,7 +109,7 @@ class OrderedStream:
 
     async def check(self, client: Client) -> list[str]:
         leader = (await client.partition(ORDERED)).leader
-        held = {message.offset: Held.of(message) for message in await held_messages(leader, ORDERED)}
+        held = {message.offset: Held.of(message) for message in await replica_messages(leader, ORDERED)}
         return [f"{ORDERED}: {finding}" for finding in self.history.check({leader: held}, leader)]
 
 
@@ -165,4 +165,4 @@ async def mirrored(mirror: Cluster, end: int) -> dict[int, Held]:
     async with mirror.client() as client:
         with within(30, "the mirror has all messages"):
             await until(has_all)
-    return {message.offset: Held.of(message) for message in await held_messages(mirror.names[0], last=end)}
+    return {message.offset: Held.of(message) for message in await replica_messages(mirror.names[0], last=end)}

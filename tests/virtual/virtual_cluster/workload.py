@@ -1,7 +1,7 @@
 """Clients that use a cluster during faults, and the checks of what they were told.
 
 The programs and the checks are those of the chaos test (tests/system/chaos). The probes of single servers,
-the side streams and the watch on truncations are added here.
+the side streams and the watches on truncations and stale steps are added here.
 
 Invariant: the run fails as soon as there is a finding, so its log ends near the cause.
 """
@@ -20,13 +20,15 @@ from chaos.progress import ACKS, CLIENT_SECONDS, Progress, check_outages
 from liftbridge.client import Client
 from virtual_cluster import side_streams
 from virtual_cluster.cluster import Cluster
-from virtual_cluster.probes import FAILURES, TIMEOUT, Probes, held_messages
+from virtual_cluster.probes import FAILURES, TIMEOUT, Probes
+from virtual_cluster.stale_steps import StaleStepWatch
 from virtual_cluster.steps import (
     STREAM,
     elect,
     move,
     numbers,
     prepare,
+    replica_messages,
     until,
     wait_healthy,
     within,
@@ -36,7 +38,6 @@ from virtual_cluster.world import world
 
 PAUSE = 2.0  # between two calls of a program
 DEAD_LETTERS = f"{STREAM}.dead"
-GROUP = f"{STREAM}-group"
 SERVER_SETTINGS = side_streams.AGING_SERVERS
 # Longer than a run plus the largest difference between two clocks.
 DEDUP_WINDOW = timedelta(hours=2)
@@ -78,6 +79,7 @@ class Workload:
                 await elect(client, leader, side_streams.ORDERED)
             stream_id = (await client.cluster.contents([STREAM]))[STREAM, 0].stream_id
         self._truncations = TruncationWatch(self._cluster, stream_id, self.history)
+        StaleStepWatch(self._cluster, self.history)
         for offset, number in enumerate(numbers(1, 10)):
             self.history.sends(b"%d" % number)
             self.history.acks(b"%d" % number, offset)
@@ -93,6 +95,10 @@ class Workload:
             tasks.start_soon(run)
         tasks.start_soon(programs.run_programs, self._cluster.client, self._work, programs.READERS)
         await self.expect_progress(since=world.now(), outage=TIMEOUT)
+
+    @property
+    def has_mirror(self) -> bool:
+        return self._mirror is not None
 
     async def _change(self) -> None:
         with self._changing:
@@ -147,8 +153,9 @@ class Workload:
         """Check that the cluster and all clients recover, and compare the history with all replicas."""
         await self.expect_recovery()
         self._changing.cancel()
-        await trio.sleep(0.5)  # for the messages that are on their way
         async with self._cluster.client() as client:
+            await client.cluster.elect()  # now, because a replica refuses readers while a leadership returns
+            await trio.sleep(0.5)  # for that, and for the messages that are on their way
             partition = await client.partition(STREAM)
             replicas = {
                 name: await self._held_by(name, partition.high_watermark) for name in partition.replicas
@@ -168,7 +175,7 @@ class Workload:
         await wait_healthy(self._cluster)
 
     async def _held_by(self, name: str, last: int) -> dict[int, Held]:
-        return {message.offset: Held.of(message) for message in await held_messages(name, last=last)}
+        return {message.offset: Held.of(message) for message in await replica_messages(name, last=last)}
 
     async def _wait_for_readers(self, last: int) -> None:
         def behind() -> list[str]:
@@ -186,7 +193,7 @@ class Workload:
 
         with within(2 * CLIENT_SECONDS, "the queue has no open jobs"):
             await until(is_drained)
-        letters = await held_messages((await client.partition(DEAD_LETTERS)).leader, DEAD_LETTERS)
+        letters = await replica_messages((await client.partition(DEAD_LETTERS)).leader, DEAD_LETTERS)
         _expect_none(check_jobs(self.history.acked, self._work.job_events, letters))
         assert self._work.confirmed_jobs, "no job was confirmed"
         assert letters, "there is no dead letter"
