@@ -54,7 +54,9 @@ def test_exception_survives_pickling(kind):
 @pytest.mark.parametrize("name", sorted({*lc.__all__, *sync.__all__} - NOT_VALUES))
 def test_value_survives_pickling(name):
     kind = getattr(lc, name, None) or getattr(sync, name)
-    if not inspect.isclass(kind):
+    if isinstance(kind, enum.Enum):
+        assert copy_of(kind) is kind
+    elif not inspect.isclass(kind):
         assert callable(kind) or name in ("StartPosition", "StopPosition", "ResetTarget")
     elif issubclass(kind, Exception):
         assert kind in ERRORS

@@ -63,6 +63,8 @@ def table(
 
 def table_of_source(source: str | os.PathLike[str], query: TableQuery) -> Table:
     """Create a table with the reader that matches the kind of source. This blocks."""
+    if query.latest_per_key:
+        raise ValueError("the latest message per key needs a running server: leave the source out")
     if is_url(source):
         from liftbridge.tables.object_backup import ObjectBackupSource
 

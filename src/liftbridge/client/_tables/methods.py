@@ -50,7 +50,8 @@ class ClientTableMixin:
 
         Args:
             partitions: The partitions to read. Defaults to all.
-            start: Where to start in each partition: "earliest", an offset or a time.
+            start: Where to start in each partition: "earliest", an offset or a time. "latest_per_key" selects
+                the current values of a keyed stream, which are read at once and kept in memory.
             stop: Where to stop, inclusive: "latest", an offset or a time.
             subjects: Include only messages with one of these NATS subjects. Wildcards are allowed.
             keys: Include only messages with one of these keys.

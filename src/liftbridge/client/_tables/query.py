@@ -13,7 +13,7 @@ from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.client.values import StopPosition, Timestamp, nanoseconds_of
 from liftbridge.protocol.filters import SubscriptionFilter
 
-TableStart = Literal["earliest"] | int | datetime | Timestamp
+TableStart = Literal["earliest", "latest_per_key"] | int | datetime | Timestamp
 """Where a table begins in each partition."""
 
 EARLIEST, LATEST = -(1 << 63), (1 << 63) - 1
@@ -28,6 +28,7 @@ class TableQuery:
     Attributes:
         first, last: The offset range, inclusive. `first` is None to start at the beginning of the log.
         since, until: The time range in ns, inclusive.
+        latest_per_key: Whether the table has only the newest message of each key.
         document: The type of the JSON values, if a schema was given.
     """
 
@@ -37,6 +38,7 @@ class TableQuery:
     last: int
     since: int
     until: int
+    latest_per_key: bool
     filter: SubscriptionFilter
     key: str
     value: str
@@ -70,7 +72,10 @@ class TableQuery:
             raise ValueError(f'value must be "bytes", "text", "base64" or "json", not {value!r}')
         if schema is not None and value not in ("bytes", "json"):
             raise ValueError(f"a schema requires JSON values, so it cannot be used with value={value!r}")
-        first, since = _position("start", start, "earliest")
+        latest_per_key = start == "latest_per_key"
+        if latest_per_key and stop not in ("latest", None):
+            raise ValueError("a table of the latest message per key cannot have a stop position")
+        first, since = _position("start", "earliest" if latest_per_key else start, "earliest")
         last, until = _position("stop", "latest" if stop is None else stop, "latest")
         return cls(
             stream=stream,
@@ -79,6 +84,7 @@ class TableQuery:
             last=LATEST if last is None else last,
             since=EARLIEST if since is None else since,
             until=LATEST if until is None else until,
+            latest_per_key=latest_per_key,
             filter=SubscriptionFilter.of(subjects, keys, headers),
             key=key,
             value=value if schema is None else "json",

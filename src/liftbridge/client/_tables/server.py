@@ -39,6 +39,7 @@ from liftbridge.client._subscribe.subscription import (
 )
 from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
 from liftbridge.client._tables.compiled import PartitionScanCursor
+from liftbridge.client._tables.current_values import CurrentValuesSource
 from liftbridge.client._tables.query import EARLIEST, TableQuery
 from liftbridge.client._tables.table import BATCH_SECONDS, MessageChunk, Table, TableError
 from liftbridge.client.errors import (
@@ -72,8 +73,16 @@ async def table_of_servers(router: RpcRouter, options: Options, query: TableQuer
     """Create a table, resolving its offset ranges and its columns."""
     router.forget(query.stream)
     info = await router.stream(query.stream)
-    source = _ServerTableSource(router, options, query, resume, info.creation_timestamp, len(info.partitions))
-    await _for_each(query.chosen(info.partitions), source.fix_range, MAX_CONCURRENT_PARTITIONS)
+    numbers = sorted({*query.chosen(info.partitions)} & {*info.partitions_with(query.filter.keys)})
+    source: _ServerTableSource | CurrentValuesSource
+    if query.latest_per_key:
+        source = CurrentValuesSource(router, options, query, resume, len(info.partitions))
+        await _for_each(numbers, source.load, MAX_CONCURRENT_PARTITIONS)
+    else:
+        source = _ServerTableSource(
+            router, options, query, resume, info.creation_timestamp, len(info.partitions)
+        )
+        await _for_each(numbers, source.fix_range, MAX_CONCURRENT_PARTITIONS)
     return await anyio.to_thread.run_sync(
         Table, query, source, anyio.from_thread.check_cancelled, abandon_on_cancel=True
     )

@@ -2,7 +2,7 @@
 
 A table holds no rows. Each reader gets a scan, which takes gRPC messages from a source and has
 `_table.pyx` convert them to column batches, in the thread that requests the next batch. The sources are
-in `server.py` and in `liftbridge.tables`.
+in `server.py`, `current_values.py` and `liftbridge.tables`.
 
 Invariants:
 - A scan reads nothing until its first batch is requested. DuckDB opens several scans just for their schema.
