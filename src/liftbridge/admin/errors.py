@@ -40,6 +40,8 @@ class ExitStatus(enum.IntEnum):
     """`cluster status` found problems, or `stream delete-message` is still pending on some replica."""
     NOT_ACCEPTED = 11
     """A server cannot start because its cluster refuses to let it rejoin."""
+    CONFLICT = 12
+    """The condition of an append does not hold."""
     INTERRUPTED = 130
 
 
@@ -101,6 +103,7 @@ def _error_table() -> tuple[tuple[type[lc.LiftbridgeError], ExitStatus, str], ..
             ExitStatus.NOT_OPEN,
             "`liftbridge stream readonly STREAM --off` makes it writable; a mirror has to be promoted",
         ),
+        (lc.ConflictError, ExitStatus.CONFLICT, "`liftbridge history STREAM KEY` shows the key's messages"),
         (lc.MessageTooLargeError, ExitStatus.FAILED, "split it, or raise that limit"),
         (
             lc.IncorrectOffsetError,

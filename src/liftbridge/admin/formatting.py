@@ -62,6 +62,8 @@ def message_document(message: Message) -> dict[str, object]:
         document["reply"] = message.reply_subject
     if message.key:
         document |= bytes_as_json("key", message.key)
+    if message.continued:
+        document["continued"] = True
     if headers:
         document["headers"] = {
             name: found["value"] if "value" in found else {"base64": found["value_base64"]}

@@ -116,6 +116,18 @@ def start_position(text: str) -> StartPosition:
     return _offset_or_time(text, "new, earliest, latest, an offset")
 
 
+def read_position(text: str) -> StartPosition:
+    """Parse a start position for reading messages, which may also be `latest-per-key`."""
+    return "latest_per_key" if text.replace("-", "_") == "latest_per_key" else start_position(text)
+
+
+def after_offset(text: str) -> int | None:
+    """Parse the condition of an append: an offset, or `none` for a key without messages."""
+    if text != "none" and not (_OFFSET.fullmatch(text) and int(text) <= MAX_OFFSET):
+        raise ValueError(f"{text!r} is neither an offset nor none")
+    return None if text == "none" else int(text)
+
+
 def stop_position(text: str) -> StopPosition:
     """Parse a stop position: `latest`, an offset or a time."""
     return "latest" if text == "latest" else _offset_or_time(text, "latest, an offset")

@@ -37,7 +37,7 @@ MAX_MESSAGE_BYTES = 64 << 20
 _ESCAPE = re.compile(rb"\\([trn]|x[0-9A-Fa-f]{2})")
 _FIELDS = {"value", "value_base64", "key", "key_base64", "headers", "partition"}
 # Fields that `subscribe --json` prints but that a publisher cannot set.
-_IGNORED_FIELDS = {"stream", "offset", "timestamp", "time", "subject", "reply"}
+_IGNORED_FIELDS = {"stream", "offset", "timestamp", "time", "subject", "reply", "continued"}
 
 
 class NumberedInputMessage(NamedTuple):

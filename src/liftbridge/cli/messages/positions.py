@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.reading.subscriptions import LastNStartPosition, is_time
-from liftbridge.admin.values import start_position, stop_position
+from liftbridge.admin.values import read_position, stop_position
 from liftbridge.cli.common.parsing import argument, integer
 
 if TYPE_CHECKING:
@@ -34,8 +34,8 @@ def add_positions(parser: argparse.ArgumentParser) -> None:
         dest="start",
         type=argument(_start),
         metavar="POSITION",
-        help="start position: an offset, a time, -N for the newest N messages, earliest, latest or new "
-        "(default: earliest)",
+        help="start position: an offset, a time, -N for the newest N messages, earliest, latest, new, or "
+        "latest-per-key in a keyed stream (default: earliest)",
     )
     begin.add_argument(
         "--last",
@@ -75,7 +75,11 @@ def check_positions(
         start = "latest" if reverse else "earliest"
     stop: StopPosition = options.stop
     wrong = ""
-    if reverse and options.follow:
+    if start == "latest_per_key" and (
+        reverse or stop not in (None, "latest") or getattr(options, "read_replica", False)
+    ):
+        wrong = "--from latest-per-key allows no --reverse, no --read-replica, and no --to but latest"
+    elif reverse and options.follow:
         wrong = "--reverse ends at the oldest message, so there is nothing to --follow"
     elif reverse and stop == "latest":
         wrong = "--reverse ends at older messages: give --to an offset or a time, or leave it out"
@@ -94,7 +98,7 @@ def check_positions(
 def _start(text: str) -> StartPosition | LastNStartPosition:
     """Parse a start position, or -N for the newest N messages."""
     if not _NEWEST.fullmatch(text):
-        return start_position(text)
+        return read_position(text)
     if not int(text):
         raise ValueError(
             f"{text!r} is not a position: --new-only begins with the next message, so use that instead"

@@ -74,7 +74,11 @@ def parser() -> argparse.ArgumentParser:
     )
     where = top.add_argument_group("to a stream")
     where.add_argument(
-        "--partition", "-p", type=integer(0), metavar="N", help="partition to publish to (default: 0)"
+        "--partition",
+        "-p",
+        type=integer(0),
+        metavar="N",
+        help="partition to publish to (default: 0, or in a keyed stream that of the key)",
     )
     where.add_argument(
         "--partitioner", choices=_PARTITIONERS, help="choose each message's partition by key or round-robin"
@@ -219,7 +223,9 @@ async def _to_stream(options: argparse.Namespace, client: lc.Client, output: Com
     if options.expected_offset is not None:
         async with aclosing(_messages(options)) as batches:
             async for batch in batches:
-                message = _with_default_partition(batch[0].message, partitioner)
+                message = batch[0].message
+                if partitioner is None and message.key and message.partition is None:
+                    message = _with_partition(message, await _default_partition(client, options.name, output))
                 with output.warnings_as_notes():
                     ack = await client.publish(
                         options.name,
@@ -232,7 +238,7 @@ async def _to_stream(options: argparse.Namespace, client: lc.Client, output: Com
                         expected_offset=options.expected_offset,
                         at_least_once=options.at_least_once,
                     )
-                _print_ack(output, ack, options.name, wanted=options.verbose)
+                print_ack(output, ack, options.name, wanted=options.verbose)
         return
     await _publish_pipelined(options, client, output, partitioner)
 
@@ -245,7 +251,7 @@ async def _publish_pipelined(
         output, options.name, single=options.value is not None, verbose=options.verbose
     )
     sent, settled = anyio.create_memory_object_stream["SentBatch"](_MAX_PENDING_BATCHES)
-    noted = partitioner is not None
+    noted, default = partitioner is not None, None
     publishing = client.publisher(
         options.name,
         ack_policy=_policy(options),
@@ -259,33 +265,36 @@ async def _publish_pipelined(
                 while batch := await tally.next_batch(batches):
                     if not noted and any(entry.message.partition is None for entry in batch):
                         noted = True
-                        await _note_default_partition(client, options.name, output)
+                        default = await _default_partition(client, options.name, output)
                     futures = await publisher.send_batch(
-                        [_with_default_partition(entry.message, partitioner) for entry in batch]
+                        [_with_partition(entry.message, default) for entry in batch]
                     )
                     await sent.send((batch, futures))
     tally.maybe_lost = publisher.maybe_lost
     tally.end()
 
 
-def _with_default_partition(message: lc.Outgoing, partitioner: Partitioner | None) -> lc.Outgoing:
-    """Send a message that has a key but no partition or partitioner explicitly to partition 0.
+def _with_partition(message: lc.Outgoing, default: int | None) -> lc.Outgoing:
+    """Give a message that has a key but no partition the default one explicitly.
 
     The client would otherwise log a warning that refers to Python arguments rather than to flags.
     """
-    by_default = message.key and message.partition is None and partitioner is None
-    return message._replace(partition=0) if by_default else message
+    return message._replace(partition=default) if message.key and message.partition is None else message
 
 
-async def _note_default_partition(client: lc.Client, name: str, output: CommandOutput) -> None:
-    """Warn if the stream has several partitions, since all messages go to partition 0."""
+async def _default_partition(client: lc.Client, name: str, output: CommandOutput) -> int | None:
+    """Return None if keys choose the partition. Otherwise return 0, and warn if there are several."""
     with contextlib.suppress(lc.RpcError):  # the publish itself will report the error
-        count = len((await client.stream(name)).partitions)
+        info = await client.stream(name)
+        if info.keyed:
+            return None
+        count = len(info.partitions)
         if count > 1:
             output.note(
                 f"publishing to partition 0 of {count} of stream {name}; --partitioner key or round-robin "
                 "uses all of them, --partition N another"
             )
+    return 0
 
 
 @dataclass
@@ -361,7 +370,7 @@ class PublishResultCounter:
         """Print acks if --json or --verbose was given, or if there is only a single message."""
         if self.single:  # on asyncio, a blocked worker thread would keep the process from exiting
             for ack in acks:
-                _print_ack(self.output, ack, self.name, wanted=self.verbose)
+                print_ack(self.output, ack, self.name, wanted=self.verbose)
         elif self.output.as_json and acks:
             await self.output.stream(b"".join(as_json(_document(ack)) for ack in acks))
         elif self.verbose and acks:
@@ -415,7 +424,7 @@ class PublishResultCounter:
         return ", ".join(parts)
 
 
-def _print_ack(output: CommandOutput, ack: Ack | None, name: str, *, wanted: bool) -> None:
+def print_ack(output: CommandOutput, ack: Ack | None, name: str, *, wanted: bool) -> None:
     if ack is None:
         output.document({"stream": name, "sent": True})
         return

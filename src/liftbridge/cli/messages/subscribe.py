@@ -6,7 +6,7 @@ because the server would include one older message.
 
 Several partitions are read in two phases. The messages that exist when the command starts are merged by time,
 and later messages are printed as they arrive. With `--all-partitions`, partitions that are added meanwhile
-are read from their first message.
+are read from their first message. The current values of `--from latest-per-key` are not merged.
 
 The server applies `--subject`, `--key` and `--header`, and this command applies `--key-match`. Without a stop
 position, the command waits for new messages and reconnects until the client's retry timeout expires, or
@@ -20,6 +20,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc, trio
@@ -49,7 +50,7 @@ def parser() -> argparse.ArgumentParser:
         prog="liftbridge subscribe",
         description="Print the stored messages of a stream, then new ones as they arrive.",
         epilog="A position is an offset, a time (2026-03-01T12:00:00Z, '5m ago', now, @1772366400), or one "
-        "of the keywords earliest, latest and new.",
+        "of the keywords earliest, latest, new and latest-per-key.",
     )
     completes(top.add_argument("stream", help="name of the stream"), "stream")
     partitions = top.add_mutually_exclusive_group()
@@ -59,7 +60,7 @@ def parser() -> argparse.ArgumentParser:
         type=integer(0),
         action="append",
         metavar="N",
-        help="read this partition; may be repeated (default: 0)",
+        help="read this partition; may be repeated (default: 0, or in a keyed stream those of --key)",
     )
     partitions.add_argument(
         "--all-partitions", "-a", action="store_true", help="read all partitions, merged by time"
@@ -143,6 +144,8 @@ def _start_of_group(options: argparse.Namespace) -> StartPosition:
             raise CommandError(text, ExitStatus.USAGE)
     if isinstance(options.start, LastNStartPosition):
         raise CommandError("--group cannot be combined with --last or --from -N", ExitStatus.USAGE)
+    if options.start == "latest_per_key":
+        raise CommandError("--group cannot be combined with --from latest-per-key", ExitStatus.USAGE)
     return "earliest" if options.start is None else options.start
 
 
@@ -154,20 +157,22 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Com
         start = "latest"
     filters = SubscribeCommandFilter(options)
     info = await _stream(client, options.stream)
-    partitions = _partitions(options, info, output)
+    partitions = _partitions(options, info, filters.keys or (), output)
+    several = len(info.partitions if options.all_partitions else partitions) > 1
+    merged = len(partitions) > 1 and start != "latest_per_key"
     reading = _PartitionReader(client, options, info, stop, filters)
     ends: Mapping[int, int] = {}
-    if len(partitions) > 1 or isinstance(start, (int, LastNStartPosition)) or isinstance(stop, int):
+    if merged or isinstance(start, (int, LastNStartPosition)) or isinstance(stop, int):
         ends = await newest_offsets(client, info, partitions)
         check_offsets(start, stop, ends, (lambda text: None) if options.reverse else output.note)
     starts = await reading.starts(start, partitions, ends)
-    printer = _MessagePrinter(
-        output, formatter_of(options, several=len(partitions) > 1), filters.wanted, count
-    )
+    printer = _MessagePrinter(output, formatter_of(options, several=several), filters.wanted, count)
+    if start == "latest_per_key" and stop is None:
+        reading.behind = set(partitions)
     with reading.progress(output):
         async with reporting_outages(reading.subscriptions), trio.open_nursery() as readers:
             printer.on_limit = readers.cancel_scope.cancel
-            if len(partitions) > 1:
+            if merged:
                 await reading.print_stored(starts, ends, printer)
                 starts = reading.live_starts(starts, ends)
             for number, begin in starts.items():
@@ -190,10 +195,12 @@ async def _stream(client: lc.Client, name: str) -> StreamInfo:
         raise
 
 
-def _partitions(options: argparse.Namespace, info: StreamInfo, output: CommandOutput) -> list[int]:
+def _partitions(
+    options: argparse.Namespace, info: StreamInfo, keys: Sequence[bytes], output: CommandOutput
+) -> list[int]:
     """Return the partitions to read. Raises CommandError if one does not exist."""
-    if options.all_partitions:
-        return sorted(info.partitions)
+    if options.all_partitions or (info.keyed and keys and options.partition is None):
+        return info.partitions_with(keys)
     chosen = sorted(set(options.partition or [0]))
     missing = [number for number in chosen if number not in info.partitions]
     if missing:
@@ -229,6 +236,7 @@ class _PartitionReader:
         self._suspended: dict[int, StartPosition] = {}  # where each read-only partition continues
         self._on_metadata: Callable[[StreamInfo], None] | None = None
         self.subscriptions: list[lc.Subscription] = []
+        self.behind: set[int] = set()  # partitions whose current values have yet to be printed
 
     def progress(self, output: CommandOutput) -> ProgressBar:
         """Create the progress bar, which is shown only for a bounded read whose output is redirected."""
@@ -359,6 +367,7 @@ class _PartitionReader:
             subjects=self._filters.subjects,
             keys=self._filters.keys,
             headers=self._filters.headers,
+            on_caught_up=partial(self._note_caught_up, number) if number in self.behind else None,
         )
         async with aclosing(progress_steps(subscription, self.subscriptions)) as steps:
             async for step in steps:
@@ -372,6 +381,11 @@ class _PartitionReader:
                     yield kept
                 if len(kept) < len(batch) or (floor is not None and 0 < step.timestamp < floor):
                     return
+
+    def _note_caught_up(self, number: int) -> None:
+        self.behind.remove(number)
+        if not self.behind:
+            CommandOutput(as_json=self._options.json).note("these were the current values; changes follow")
 
     async def _print(self, batch: Sequence[Message], printer: _MessagePrinter) -> None:
         await printer.add(batch)

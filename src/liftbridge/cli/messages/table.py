@@ -15,7 +15,7 @@ from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.export.misfits import TypeMismatchPolicy
 from liftbridge.admin.export.table_file import TableExportOptions, write_table
 from liftbridge.admin.formatting import plain
-from liftbridge.admin.values import check_text, raw_bytes, start_position, stop_position
+from liftbridge.admin.values import check_text, raw_bytes, read_position, stop_position
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import add_connection, completes, run, run_local
@@ -75,10 +75,11 @@ def _add_rows(group: argparse._ArgumentGroup) -> None:
     group.add_argument(
         "--from",
         dest="start",
-        type=argument(start_position),
+        type=argument(read_position),
         default="earliest",
         metavar="POSITION",
-        help="start position: an offset, or a time such as '1h ago' (default: earliest)",
+        help="start position: an offset, a time such as '1h ago', or latest-per-key for the current values "
+        "of a keyed stream (default: earliest)",
     )
     group.add_argument(
         "--until",
