@@ -16,12 +16,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from functools import partial
 
 import trio
 
 from liftbridge.broker.api.stream_settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
 from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.broker.partitions.readiness import READY, about_partitions
@@ -45,6 +47,7 @@ from liftbridge.log import LogClosedError, LogError
 from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.formatting import duration_text
 from liftbridge.util.quantities import INT64_MAX
 
 PLAN_PURGE = PeerRequest("streams.plan_purge", internal_pb2.PurgeQuestion, internal_pb2.PurgeAnswer)
@@ -62,6 +65,25 @@ def warn_about_overlap(streams: ReplicaManager, stream: StreamRecord) -> list[st
     for warning in warnings:
         logger.warning("%s", warning)
     return warnings
+
+
+def warn_about_retention(config: ServerConfig, stream: StreamRecord) -> list[str]:
+    """Return a warning if retention deletes keys that a compacted stream might be expected to keep."""
+    log = partition_settings(config, stream).log
+    limits = {
+        "age": log.retention_max_age_ns,
+        "bytes": log.retention_max_bytes,
+        "messages": log.retention_max_messages,
+    }
+    flags = " ".join(f"--retention-max-{name} 0" for name, limit in limits.items() if limit)
+    if not log.compact or not flags or stream.settings.is_keyed:
+        return []
+    age = timedelta(microseconds=log.retention_max_age_ns // 1000)
+    when = f"{duration_text(age)} after it was written" if age else "when the stream reaches its limit"
+    return [
+        f"stream {stream.name!r} is compacted, but retention still deletes the only value of a key {when}; "
+        f"`liftbridge stream edit {stream.name} {flags}` keeps every key"
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +153,8 @@ class StreamAdmin:
         may_overlap = added or settings.nats_acks or settings.nats_zero_suffix or "nats_acks" in reset
         if may_overlap:
             warnings += warn_about_overlap(self._streams, stream)
+        if any(name.startswith(("retention_", "compact_enabled")) for name in (*settings.given(), *reset)):
+            warnings += warn_about_retention(self._config, stream)
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
 
     async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStreamOperation]) -> None:
