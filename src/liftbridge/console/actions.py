@@ -14,7 +14,7 @@ from liftbridge import client as lc
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.groups import delete_group
 from liftbridge.admin.publishing import republish
-from liftbridge.admin.values import subject_list
+from liftbridge.admin.values import after_offset, subject_list
 from liftbridge.console import queue_actions as queues
 from liftbridge.console.arguments import OFFERED_SETTINGS, ActionArguments, setting, setting_flag
 from liftbridge.console.command_line import CommandLine, Flags, flag, switch
@@ -198,10 +198,14 @@ async def _purge(client: lc.Client, given: ActionArguments) -> Document:
 
 def _publish_command(given: ActionArguments) -> CommandLine:
     key, partition = given.text("key", ""), given.integer("partition", -1, -1)
+    headers = [("--header", f"{name}={value}") for name, value in given.texts("headers").items()]
+    if after := given.text("after", ""):
+        words = given.text("stream"), given.text("key"), given.text("value", "")
+        return CommandLine("append", words, (("--after", after), *headers))
     flags = (
         *switch("--stream"),
         *flag("--key", key),
-        *(("--header", f"{name}={value}") for name, value in given.texts("headers").items()),
+        *headers,
         *flag("--partition", partition, -1),
         *flag("--partitioner", "key" if key and partition < 0 else ""),
     )
@@ -211,15 +215,24 @@ def _publish_command(given: ActionArguments) -> CommandLine:
 async def _publish(client: lc.Client, given: ActionArguments) -> Document:
     stream, key = given.text("stream"), given.text("key", "")
     partition = given.integer("partition", -1, -1)
-    ack = await client.publish(
-        stream,
-        given.text("value", "").encode(),
-        key=key.encode(),
-        headers={name: value.encode() for name, value in given.texts("headers").items()},
-        partition=partition if partition >= 0 else None,
-        partitioner=lc.by_key if key and partition < 0 else None,
-    )
-    assert ack is not None, "the default ack policy returns an ack"
+    value = given.text("value", "").encode()
+    headers = {name: text.encode() for name, text in given.texts("headers").items()}
+    if after := given.text("after", ""):
+        try:
+            ack = await client.append(
+                stream, key.encode(), [value], after=after_offset(after), headers=headers
+            )
+        except ValueError as error:
+            raise ApiError(400, str(error)) from None
+    else:
+        ack = await client.publish(
+            stream,
+            value,
+            key=key.encode(),
+            headers=headers,
+            partition=partition if partition >= 0 else None,
+            partitioner=lc.by_key if key and partition < 0 else None,
+        )
     return {
         "done": f"Stored in partition {ack.partition} of {stream} at offset {ack.offset}",
         "partition": ack.partition,

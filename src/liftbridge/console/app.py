@@ -289,13 +289,13 @@ class ApiHandlers:
         )
 
     async def _partitions_of(self, request: Request) -> tuple[str, list[int]]:
-        """Return the requested stream and partition, or all its partitions if none is given."""
+        """Return the requested stream and partition, or else all partitions that can match the filter."""
         name = text_param(request, "stream")
-        known = (await self._poller.client.stream(name)).partitions
+        info = await self._poller.client.stream(name)
         if not text_param(request, "partition", ""):
-            return name, sorted(known)
+            return name, info.partitions_with(_filter_of(request).in_server().get("keys", ()))
         number = int_param(request, "partition")
-        if number not in known:
+        if number not in info.partitions:
             raise ApiError(404, f"stream {name!r} has no partition {number}")
         return name, [number]
 

@@ -115,6 +115,7 @@ _ERRORS: tuple[tuple[type[lc.RpcError], int, str], ...] = (
     ),
     (lc.PartitionPausedError, 409, "Resume it first."),
     (lc.PartitionReadonlyError, 409, "Make the stream writable first."),
+    (lc.ConflictError, 409, "Look at the key's history, and decide again."),
     (lc.MessageTooLargeError, 413, "Split the message, or raise that limit."),
     (lc.UnsupportedError, 501, "This server does not support the operation. Upgrade it."),
     (lc.RpcError, 409, ""),

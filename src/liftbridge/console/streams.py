@@ -44,6 +44,7 @@ def row_document(row: StreamSummary) -> dict[str, object]:
         "name": row.name,
         "subject": row.subject,
         "internal": row.internal,
+        "keyed": bool(row.settings and row.settings.keyed),
         "partitions": row.partitions,
         "messages": row.messages,
         "size": row.size,

@@ -106,8 +106,8 @@ export function SetNumber({ title, text, label, name, value, least, action, give
   </${Change}>`;
 }
 
-export function Publish({ stream, partitions, session, onClose, onDone }) {
-  const [given, setGiven] = useState({ key: "", value: "", partition: "" });
+export function Publish({ stream, partitions, keyed, session, onClose, onDone }) {
+  const [given, setGiven] = useState({ key: "", value: "", partition: "", after: "" });
   const [headers, setHeaders] = useState([]);
   const [ack, setAck] = useState(null);
   const set = (name) => (value) => setGiven((old) => ({ ...old, [name]: value }));
@@ -125,7 +125,9 @@ export function Publish({ stream, partitions, session, onClose, onDone }) {
       onInput=${(event) => set("value")(event.target.value)}></textarea></${Field}>
     <div class="fields">
       <${Field} label="Key"><${Input} value=${given.key} onValue=${set("key")} /></${Field}>
-      ${partitions > 1 && html`<${Field} label="Partition"><${Select} value=${given.partition} options=${places}
+      ${keyed && html`<${Field} label="Only after" hint="the offset of the key's newest message, or none">
+        <${Input} value=${given.after} onValue=${set("after")} placeholder="no condition" /></${Field}>`}
+      ${partitions > 1 && !keyed && html`<${Field} label="Partition"><${Select} value=${given.partition} options=${places}
         onValue=${set("partition")} /></${Field}>`}
     </div>
     ${headers.map(([name, value], i) => html`<div class="fields" key=${i}>

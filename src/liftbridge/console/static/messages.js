@@ -100,10 +100,13 @@ function Row({ message, stream, session, several, open: shown, onOpen }) {
     <button type="button" class="line" aria-expanded=${shown} onClick=${onOpen}>
       <span class="when"><${Time} at=${message.time} fraction /></span>
       <span class="where">${where}</span>
+      <span class="subject" title=${message.subject}>${message.subject}</span>
       <span class="what">${message.key && html`<b><${Short} value=${message.key} /></b> `}<${Short} value=${message.value} />
         ${message.value.size === 0 && html`<i class="muted">empty</i>`}</span>
       ${message.headers.length > 0 && html`<span class="muted heads">${plural(message.headers.length, "header")}</span>`}
     </button>
+    ${message.key?.text && !message.key.cut && html`<a class="history" title="All messages with this key, oldest first"
+      href=${link("stream", { name: stream, key: message.key.text, start: "earliest" })}>History</a>`}
     ${shown && html`<div class="inside">
       <p class="crumbs"><a href=${link("message", { stream, partition: message.partition, offset: message.offset })}>
         Link to this message</a></p>
@@ -156,6 +159,7 @@ export function Messages({ at, stream, session }) {
   const [exporting, setExporting] = useState(false);
   const [opened, setOpened] = useState("");
   const [more, setMore] = useState(FILTERS.slice(1).some((name) => at[name]));
+  useEffect(() => setMore((shown) => shown || Boolean(at.key)), [at.key]);
   const change = (changes) => go("stream", { ...at, ...changes }, { replace: true });
   const live = at.live === "1";
   const single = stream.partitions === 1 || Boolean(at.partition);

@@ -123,7 +123,7 @@ function Asked({ what, row, settings, session, onClose, onDone }) {
   const readonly = what === "readonly";
   switch (what) {
     case "publish":
-      return html`<${Publish} stream=${name} partitions=${row.partitions} ...${common} />`;
+      return html`<${Publish} stream=${name} partitions=${row.partitions} keyed=${row.keyed} ...${common} />`;
     case "edit":
       return html`<${EditStream} name=${name} settings=${settings} ...${common} />`;
     case "purge":
