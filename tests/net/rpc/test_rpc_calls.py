@@ -213,10 +213,14 @@ async def test_oversized_request_is_refused(api):
         assert (await client.unary("Publish", fits)).correlationId == "big"
 
 
-async def test_compressed_request_is_refused(client):
-    error = await client.publish(compression=grpc.Compression.Gzip)
+async def test_gzip_is_the_only_compression(client):
+    request = api_pb2.PublishRequest(value=bytes(1000), correlationId="c" * 1000)
+    for timeout in (50, 60, 70):  # later calls get their headers from a cache
+        response = await client.unary("Publish", request, compression=grpc.Compression.Gzip, timeout=timeout)
+        assert response.correlationId == request.correlationId
+    error = await client.unary("Publish", request, compression=grpc.Compression.Deflate)
     assert error.code() is grpc.StatusCode.UNIMPLEMENTED
-    assert "uncompressed" in error.details()
+    assert "use gzip" in error.details()
 
 
 async def test_expired_deadline_cancels_the_handler(client, api):

@@ -1,5 +1,8 @@
 """Requests handled while reading from the socket, without waking the task (`Request.inlet`)."""
 
+import gzip
+import tracemalloc
+
 import pytest
 import trio
 import trio.testing
@@ -34,10 +37,10 @@ class Api(api_grpc.APIServicer):
             yield EncodedGrpcMessages(batch.data)
 
 
-async def start(nursery, connect, api, **limits):
+async def start(nursery, connect, api, extra=(), **limits):
     _, port = await serve(nursery, api, limits=RpcLimits(**limits))
     client = await connect(port)
-    stream_id = await client.call("PublishAsync", b"first", end=False)
+    stream_id = await client.call("PublishAsync", b"first", end=False, extra=extra)
     await client.until(lambda frame: isinstance(frame, DataFrame))
     await trio.testing.wait_all_tasks_blocked()  # its task has answered, and waits again
     return client, stream_id
@@ -87,8 +90,53 @@ async def test_task_refuses_invalid_requests(nursery, connect, begin):
     client, stream_id = await start(nursery, connect, api, max_request_message=100)
     await client.send(DataFrame(stream_id, length_prefixed(b"good") + begin))
     trailers = await client.trailers(stream_id)
-    assert trailers["grpc-status"] == ("12" if begin[0] else "8")
+    assert trailers["grpc-status"] == ("13" if begin[0] else "8")
     assert api.taken == [b"good"]
+
+
+GZIP = [("grpc-encoding", "gzip")]
+
+
+def compressed(data):
+    return b"\1" + length_prefixed(data)[1:]
+
+
+@pytest.mark.parametrize("frame_size", [7, 16_000])
+async def test_compressed_and_plain_requests_keep_their_order(nursery, connect, frame_size):
+    client, stream_id = await start(nursery, connect, Api(most=0), GZIP, max_request_message=100)
+    messages = [b"a" * 100, b"plain", b"", b"b" * 50]
+    data = b"".join(
+        length_prefixed(each) if each == b"plain" else compressed(gzip.compress(each)) for each in messages
+    )
+    for at in range(0, len(data), frame_size):
+        await client.send(DataFrame(stream_id, data[at : at + frame_size]))
+        await trio.testing.wait_all_tasks_blocked()
+    assert await answers(client, stream_id) == length_prefixed(*messages)
+
+
+@pytest.mark.parametrize(
+    ("data", "status"),
+    [
+        (gzip.compress(bytes(20_001)), "8"),
+        (gzip.compress(bytes(15 << 20)), "8"),
+        (gzip.compress(b"cut off")[:-1], "13"),
+        (gzip.compress(b"one") + b"more", "13"),
+        (b"not gzip", "13"),
+    ],
+    ids=["one byte too long", "far too long", "cut off", "trailing bytes", "not gzip"],
+)
+async def test_invalid_compressed_request_fails_after_the_earlier_ones(nursery, connect, data, status):
+    client, stream_id = await start(nursery, connect, Api(), GZIP, max_request_message=20_000)
+    tracemalloc.start()
+    try:
+        await client.send(DataFrame(stream_id, compressed(gzip.compress(b"good")) + compressed(data)))
+        assert (await client.trailers(stream_id))["grpc-status"] == status
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+    assert [each.data for each in client.frames if isinstance(each, DataFrame)][-1] == length_prefixed(
+        b"good"
+    )
 
 
 async def test_handled_requests_return_their_window(nursery, connect):

@@ -503,7 +503,10 @@ REFUSED = (
         "NATS or the servers act on what is published there",
     ),
     ("an ack inbox that a stream records, with authorization", "a client could write into that stream"),
-    ("compressed gRPC messages", "`UNIMPLEMENTED`; messages are compressed on disk"),
+    (
+        "gRPC compression other than gzip",
+        "`UNIMPLEMENTED`. The original refuses gzip too; responses are never compressed",
+    ),
 )
 # Statuses that test_statuses.py has no entry for.
 NEEDS_A_CLUSTER: list[str] = [

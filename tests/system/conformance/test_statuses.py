@@ -375,9 +375,9 @@ ENTRIES = [
         ("an unknown method", UNIMPLEMENTED, lambda w: raw(w, "/proto.API/AddPolicy")),
         ("an unknown service", UNIMPLEMENTED, lambda w: raw(w, "/proto.Other/Publish")),
         (
-            "a compressed request",
+            "a request compressed with deflate",
             UNIMPLEMENTED,
-            lambda w: raw(w, "/proto.API/FetchMetadata", bytes(1000), compression=grpc.Compression.Gzip),
+            lambda w: raw(w, "/proto.API/FetchMetadata", bytes(1000), compression=grpc.Compression.Deflate),
         ),
         (
             "health of a service that is none",

@@ -28,6 +28,7 @@ from liftbridge.protocol.reasons import DAMAGED_OFFSETS_TRAILER, TRAILER, Reason
 from .context import Metadata
 from .errors import ErrorStatus, Status, StatusCode, reason_of
 
+_ENCODINGS = ("identity", "gzip")
 _TIMEOUT = re.compile(r"([0-9]{1,8})([HMSmun])")
 _TIMEOUT_UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _UPPER_CASE = re.compile(rb"[A-Z]")
@@ -82,6 +83,8 @@ class ParsedRequestHeaders:
     refusal: "RequestRejection | None" = None
     authority: str = ""
     """The host and port that the client used to connect; "" if unknown."""
+    gzip: bool = False
+    """Whether the request's messages may be compressed."""
 
     @property
     def service(self) -> str:
@@ -158,7 +161,7 @@ class RequestHeaderDecoder:
             seconds = parse_timeout(timeout.decode("latin-1"))
             if seconds is not None:
                 return ParsedRequestHeaders(
-                    known.scheme, known.path, seconds, known.metadata, None, known.authority
+                    known.scheme, known.path, seconds, known.metadata, None, known.authority, known.gzip
                 )
         head = parse_request(fields, self._max_size)
         size = _LONGEST_TIMEOUT + sum(len(name) + len(value) + 32 for name, value in key)
@@ -320,8 +323,8 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Parsed
     if content_type is None or not re.match(r"application/grpc($|[+;])", content_type):
         message = f"content-type {content_type!r} is not application/grpc"
         return _refused(scheme, path, 415, Reason.UNKNOWN, message)
-    if encoding != "identity":
-        message = f"messages compressed with {encoding!r} are not supported: send them uncompressed"
+    if encoding not in _ENCODINGS:
+        message = f"messages compressed with {encoding!r} are not supported: use gzip or no compression"
         return _refused(scheme, path, 200, Reason.UNIMPLEMENTED, message)
     timeout = None
     if timeout_text is not None:
@@ -329,7 +332,7 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Parsed
         if timeout is None:
             message = f"grpc-timeout {timeout_text!r} is not up to 8 digits and one of H, M, S, m, u, n"
             return _refused(scheme, path, 200, Reason.INVALID_ARGUMENT, message)
-    return ParsedRequestHeaders(scheme, path, timeout, tuple(metadata), None, authority)
+    return ParsedRequestHeaders(scheme, path, timeout, tuple(metadata), None, authority, encoding == "gzip")
 
 
 def _refused(scheme: str, path: str, http_status: int, reason: Reason, message: str) -> ParsedRequestHeaders:
@@ -424,5 +427,5 @@ def trailers_only(status: Status, http_status: int = 200, *, refused: bool = Fal
     first = _STATUS_200 if http_status == 200 else b"\x08" + header_text(str(http_status))
     block = first + _CONTENT_TYPE + trailers(status, refused=refused)
     if status.status_code is StatusCode.UNIMPLEMENTED:
-        block += literal("grpc-accept-encoding", "identity")
+        block += literal("grpc-accept-encoding", ",".join(_ENCODINGS))
     return block

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import math
+import zlib
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
@@ -20,14 +21,14 @@ import trio
 from liftbridge.native._wire import STREAM_CHUNK, ConnectionFlowControl, GrpcCallStream, data_frames
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol import http2
-from liftbridge.protocol.grpc_messages import PREFIX_SIZE
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.http2 import Http2ErrorCode, Http2StreamFailure
 from liftbridge.protocol.names import PYTHON_CLIENT
 from liftbridge.protocol.reasons import Reason
 
 from . import headers
 from .context import CallContext, Metadata
-from .errors import ErrorStatus, Status, StatusCode, failure_in, rpc_error, status_of
+from .errors import ErrorStatus, RpcFailedError, Status, StatusCode, failure_in, rpc_error, status_of
 from .limits import RpcLimits
 
 logger = logging.getLogger("liftbridge.rpc")
@@ -174,7 +175,7 @@ class Http2ServerStream(GrpcCallStream):
     async def receive_message(self) -> bytes | None:
         """Return the next request message, None at the end of the stream.
 
-        Raises RpcFailedError if the message is too long, compressed or cut off.
+        Raises RpcFailedError if the message is too long, invalid or cut off.
         """
         while True:
             needed = PREFIX_SIZE
@@ -183,9 +184,7 @@ class Http2ServerStream(GrpcCallStream):
                 self._check_message(flag, length)
                 needed += length
                 if self.waiting >= needed:
-                    message = self.take(needed, PREFIX_SIZE)
-                    self.consumed(needed)
-                    return message
+                    return self._take_message(flag, needed)
             if not await self._wait(needed):
                 return None
 
@@ -199,17 +198,42 @@ class Http2ServerStream(GrpcCallStream):
                 return batch
             if length >= 0:
                 self._check_message(flag, length)
+                if self.waiting >= PREFIX_SIZE + length:
+                    return self._take_compressed_batch()
             if not await self._wait(PREFIX_SIZE + max(length, 0)):
                 return None
 
-    def _check_message(self, flag: int, length: int) -> None:
-        if flag == 1:
-            text = "compressed messages are not supported: send them uncompressed"
-            raise rpc_error(Reason.UNIMPLEMENTED, text)
+    def _take_compressed_batch(self) -> bytes:
+        """Decompress the complete messages, until they fill a chunk. The first one must be complete."""
+        batch = bytearray()
+        while len(batch) < STREAM_CHUNK:
+            flag, length = self.first_header()
+            if length < 0 or self.waiting < PREFIX_SIZE + length:
+                break
+            try:
+                self._check_message(flag, length)
+                batch += message_frame(self._take_message(flag, PREFIX_SIZE + length))
+            except RpcFailedError:
+                if not batch:
+                    raise
+                break  # the handler gets the earlier messages first, and the error with its next call
+        return bytes(batch)
+
+    def _take_message(self, flag: int, size: int) -> bytes:
+        """Remove and return the first message, of `size` bytes with its prefix. An invalid one stays."""
         if flag:
+            message = _decompress(self.peek(size)[PREFIX_SIZE:], self.max_message)
+            self.take(size, size)
+        else:
+            message = self.take(size, PREFIX_SIZE)
+        self.consumed(size)
+        return message
+
+    def _check_message(self, flag: int, length: int) -> None:
+        if flag > self.head.gzip:
             raise rpc_error(
                 Reason.INTERNAL,
-                f"invalid compression flag: a message begins with {flag} where 0 is expected",
+                f"invalid compression flag {flag}: it must be 0, or 1 with `grpc-encoding: gzip`",
             )
         if length > self.max_message:
             raise rpc_error(
@@ -416,3 +440,18 @@ class Http2ServerStream(GrpcCallStream):
     def _headers_frame(self, block: bytes, *, last: bool) -> bytes:
         flags = http2.END_HEADERS | (http2.END_STREAM if last else 0)
         return http2.frame(http2.HEADERS, flags, self.id, self.connection.header_prefix() + block)
+
+
+def _decompress(data: bytes, limit: int) -> bytes:
+    """Decompress a gzip message, and stop as soon as it exceeds `limit` bytes. Raises RpcFailedError."""
+    decompressor = zlib.decompressobj(16 + zlib.MAX_WBITS)
+    try:
+        message = decompressor.decompress(data, limit + 1)
+    except zlib.error as error:
+        raise rpc_error(Reason.INTERNAL, f"a compressed message is not valid gzip: {error}") from None
+    if len(message) > limit:
+        text = f"a decompressed request is too large; the limit is {limit} (limits.request.max.bytes)"
+        raise rpc_error(Reason.MESSAGE_TOO_LARGE, text)
+    if not decompressor.eof or decompressor.unused_data:
+        raise rpc_error(Reason.INTERNAL, "a compressed message is not exactly one gzip stream")
+    return message
