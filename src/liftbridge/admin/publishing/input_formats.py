@@ -1,10 +1,10 @@
-"""Reads the input of `liftbridge publish`: lines, NUL-terminated records, JSON objects, or a whole file.
+"""Reads the input of `liftbridge publish`: lines, NUL-terminated records, JSON, CSV, or a whole file.
 
 The next chunk is read only after the previous one was consumed, so a file of any size needs little memory and
 a pipe gets backpressure. A read returns whatever is available, so lines typed on a terminal are
 sent immediately.
 
-Lines and JSON are treated as text (see `text_input.py`): Windows line endings are accepted and blank lines
+Lines, JSON and CSV are text (see `text_input.py`): Windows line endings are accepted and blank lines
 are skipped. NUL-terminated records and whole files may be binary, so their bytes are not changed.
 """
 
@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from liftbridge.admin.deferred import anyio, lc, trio
 from liftbridge.admin.errors import CommandError, ExitStatus
+from liftbridge.admin.publishing.csv_input import CsvReader
 from liftbridge.admin.publishing.json_input import JsonReader
 from liftbridge.admin.publishing.text_input import Utf8Transcoder, not_utf8
 from liftbridge.admin.values import raw_bytes
@@ -29,7 +30,7 @@ from liftbridge.admin.values import raw_bytes
 if TYPE_CHECKING:
     from liftbridge.client import Outgoing
 
-INPUT_FORMATS = ("lines", "null", "json", "whole")
+INPUT_FORMATS = ("lines", "null", "json", "csv", "whole")
 READ_SIZE = 256 * 1024
 MAX_BATCH_MESSAGES = 1000
 # NATS accepts 1 MiB by default, and can be configured for at most 64 MiB.
@@ -124,6 +125,7 @@ class PublishInputReader:
         *,
         encoding: str | None = None,
         exact: bool = False,
+        key_column: str | None = None,
     ) -> None:
         self._descriptor = descriptor
         self._name = name
@@ -131,10 +133,14 @@ class PublishInputReader:
         self._defaults = defaults
         self._trimmed = form == "lines" and not exact
         self._checked = self._trimmed and encoding is None
-        text = encoding is not None or self._trimmed or form == "json"
+        text = encoding is not None or self._trimmed or form in ("json", "csv")
         self._text = Utf8Transcoder(name, encoding) if text else None
         end = {"whole": None, "null": b"\0"}.get(form, b"\n")
-        self._reader = JsonReader() if form == "json" else RecordSplitter(name, end)
+        self._reader: CsvReader | JsonReader | RecordSplitter
+        if form == "csv":
+            self._reader = CsvReader(key_column, MAX_MESSAGE_BYTES)
+        else:
+            self._reader = JsonReader() if form == "json" else RecordSplitter(name, end)
         self.bytes_read = 0
         self.blank = 0
 
@@ -184,7 +190,7 @@ class PublishInputReader:
     def _message(self, record: Any, line: int, *, alone: bool) -> Outgoing | None:
         """Convert a record to a message, or None for a blank line. `alone` means the input has no others."""
         where = f"{self._name}, line {line}"
-        if self._form == "json":
+        if self._form in ("json", "csv"):
             return self._from_json(record, where)
         if self._trimmed:
             record = record.removesuffix(b"\r")
@@ -215,7 +221,7 @@ class PublishInputReader:
             return _message_of(value, self._defaults)
         except ValueError as error:
             raise CommandError(
-                f"{where}: {error}; docs/guides/command-line.md lists the fields", ExitStatus.USAGE
+                f"{where}: {error}; docs/guides/command-line.md describes the format", ExitStatus.USAGE
             ) from error
 
 

@@ -102,6 +102,11 @@ def parser() -> argparse.ArgumentParser:
         help="split each line into key and value at this text; \\t is a tab",
     )
     what.add_argument(
+        "--key-column",
+        metavar="NAME",
+        help="the column of the key with --input csv (default: key, if it exists)",
+    )
+    what.add_argument(
         "--header",
         action="append",
         default=[],
@@ -117,7 +122,7 @@ def parser() -> argparse.ArgumentParser:
         "--input",
         choices=INPUT_FORMATS,
         help="input format: lines (default), NUL-terminated records, JSON objects as printed by `subscribe "
-        "--json`, or the whole input as one message",
+        "--json`, CSV with a header row, or the whole input as one message",
     )
     text = what.add_mutually_exclusive_group()
     text.add_argument(
@@ -191,8 +196,12 @@ def _check(options: argparse.Namespace) -> None:
         wrong = "a VALUE on the command line cannot be combined with --file or --input"
     elif options.value is not None and (options.encoding is not None or options.exact):
         wrong = "--encoding and --exact apply to input that is read, not to a VALUE on the command line"
-    elif options.exact and options.input == "json":
-        wrong = "--exact applies to lines, and cannot be combined with --input json"
+    elif options.exact and options.input in ("json", "csv"):
+        wrong = f"--exact applies to lines, and cannot be combined with --input {options.input}"
+    elif options.key_column is not None and (options.input != "csv" or options.key is not None):
+        wrong = "--key-column requires --input csv, and cannot be combined with --key"
+    elif options.key_separator is not None and options.input == "csv":
+        wrong = "--key-separator applies to lines: name the key of CSV with --key-column"
     elif options.expected_offset is not None and options.value is None and options.input != "whole":
         wrong = "--expected-offset applies to one message: give its VALUE, or --input whole"
     elif options.partition is not None and options.partitioner is not None:
@@ -533,15 +542,25 @@ async def _messages(options: argparse.Namespace) -> AsyncGenerator[list[Numbered
             note("reading one message per line from the terminal; press Ctrl-D to finish")
         status = os.fstat(descriptor)
         size = status.st_size if stat.S_ISREG(status.st_mode) else 0
-        source = PublishInputReader(
+        reader = partial(
+            PublishInputReader,
             descriptor,
             name,
             options.input or "lines",
             defaults,
             encoding=options.encoding,
             exact=options.exact,
+            key_column=options.key_column,
         )
-        found = False
+        if options.input is None and name.lower().endswith((".csv", ".tsv")):
+            note(f"each line of {name} is published as it is; --input csv reads its header and columns")
+        if options.input == "csv" and size:
+            # Check the whole file first, because a wrong row often shows that the earlier ones were misread.
+            start = os.lseek(descriptor, 0, os.SEEK_CUR)
+            async for _ in reader().batches():
+                pass
+            os.lseek(descriptor, start, os.SEEK_SET)
+        source, found = reader(), False
         pace = RateLimiter(options.rate)
         with ProgressBar(size, f"publishing {plain(name)}", wanted=size > 0) as progress:
             async for batch in source.batches():

@@ -1,0 +1,114 @@
+"""`liftbridge publish --input csv`."""
+
+import json
+
+import pytest
+from calls import create, read_all
+from cli_support import NOBODY, cli
+
+from liftbridge.admin.publishing.csv_input import CsvReader
+from liftbridge.client import sync
+from liftbridge.console.export_formats import CsvFormat
+
+ORDERS = 'customer,note,zip\n"Ann, Inc.","two\nlines",01234\nJörg,"a 5"" disk",\n'
+MESSAGES = [
+    ("Ann, Inc.", {"note": "two\nlines", "zip": "01234"}),
+    ("Jörg", {"note": 'a 5" disk', "zip": ""}),
+]
+
+
+def parsed(data, size, key_column="customer"):
+    reader = CsvReader(key_column, 1 << 20)
+    chunks = [data[at : at + size] for at in range(0, len(data), size)]
+    return [item for chunk in (*chunks, b"") for item in reader.feed(chunk, last=not chunk)]
+
+
+@pytest.mark.parametrize("size", [1, 7, 1000])
+@pytest.mark.parametrize(
+    "text",
+    [
+        ORDERS,
+        ORDERS.rstrip(),
+        '\r\nCustomer ;note;zip;\r\nAnn, Inc.;"two\nlines";01234;\r\n;;;\r\nJörg;a 5" disk;;\r\n',
+        'sep=;\ncustomer;note;zip\nAnn, Inc.;"two\nlines";01234\nJörg;a 5" disk;\n',
+        'note\tcustomer\tzip\r"two\nlines"\tAnn, Inc.\t01234\ra 5" disk\tJörg\t\r',
+    ],
+)
+def test_rows_do_not_depend_on_the_dialect_or_on_the_chunks(text, size):
+    assert [(each["key"], json.loads(each["value"])) for _, each in parsed(text.encode(), size)] == MESSAGES
+
+
+def test_cell_may_be_longer_than_many_chunks():
+    value = "line\n" * 100_000
+    found = parsed(f'key,value\na,"{value}"\nb,2\n'.encode(), 8192, None)
+    assert found == [(2, {"key": "a", "value": value}), (100_003, {"key": "b", "value": "2"})]
+
+
+@pytest.mark.parametrize(
+    ("rest", "complaint"),
+    [
+        (b"a,b\n", "line 5: the cells of this row do not match"),
+        (b"a,b,c,d\n", "line 5: the cells of this row do not match"),
+        (b'a,"open,c\n', "line 5: unexpected end of data"),
+        (b'a,"b"c,d\n', "line 5: ',' expected after"),
+        (b"K\xfcche,b,c\n", "line 5 is not UTF-8"),
+    ],
+)
+def test_file_with_a_wrong_row_publishes_nothing(shared, stubs, tmp_path, rest, complaint):
+    name, file = create(stubs), tmp_path / "orders.csv"
+    file.write_bytes(ORDERS.encode() + rest)
+    done = cli(shared, "publish", "--stream", name, "--input", "csv", "--file", str(file), status=2)
+    assert complaint in done.err and "(0 stored)" in done.err
+
+
+@pytest.mark.parametrize(
+    ("text", "complaint"),
+    [
+        ("id,note\n", "no column 'customer'"),
+        ("customer,a,a\n", "several columns"),
+        ("customer,\na,b", "do not match"),
+    ],
+)
+def test_wrong_header_is_refused(text, complaint):
+    _, error = parsed(text.encode(), 1000)[0]
+    assert complaint in str(error)
+
+
+def test_key_column_is_named_by_the_user(shared, stubs):
+    name = create(stubs)
+    flags = ("--input", "csv", "--key-column", "customer")
+    cli(shared, "publish", "--stream", name, *flags, stdin=ORDERS.encode("utf-16"))
+    assert [(each.key.decode(), json.loads(each.value)) for each in read_all(stubs, name)] == MESSAGES
+    assert "requires --input csv" in cli(NOBODY, "publish", name, *flags[2:], status=2).err
+
+
+def test_file_is_still_read_as_lines_unless_csv_is_asked_for(shared, stubs, tmp_path):
+    name, file = create(stubs), tmp_path / "orders.csv"
+    file.write_text("a,b\n1,2\n")
+    assert "--input csv" in cli(shared, "publish", "--stream", name, "--file", str(file)).err
+    assert [each.value for each in read_all(stubs, name)] == [b"a,b", b"1,2"]
+
+
+@pytest.mark.parametrize("writer", ["table", "console"])
+def test_exported_file_gives_the_same_messages(shared, stubs, tmp_path, writer):
+    original, copy, file = create(stubs, partitions=2), create(stubs, partitions=2), tmp_path / "out.csv"
+
+    def messages(name):
+        with client.subscribe(name, 1, start="earliest", stop="latest") as found:
+            return list(found)
+
+    with sync.connect(shared.address) as client:
+        client.publish(original, b' two\r\n"lines"', key=b'a,"b"', headers={"trace": b"x,y"}, partition=1)
+        client.publish(original, b"", partition=1)
+        if writer == "table":
+            cli(shared, "table", original, "--to", str(file))
+        else:
+            client.publish(original, b"\xff", key=b"=1", headers={"raw": b"\xff"}, partition=1)
+            form = CsvFormat(";")
+            file.write_bytes((form.head() + "".join(map(form.row, messages(original)))).encode())
+        cli(shared, "publish", "--stream", copy, "--input", "csv", "--file", str(file))
+        for before, after in zip(messages(original), messages(copy), strict=True):
+            assert (after.key, after.value) == (before.key, before.value)
+            assert [after.headers.get(name) for name in ("trace", "raw")] == [
+                before.headers.get(name) for name in ("trace", "raw")
+            ]
