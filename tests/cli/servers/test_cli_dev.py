@@ -22,8 +22,14 @@ SERVED = re.compile(r"^ +(server\d) +(127\.0\.0\.1:\d+) +process (\d+)$", re.MUL
 class Dev:
     """A running `liftbridge dev` with its output."""
 
-    def __init__(self, directory: Path, nodes: int, nats_port: int = 0, prepare: str = "") -> None:
-        ports = ("--port", "0", "--nats-port", str(nats_port))
+    def __init__(
+        self, directory: Path, nodes: int, nats_port: int = 0, prepare: str = "", nats: str = ""
+    ) -> None:
+        ports = (
+            "--port",
+            "0",
+            *(("--embedded-nats-config", nats) if nats else ("--nats-port", str(nats_port))),
+        )
         # The console has tests of its own, and needs an input that processes of tests cannot give it.
         command = ("dev", *ports, "-d", str(directory), "--nodes", str(nodes), "--without-console")
         read, write = os.pipe()
@@ -54,8 +60,8 @@ class Dev:
 
 
 @contextlib.contextmanager
-def dev(directory: Path, nodes: int, prepare: str = "") -> Iterator[Dev]:
-    running = Dev(directory, nodes, prepare=prepare)
+def dev(directory: Path, nodes: int, prepare: str = "", nats: str = "") -> Iterator[Dev]:
+    running = Dev(directory, nodes, prepare=prepare, nats=nats)
     try:
         running.wait("Ctrl-C stops")
         yield running
@@ -91,6 +97,18 @@ def test_single_server_grows_to_three_and_restarts(tmp_path):
     fewer = Dev(tmp_path, 1)
     assert fewer.process.wait(TIMEOUT) == 1
     fewer.wait("start it with --nodes 3")
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_nats_gets_its_configuration(tmp_path, nodes):
+    file = tmp_path / "nats.conf"
+    file.write_text("listen: 127.0.0.1:-1\nmax_payload: 4MB\n")
+    with dev(tmp_path / "data", nodes, nats=str(file)) as running:
+        address = re.search(r"--server (\S+)", running.printed)[1]
+        cli(address, "stream", "create", "large")
+        cli(address, "publish", "--stream", "large", "--input", "whole", stdin=bytes(2 << 20))
+        assert running.stop() == 0
 
 
 @pytest.mark.timeout(600)

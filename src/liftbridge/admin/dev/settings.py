@@ -27,6 +27,7 @@ class DevServerSettings:
     level: str
     running_nats: str | None
     """The URL of an existing NATS server to use, or None to start an embedded one."""
+    nats_config: str | None
     secret: str = field(default_factory=lambda: secrets.token_hex(16), repr=False)
     """A random cluster secret, so that no unrelated server can join."""
 
@@ -47,8 +48,10 @@ def overrides(options: DevServerSettings, number: int = 1) -> dict[str, object]:
     # A server that already has state keeps its existing id.
     name = {} if (place / STATE_FILE).exists() else {"clustering.server.id": f"server{number}"}
     nats = {} if options.running_nats is None else {"nats.servers": [options.running_nats]}
+    file = {} if options.nats_config is None else {"nats.embedded.config": options.nats_config}
     return {
         **http,
+        **file,
         **name,
         **nats,
         "nats.embedded": first and not nats,

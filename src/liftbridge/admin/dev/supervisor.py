@@ -75,13 +75,14 @@ async def supervise(
 
     await trio.to_thread.run_sync(make_directory, Path(options.data_dir))
     url: str | None = options.running_nats
-    login = load(None, overrides(options), os.environ).nats
+    nats = load(None, overrides(options), os.environ).nats
     embedded = EmbeddedNats(
-        host="127.0.0.1",
-        port=options.nats_port,
-        user=login.user or "",
-        password=login.password or "",
-        token=login.token or "",
+        config_file=nats.embedded_config,
+        host=None if nats.embedded_config else "127.0.0.1",
+        port=None if nats.embedded_config else options.nats_port,
+        user=nats.user or "",
+        password=nats.password or "",
+        token=nats.token or "",
         log_to=logging.getLogger(logs.NATS_SERVER),
         runtime_dir=Path(options.data_dir) / "nats",
         withheld=SECRET_VARIABLES,
@@ -112,6 +113,7 @@ def _prepare_server(options: DevServerSettings, number: int, nats: str) -> Serve
     file = place / "dev.json"  # valid JSON is also valid YAML
     config = {**overrides(options, number), "nats.embedded": False, "nats.servers": [nats]}
     del config["clustering.secret"]  # passed in the environment, to keep it off the disk
+    config.pop("nats.embedded.config", None)
     file.write_text(json.dumps(config))
     return ServerProcess(f"server{number}", file)
 

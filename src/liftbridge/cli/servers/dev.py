@@ -42,12 +42,15 @@ def parser() -> argparse.ArgumentParser:
         "file",
     )
     parser.add_argument("--port", "-p", type=int, default=9292, help="gRPC port (default: 9292)")
-    parser.add_argument(
+    nats = parser.add_mutually_exclusive_group()
+    nats.add_argument(
         "--nats-port",
         type=int,
         default=4222,
         help="NATS port; a NATS server that already listens there is reused (default: 4222)",
     )
+    text = "configuration file of the NATS server, which also sets its port"
+    completes(nats.add_argument("--embedded-nats-config", metavar="FILE", help=text), "file")
     parser.add_argument("--http-port", type=int, help="port for metrics and health checks (default: none)")
     parser.add_argument(
         "--nodes",
@@ -82,7 +85,10 @@ def _run(options: argparse.Namespace) -> int:
         print(f"liftbridge: {text}", file=sys.stderr)
         return 1
     try:
-        options.running_nats = running_nats(options.nats_port, namespace_of(None, os.environ))
+        namespace = namespace_of(None, os.environ)
+        options.running_nats = (
+            None if options.embedded_nats_config else running_nats(options.nats_port, namespace)
+        )
     except (CommandError, ConfigError) as error:
         print(f"liftbridge: {error}", file=sys.stderr)
         return 1
@@ -94,6 +100,7 @@ def _run(options: argparse.Namespace) -> int:
         options.nodes,
         options.level,
         options.running_nats,
+        options.embedded_nats_config,
     )
     if options.nodes > 1:
         return _run_cluster(options, settings)
