@@ -76,7 +76,7 @@ def check_name(name: str) -> str:
 
 
 def load(file: Path | None) -> SavedConnectionContexts:
-    """Read the context file. A missing file means no contexts; an invalid one raises CommandError."""
+    """Read the context file. A missing or empty one has no contexts; an invalid one raises CommandError."""
     if file is None:
         return SavedConnectionContexts()
     try:
@@ -131,7 +131,9 @@ def _parse_file(raw: bytes) -> SavedConnectionContexts:
     """Parse the contents of a context file. Raises ValueError."""
     if len(raw) > _MAX_BYTES:
         raise ValueError(f"the file is larger than {_MAX_BYTES} bytes")
-    document: Any = json.loads(decode(raw))
+    if not (text := decode(raw).strip()):
+        return SavedConnectionContexts()
+    document: Any = json.loads(text)
     entries = document.get("contexts") if isinstance(document, dict) else None
     if not isinstance(entries, dict) or document.keys() - {"current", "contexts"}:
         raise ValueError("the file must be a JSON object with only `current` and the object `contexts`")

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
     from liftbridge.client import Move
 
 
-_MOVE_FORM = 'a line is {"stream": "orders", "partition": 0, "replicas": ["s1", "s2"]}'
+_MOVE_FORM = (
+    'a line is {"stream": "orders", "partition": 0, "replicas": ["s1", "s2"]}, one move without a comma '
+    "after it, as `liftbridge cluster rebalance --dry-run --json` prints it"
+)
 
 
 def read_moves(file: str) -> list[Move]:

@@ -164,6 +164,15 @@ def test_invalid_context_file_is_named(tmp_path, content, text):
     assert file.read_text() == content
 
 
+@pytest.mark.parametrize("content", [b"", b" \r\n", b"\xef\xbb\xbf"])
+def test_empty_context_file_has_no_contexts(tmp_path, content):
+    file = tmp_path / "liftbridge" / "contexts.json"
+    file.parent.mkdir()
+    file.write_bytes(content)
+    assert cli(None, "context", "list", "--json", home=tmp_path).documents == []
+    cli(None, "context", "save", "a", "--server", "a:1", home=tmp_path)
+
+
 def test_invalid_context_is_rejected_and_paths_become_absolute(tmp_path, monkeypatch):
     assert "not a valid context name" in cli(None, "context", "save", "../x", home=tmp_path, status=2).err
     assert "--tls-cert" in cli(None, "context", "save", "x", "--tls-key", "k", home=tmp_path, status=2).err
