@@ -29,6 +29,7 @@ def parsed(data, size, key_column="customer"):
     [
         ORDERS,
         ORDERS.rstrip(),
+        'customer, note, zip\n"Ann, Inc.", "two\nlines", 01234\nJörg, a 5" disk, \n',
         '\r\nCustomer ;note;zip;\r\nAnn, Inc.;"two\nlines";01234;\r\n;;;\r\nJörg;a 5" disk;;\r\n',
         'sep=;\ncustomer;note;zip\nAnn, Inc.;"two\nlines";01234\nJörg;a 5" disk;\n',
         'note\tcustomer\tzip\r"two\nlines"\tAnn, Inc.\t01234\ra 5" disk\tJörg\t\r',

@@ -30,7 +30,7 @@ class CsvReader:
         self._pending = bytearray()
         self._wanted = 0  # an incomplete row is parsed again when it has doubled, to keep parsing linear
         self._line = 1
-        self._separator = ""
+        self._separator, self._spaced = "", False
         self._names: list[str] = []
 
     def feed(self, chunk: bytes, *, last: bool) -> list[tuple[int, Any]]:
@@ -41,11 +41,11 @@ class CsvReader:
         lines = self._pending.splitlines(keepends=True)
         if lines and not last and not lines[-1].endswith(b"\n"):
             lines.pop()
-        self._separator = self._separator or _separator_of(lines)
+        if not self._names:
+            self._separator, self._spaced = _dialect_of(lines)
         # The extra line shows an open quote as an error that is raised beyond the last line.
-        rows = csv.reader(
-            (each.decode() for each in (*lines, b"")), delimiter=self._separator or ",", strict=True
-        )
+        texts = (each.decode() for each in (*lines, b""))
+        rows = csv.reader(texts, delimiter=self._separator, skipinitialspace=self._spaced, strict=True)
         found, used = list[tuple[int, Any]](), 0
         try:
             for row in rows:
@@ -104,14 +104,11 @@ class CsvReader:
         self._names, self._key_column = names, key
 
 
-def _separator_of(lines: list[bytearray]) -> str:
-    """Return the separator that splits the first line into the most cells, or "" if there is no line yet.
+def _dialect_of(lines: list[bytearray]) -> tuple[str, bool]:
+    """Return the separator that splits the first line into the most cells, and whether a space follows it.
 
     The following lines decide if the first has only one cell, so that a title is not taken for a header.
     """
-    texts = [each.decode(errors="replace") for each in lines[:10] if each.strip()]
-    return (
-        max(_SEPARATORS, key=lambda each: [len(row) for row in csv.reader(texts, delimiter=each)])
-        if texts
-        else ""
-    )
+    texts = [each.decode(errors="replace") for each in lines[:10] if each.strip()] or [""]
+    found = max(_SEPARATORS, key=lambda each: [len(row) for row in csv.reader(texts, delimiter=each)])
+    return found, 0 < texts[0].count(f"{found} ") == texts[0].count(found)
