@@ -103,11 +103,11 @@ def test_single_server_grows_to_three_and_restarts(tmp_path):
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_nats_gets_its_configuration(tmp_path, nodes):
     file = tmp_path / "nats.conf"
-    file.write_text("listen: 127.0.0.1:-1\nmax_payload: 4MB\n")
+    file.write_text("listen: 127.0.0.1:-1\nmax_payload: 2KB\n")
     with dev(tmp_path / "data", nodes, nats=str(file)) as running:
         address = re.search(r"--server (\S+)", running.printed)[1]
         cli(address, "stream", "create", "large")
-        cli(address, "publish", "--stream", "large", "--input", "whole", stdin=bytes(2 << 20))
+        assert "max_payload" in cli(address, "publish", "--stream", "large", "x" * 3000, status=1).err
         assert running.stop() == 0
 
 

@@ -1,6 +1,5 @@
 """A publisher that resends an erased message within the dedup window does not store it again."""
 
-import time
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -56,9 +55,7 @@ def test_restored_stream_knows_the_id_and_passes_it_on(pair, tmp_path, offset):
 def test_mirror_that_never_had_the_message_knows_the_id(pair):
     name = with_erased(pair.there)
     pair.here.cluster.create_mirror(name, "eu")
-    now = time.time_ns()
-    until(lambda: (pair.here.cluster.contents([name])[name, 0].mirror_state_time or 0) > now)
-    pair.here.cluster.promote_mirror(name)
+    pair.here.cluster.promote_mirror(name, catch_up=timedelta(minutes=1))
     assert send(pair.here, name) == ALL_DUPLICATES
 
 
