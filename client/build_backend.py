@@ -2,8 +2,8 @@
 
 setuptools takes no files from outside of a project, and symbolic links do not survive a checkout on Windows.
 So this backend copies the project and the client's files into a temporary directory and runs setuptools
-there. The files are `liftbridge.client` and the shared modules that it imports. A source distribution has
-them already.
+there. The files are `liftbridge.client`, the pytest fixture, and the shared modules that they import. A
+source distribution has them already.
 
 Tests: tests/system/packaging/test_client_distribution.py.
 """
@@ -11,9 +11,12 @@ Tests: tests/system/packaging/test_client_distribution.py.
 from __future__ import annotations
 
 import ast
+import base64
+import hashlib
 import os
 import shutil
 import tempfile
+import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,7 +32,7 @@ def imports_of(file: Path) -> Iterator[str]:
     for node in ast.walk(ast.parse(file.read_bytes())):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module:
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
             yield node.module
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
@@ -40,6 +43,7 @@ def source_files() -> set[Path]:
         f"liftbridge.{name}.{file.stem}": file for name in SHARED for file in PACKAGE.glob(f"{name}/*.py")
     }
     pending = [*(PACKAGE / name / "__init__.py" for name in ("", *SHARED)), *PACKAGE.glob("client/**/*.py")]
+    pending += [*PACKAGE.glob("testing/*.py"), *PACKAGE.parent.glob("pytest_liftbridge/*.py")]
     found: set[Path] = set()
     while pending:
         if (file := pending.pop()) not in found:
@@ -74,6 +78,27 @@ def _in_complete_project() -> Iterator[None]:
 def build_wheel(wheel_directory: str, config_settings: Any = None, metadata_directory: Any = None) -> str:
     """The hook of PEP 517."""
     return _build("build_wheel", wheel_directory, config_settings)
+
+
+def build_editable(wheel_directory: str, config_settings: Any = None, metadata_directory: Any = None) -> str:
+    """The hook of PEP 660: the wheel's metadata, and a .pth file that names the sources."""
+    sources = PROJECT / "src" if (PROJECT / "PKG-INFO").exists() else PACKAGE.parent
+    path = Path(wheel_directory, build_wheel(wheel_directory, config_settings))
+    with zipfile.ZipFile(path) as wheel:
+        files = {name: wheel.read(name) for name in wheel.namelist() if ".dist-info/" in name}
+    files["liftbridge_client.pth"] = os.fsencode(sources) + b"\n"
+    record = next(name for name in files if name.endswith("/RECORD"))
+    files[record] = "".join(
+        f"{name},{'' if name == record else _hash(data)},\n" for name, data in files.items()
+    ).encode()
+    with zipfile.ZipFile(path, "w") as wheel:
+        for name, data in files.items():
+            wheel.writestr(name, data)
+    return path.name
+
+
+def _hash(data: bytes) -> str:
+    return "sha256=" + base64.urlsafe_b64encode(hashlib.sha256(data).digest()).decode().rstrip("=")
 
 
 def build_sdist(sdist_directory: str, config_settings: Any = None) -> str:

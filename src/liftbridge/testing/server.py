@@ -14,11 +14,13 @@ import subprocess
 from collections.abc import Mapping
 from contextlib import suppress
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from liftbridge.util.launcher import COMMAND, ServerReadinessListener
 from liftbridge.util.processes import OWN_GROUP, guarded
+from liftbridge.util.user_text import path_in
 
 _START_TIMEOUT = 60.0
 _STOP_TIMEOUT = 10.0
@@ -32,10 +34,14 @@ _CONFIG = {
 # Prefixes of environment variables not to inherit: settings meant for other servers, and instrumentation of
 # the test process.
 _EXCLUDED_VARIABLES = ("COV_", "COVERAGE_", "LIFTBRIDGE_", "PYTHONDEVMODE", "PYTHONWARNINGS")
+_PROGRAM_VARIABLE = "LIFTBRIDGE_TEST_PROGRAM"
 
 
 class Server:
     """A Liftbridge server process that runs during a `with` block.
+
+    The program is the one that `LIFTBRIDGE_TEST_PROGRAM` names, else the server of this Python environment,
+    else `liftbridge` on the `PATH`.
 
     Args:
         directory: An empty directory for the server's files, which is removed at the end.
@@ -74,12 +80,13 @@ class Server:
 
     def _start(self) -> None:
         log = self._directory / "server.log"
-        inherited = {
-            name: text for name, text in os.environ.items() if not name.startswith(_EXCLUDED_VARIABLES)
-        }
+        program = _program()
+        # Through PYTHONPATH, a server in another environment could import the client's package.
+        excluded = _EXCLUDED_VARIABLES if program == COMMAND else (*_EXCLUDED_VARIABLES, "PYTHON")
+        inherited = {name: text for name, text in os.environ.items() if not name.startswith(excluded)}
         with log.open("wb") as output:
             self._process = subprocess.Popen(
-                guarded(self._command()),
+                guarded([*program, *self._arguments()]),
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -96,13 +103,13 @@ class Server:
             raise RuntimeError(f"the Liftbridge server for tests does not start; its output:\n{logged}")
         self.address, self.nats_url = f"{ready.host}:{ready.port}", ready.nats[0]
 
-    def _command(self) -> list[str]:
+    def _arguments(self) -> list[str]:
         nats = self._directory / "nats.conf"
         nats.write_text("host: 127.0.0.1\nport: -1\n")
         file = self._directory / "liftbridge.yaml"
         file.write_text(json.dumps({"nats.embedded.config": str(nats), **self._config}))  # JSON is YAML
         data = str(self._directory / "data")
-        return [*COMMAND, "--config", str(file), "--data-dir", data]
+        return ["--config", str(file), "--data-dir", data]
 
     def _stop(self) -> None:
         if self._process is not None:
@@ -117,3 +124,18 @@ class Server:
                 guard.write(b"ended\n")  # otherwise the watchdog might kill a process that reuses the pid
         self._readiness.close()
         shutil.rmtree(self._directory, ignore_errors=True)
+
+
+def _program() -> tuple[str, ...]:
+    """Return the command that starts a server. Raises RuntimeError if there is none."""
+    named = os.environ.get(_PROGRAM_VARIABLE)
+    # An editable liftbridge-client has the sources of the server, but not its dependencies.
+    if not named and find_spec("liftbridge.cli") and find_spec("purerpc"):
+        return COMMAND
+    if found := shutil.which(str(path_in(named or "liftbridge"))):
+        return (found,)
+    raise RuntimeError(
+        f"the tests need the program {named or 'liftbridge'} as their server, and it is not found; "
+        "install it in an environment of its own, as `pipx install .` in its repository does, or set "
+        f"{_PROGRAM_VARIABLE} to its path"
+    )

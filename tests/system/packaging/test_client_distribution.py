@@ -9,6 +9,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,8 @@ OPTIONAL = {
     "_client.py": {"typing_extensions"},
     "client.py": {"typing_extensions"},
     "compiled.py": {"liftbridge.native"},
+    "launcher.py": {"trio"},
+    "__init__.py": {"pytest"},
 }
 
 PROGRAM = """
@@ -98,14 +101,52 @@ def test_client_imports_only_its_own_files_and_dependencies(files):
             if top != "liftbridge":
                 needed = top not in declared and top not in sys.stdlib_module_names and top
             else:
-                own = not rest or rest[0] in ("client", "__version__", *BACKEND["SHARED"])
+                own = not rest or rest[0] in ("client", "testing", "__version__", *BACKEND["SHARED"])
                 needed = not own and f"{top}.{rest[0]}"
             if needed:
                 foreign.setdefault(file.name, set()).add(needed)
     assert foreign == OPTIONAL
 
 
-def test_client_works_without_the_server_packages_and_without_posix(files, tmp_path):
+def test_server_imports_only_declared_packages():
+    project = (ROOT / "pyproject.toml").read_text()
+    declared = re.findall(
+        r'"([\w-]+)', project[project.index("\ndependencies") : project.index("[project.scripts]")]
+    )
+    names = {"PyYAML": "yaml", "protobuf": "google", "nats-py": "nats"}
+    known = {names.get(each, each.replace("-", "_")) for each in declared} | sys.stdlib_module_names
+    imported = {
+        name.split(".")[0] for file in ROOT.glob("src/**/*.py") for name in BACKEND["imports_of"](file)
+    }
+    assert imported - known == {"liftbridge", "nkeys", "opentelemetry", "typing_extensions"}
+
+
+def test_editable_client_uses_the_sources_in_place(tmp_path):
+    wheel = tmp_path / BACKEND["build_editable"](str(tmp_path))
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-index"]
+    subprocess.run([*pip, "--target", tmp_path / "site", wheel], check=True)
+    assert (tmp_path / "site/liftbridge_client.pth").read_text() == f"{ROOT / 'src'}\n"
+    assert not (tmp_path / "site/liftbridge").exists()
+
+
+def test_fixture_of_the_client_starts_a_program_from_elsewhere(files, tmp_path):
+    copy_client(files, tmp_path)
+    (tmp_path / "test_it.py").write_text(
+        "def test(liftbridge): assert liftbridge.publish('s', b'x')[0].offset == 0"
+    )
+
+    def run(**variables):
+        command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "pytest_liftbridge"]
+        environment = {"PYTHONPATH": str(tmp_path), "PATH": str(tmp_path), **variables}
+        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True).stdout
+
+    scripts = sysconfig.get_path("scripts")
+    assert "1 passed" in run(PATH=scripts)
+    assert "1 passed" in run(LIFTBRIDGE_TEST_PROGRAM=f"{scripts}/liftbridge")
+    assert "`pipx install .`" in run()
+
+
+def copy_client(files, tmp_path):
     for file in files:
         target = tmp_path / file.relative_to(ROOT / "src")
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -115,6 +156,10 @@ def test_client_works_without_the_server_packages_and_without_posix(files, tmp_p
         if compiled.exists():
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(compiled, copy)
+
+
+def test_client_works_without_the_server_packages_and_without_posix(files, tmp_path):
+    copy_client(files, tmp_path)
     authority = trustme.CA()
     pair = authority.create_child_ca().issue_cert("127.0.0.1")
     chain = [each.bytes() for each in pair.cert_chain_pems]
