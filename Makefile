@@ -58,12 +58,14 @@ build: $(VENV)/.built
 dev: $(VENV)/.test $(VENV)/.check
 
 $(VENV)/.made:
+	@echo "Creating a Python environment in $(VENV)."
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) install --quiet "pip>=25.1"
 	touch $@
 
 $(VENV)/.built: $(VENV)/.made $(SOURCES)
-	$(PIP) install --quiet --editable .
+	@echo "Installing the dependencies and compiling the extensions. The first time, that takes a few minutes."
+	$(PIP) install --editable .
 	touch $@
 
 $(VENV)/.test: $(VENV)/.built

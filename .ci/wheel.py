@@ -1,9 +1,8 @@
 """Build the source distribution and, from it, the wheel; try the wheel in a clean environment (`make wheel`).
 
-The wheel is built from the source distribution, so one that misses a file does not pass. The trial is what
-a user does first: install, start a server with its embedded NATS server, create a stream, publish, read it
-back, stop it with SIGTERM. All ports are chosen by the system, and the server's own log says which. Then
-`client_wheel.py` builds liftbridge-client and tries it against that server. All files end up in dist/.
+The wheel is built from the source distribution, so one that misses a file does not pass. Then
+`client_wheel.py` builds liftbridge-client and tries it against that wheel's server. All files end up in
+dist/.
 """
 
 from __future__ import annotations
@@ -11,19 +10,16 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import tarfile
 import tempfile
-import threading
 import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 DIST = ROOT / "dist"
-START_SECONDS = 60
-STOP_SECONDS = 30
+TESTS = "tests/system/wheel"
 IN_SDIST = (
     "src/liftbridge/_log.pyx",
     "src/liftbridge/native/_wire.pyx",
@@ -52,14 +48,6 @@ IN_WHEEL = (
     r"liftbridge-.*\.dist-info/licenses/LICENSE",
 )
 NOT_IN_WHEEL = re.compile(r".*\.(c|h|pyx|pxi|pyc)|liftbridge/native/.*\.pxd|tests/.*")
-CONFIG = """
-listen: 127.0.0.1:0
-data.dir: data
-nats.embedded: true
-nats.embedded.config: nats.conf
-clustering.raft.bootstrap.seed: true
-"""
-NATS_CONFIG = 'host: "127.0.0.1"\nport: -1\n'
 
 
 def build() -> tuple[Path, Path]:
@@ -90,80 +78,18 @@ def check_contents(sdist: Path, wheel: Path) -> None:
 
 
 def try_wheel(wheel: Path, scratch: Path) -> None:
-    """Install the wheel into an environment of its own in `scratch` and use it there."""
+    """Install the wheel into an environment of its own, and test it as cibuildwheel does."""
     run(sys.executable, "-m", "venv", scratch / "env")
-    commands = scratch / "env" / "bin"
-    run(commands / "python", "-m", "pip", "install", "--quiet", "--disable-pip-version-check", wheel)
-    run(commands / "liftbridge", "--version", cwd=scratch)
-    run(commands / "liftbridge-bench", "--help", cwd=scratch, stdout=subprocess.DEVNULL)
-    (scratch / "liftbridge.yaml").write_text(CONFIG)
-    (scratch / "nats.conf").write_text(NATS_CONFIG)
-    server = subprocess.Popen(
-        [commands / "liftbridge", "--config", "liftbridge.yaml"],
-        cwd=scratch,
-        env=clean_environment(),
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    watchdog = threading.Timer(START_SECONDS + STOP_SECONDS, server.kill)
-    watchdog.start()
-    try:
-        nats, grpc = addresses(server)
-        use(commands / "liftbridge", nats, grpc, scratch)
-        server.send_signal(signal.SIGTERM)
-        _, rest = server.communicate(timeout=STOP_SECONDS)
-        if server.returncode != 0:
-            raise SystemExit(f"the server ended with status {server.returncode} after SIGTERM:\n{rest}")
-    finally:
-        watchdog.cancel()
-        server.kill()
-        server.wait()
+    python = scratch / "env" / "bin" / "python"
+    run(python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", wheel, "pytest")
+    shutil.copytree(ROOT / TESTS, scratch / TESTS)
+    run(python, "-m", "pytest", TESTS, cwd=scratch)
 
 
-def addresses(server: subprocess.Popen[str]) -> tuple[str, str]:
-    """Wait for the server; returns the NATS URL and the gRPC address that its log names."""
-    assert server.stderr is not None
-    lines, nats = [], ""
-    for line in server.stderr:
-        lines.append(line)
-        if found := re.search(r"embedded NATS server listens on (\S+)", line):
-            nats = found[1]
-        if found := re.search(r"serving clients on (\S+)", line):
-            return nats, found[1]
-    raise SystemExit("the server did not start:\n" + "".join(lines))
-
-
-def use(liftbridge: Path, nats: str, grpc: str, scratch: Path) -> None:
-    """Create a stream, publish to it and read the message back."""
-    value = "from the wheel"
-    run(liftbridge, "stream", "create", "smoke", "--subject", "smoke.test", "--server", grpc, cwd=scratch)
-    run(liftbridge, "publish", "smoke.test", value, "--nats", nats, cwd=scratch)
-    # A plain publish has no ack: the subscription stays open until the message is there.
-    subscriber = subprocess.Popen(
-        [liftbridge, "subscribe", "smoke", "--server", grpc],
-        cwd=scratch,
-        env=clean_environment(),
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    watchdog = threading.Timer(STOP_SECONDS, subscriber.kill)
-    watchdog.start()
-    try:
-        assert subscriber.stdout is not None
-        line = subscriber.stdout.readline()
-    finally:
-        watchdog.cancel()
-        subscriber.kill()
-        subscriber.communicate()
-    print(line, end="", flush=True)
-    if line.rstrip("\n") != f"0\tsmoke.test\t{value}":
-        raise SystemExit(f"the server gave back {line!r}, not the message that was published")
-
-
-def run(*command: str | Path, cwd: Path = ROOT, stdout: int | None = None) -> None:
+def run(*command: str | Path, cwd: Path = ROOT) -> None:
     """Run a command to its end; ends the program when it fails."""
     print("+", *command, flush=True)
-    done = subprocess.run(command, cwd=cwd, env=clean_environment(), stdout=stdout, timeout=1800)
+    done = subprocess.run(command, cwd=cwd, env=clean_environment(), timeout=1800)
     if done.returncode != 0:
         raise SystemExit(f"{command[0]} ended with status {done.returncode}")
 

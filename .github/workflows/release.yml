@@ -29,10 +29,10 @@ jobs:
         with:
           name: wheels-manylinux-x86_64
           path: dist
-      # What `pip install liftbridge` brings, with versions and licences.
+      # What `pip install liftbridge` brings, with versions and licences. nkeys is pure Python, and has no wheel.
       - run: |
           python -m venv installed
-          installed/bin/pip install --only-binary :all: dist/liftbridge-*-cp313-*.whl
+          installed/bin/pip install --only-binary :all: --no-binary nkeys dist/liftbridge-*-cp313-*.whl
           installed/bin/pip uninstall --yes pip
           pipx run cyclonedx-bom==7.5.0 environment --output-reproducible --output-file liftbridge.cdx.json installed
       - uses: actions/upload-artifact@v4

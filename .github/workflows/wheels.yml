@@ -3,7 +3,18 @@ name: wheels
 on:
   workflow_call: # by release.yml
   pull_request:
-    paths: [setup.py, pyproject.toml, MANIFEST.in, "client/**", ".github/workflows/wheels.yml", "src/**/*.pyx", "src/**/*.h"]
+    paths:
+      - .ci/*wheel.py
+      - .github/workflows/wheels.yml
+      - MANIFEST.in
+      - client/**
+      - pyproject.toml
+      - setup.py
+      - src/**/*.h
+      - src/**/*.pxd
+      - src/**/*.pxi
+      - src/**/*.pyx
+      - tests/system/wheel/**
   workflow_dispatch:
 
 permissions:
@@ -15,11 +26,11 @@ concurrency:
 
 jobs:
   wheels:
-    # Every machine builds for its own processor and libc, and runs the suite against each wheel it has built
+    # Every machine builds for its own processor and libc, and tests each wheel it has built
     # ([tool.cibuildwheel] in pyproject.toml).
     name: ${{ matrix.platform }} ${{ matrix.arch }}
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 180
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
