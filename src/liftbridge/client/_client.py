@@ -23,14 +23,14 @@ from liftbridge.client._connections.credentials import AuthTokenProvider, Token
 from liftbridge.client._connections.routing import RpcRouter, open_router
 from liftbridge.client._groups.consumer import Consumer
 from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
-from liftbridge.client._publish.partitioners import Partitioner, partition_for
-from liftbridge.client._publish.producers import ProducerPool
+from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.publisher import Publisher
-from liftbridge.client._publish.single import STALE_PARTITION_STATUSES, publish_one, refusal_of
+from liftbridge.client._publish.sender import UnarySender
+from liftbridge.client._publish.single import refusal_of
 from liftbridge.client._queues.delays import DeliverAt, delayed
 from liftbridge.client._queues.methods import ClientWorkQueueMixin
 from liftbridge.client._streams.existing_stream import check_existing_stream
-from liftbridge.client._streams.keyed import append_request, check_key, fetch_key
+from liftbridge.client._streams.keyed import append_request, check_key, fetch_key, is_valid_key
 from liftbridge.client._streams.stream_subjects import (
     NO_KEYED_STREAMS,
     log_warnings,
@@ -47,7 +47,6 @@ from liftbridge.client._tracing.traced_publishing import TracedPublisher
 from liftbridge.client._tracing.tracing import reading_of, spans_of, with_send_span
 from liftbridge.client._util.background import ScopedTask
 from liftbridge.client.errors import (
-    ConflictError,
     CursorsDisabledError,
     NotFoundError,
     Reason,
@@ -75,7 +74,7 @@ from liftbridge.client.values import (
 )
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
-from liftbridge.protocol.keys import MAX_KEY_BYTES, partition_of_key
+from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM, STREAM_CREATED_HEADER
 from liftbridge.protocol.stream_settings import SETTINGS
 
@@ -105,8 +104,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
     def __init__(self, router: RpcRouter, options: Options) -> None:
         self._router = router
         self._options = options
-        self._producers = ProducerPool()
         self._warnings = IgnoredArgumentWarner(router)
+        self._sender = UnarySender(router, options, self._warnings)
         self.cluster = Cluster(router, options)
         """The operator API."""
         self.partition_watch = PartitionWatcher(router, options)
@@ -404,78 +403,14 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             )
         except TypeError as error:
             raise wrong_type(error, value, key, headers) from None
-        if partition is None and (key or partitioner is not None):
-            request.partition = await self._choose_partition(stream, key, value, partitioner)
         if expected_offset != -1:
             await self._warnings.check_expected_offset(stream)
-        send = partial(self._send_one, "Publish", stream, ack_policy, timeout, at_least_once)
-        try:
-            return await send(request.partition, request.SerializeToString())
-        except RpcError as error:
-            # Since its metadata was cached, the stream may have become keyed or may have been recreated.
-            if (
-                partition is not None
-                or not key
-                or error.cut_off
-                or error.code not in STALE_PARTITION_STATUSES
-            ):
-                raise
-            refused, request.partition = (
-                request.partition,
-                await self._choose_partition(stream, key, value, partitioner),
-            )
-            if request.partition == refused:
-                raise
-        return await send(request.partition, request.SerializeToString())
-
-    async def _choose_partition(
-        self, stream: str, key: bytes, value: bytes, partitioner: Partitioner | None
-    ) -> int:
-        if partitioner is not None:
-            return partition_for(await self._router.stream(stream), key, value, partitioner)
-        info = await self._router.streams.recent(stream)
-        self._warnings.check_key(info)
-        return partition_for(info, key, value, None)
-
-    async def _send_one(
-        self,
-        method: str,
-        stream: str,
-        ack_policy: AckPolicy,
-        timeout: float | None,
-        at_least_once: bool,
-        partition: int,
-        request: bytes,
-    ) -> Ack | None:
-        """Send a publish or an append with a sequence number, so that it is safe to retry."""
-        options, now = self._options, self._router.tasks.now
-        producer = None
-        if ack_policy is not AckPolicy.NONE and await self._router.takes_numbers():
-            producer = self._producers.take(stream, partition, now())
-        attempt_timeout = timeout or options.ack_timeout
-        may_retry = at_least_once or (producer is not None and timeout is None)
-        try:
-            ack = await publish_one(
-                self._router,
-                request,
-                ack_policy,
-                partition,
-                timeout=attempt_timeout,
-                retry_timeout=max(options.retry_timeout, attempt_timeout) if may_retry else attempt_timeout,
-                pause=options.retry_pause,
-                at_least_once=at_least_once,
-                fields=None if producer is None else producer.next_fields(),
-                stream=stream,
-                method=method,
-            )
-        except ConflictError as error:
-            # Conflicts are routine, and the leader has to remember every new producer for minutes.
-            if producer is not None and not error.cut_off:
-                self._producers.put_back(stream, partition, producer, now())
-            raise
-        if producer is not None:
-            self._producers.put_back(stream, partition, producer, now())
-        return ack
+        if partition is None and (key or partitioner is not None):
+            return await self._sender.route(request, partitioner, ack_policy, timeout, at_least_once)
+        raw = request.SerializeToString()
+        return await self._sender.send(
+            "Publish", raw, stream, partition or 0, ack_policy, timeout, at_least_once
+        )
 
     @with_send_span("stream")
     async def append(
@@ -515,7 +450,9 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         request = append_request(stream, key, values, after, headers, ack_policy)
         info = await self._router.streams.recent(stream) or await self._router.stream(stream, timeout)
         partition = partition_of_key(key, len(info.partitions))
-        ack = await self._send_one("Append", stream, ack_policy, timeout, False, partition, request)
+        ack = await self._sender.send(
+            "Append", request, stream, partition, ack_policy, timeout, at_least_once=False
+        )
         assert ack is not None
         return ack
 
@@ -741,13 +678,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             PartitionPausedError: A partition is paused, and `resume` is False.
             ValueError: The subject is invalid.
         """
-        if (
-            isinstance(key, bytes)
-            and 0 < len(key) <= MAX_KEY_BYTES
-            and subject is None
-            and not headers
-            and partition is None
-        ):
+        if key and subject is None and not headers and partition is None and is_valid_key(key):
             info = self._router.streams.peek(stream) or await self._router.stream(stream, timeout)
             try:
                 if info.keyed:

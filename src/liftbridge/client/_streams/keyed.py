@@ -19,11 +19,15 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import MAX_EVENTS, MAX_KEY_BYTES, partition_of_key
 
 
+def is_valid_key(key: object) -> bool:
+    return isinstance(key, bytes) and 0 < len(key) <= MAX_KEY_BYTES
+
+
 def check_key(key: bytes) -> None:
     """Raise TypeError or ValueError unless a keyed stream can have this key."""
     if not isinstance(key, bytes):
         raise wrong_type(TypeError(), b"", key, None)
-    if not 0 < len(key) <= MAX_KEY_BYTES:
+    if not is_valid_key(key):
         raise ValueError(f"the key has {len(key):,} bytes, but must have 1 to {MAX_KEY_BYTES:,}")
 
 
