@@ -12,6 +12,7 @@ cdef class BatchBuilder:
     cdef readonly int64_t base_timestamp  # of the first record
     cdef readonly int64_t max_timestamp  # of all records
     cdef uint16_t attributes     # BATCH_TOMBSTONES, BATCH_EXPIRY, BATCH_IDS and BATCH_NUMBERS
+    cdef public bint linked      # whether records with a key get space for a link, as a keyed log needs
 
     cpdef void reset(self) noexcept
     cdef void _clear(self) noexcept
@@ -32,6 +33,27 @@ cdef class BatchBuilder:
         int64_t timestamp, int64_t expiry,
         uint64_t producer, uint64_t place,
     ) except -1 nogil
+
+
+cdef enum:
+    OFFSET_UNKNOWN = -2  # the result of link_offset in batch.h for LINK_UNKNOWN
+    # A keyed log has small batches, because reading one message means reading its whole batch.
+    LINKED_BATCH_BYTES = 32768
+
+
+cdef class KeyTable:
+    cdef void* table
+    cdef object erased  # owns the table's list of erased offsets
+
+    # Return the offset of a key's newest record, -1 for none, or OFFSET_UNKNOWN. `pending`, unless it is None, has the
+    # records that will be appended next, at offset `base`.
+    cdef int64_t find(
+        self, const uint8_t* key, size_t length, BatchBuilder pending, int64_t base, bint* is_tombstone,
+    ) noexcept nogil
+
+    # Internal to the log core:
+    cdef int _scan(self, segment, int64_t offset, int step) except -1
+    cdef void step_pending(self, BatchBuilder builder, int64_t base, int step) noexcept
 
 
 cdef class LogAppender:
@@ -85,4 +107,5 @@ cdef class DeduplicationState:
     cdef void pass_number(self, uint64_t producer, uint64_t place, int64_t now) noexcept nogil
 
 
+cdef uint32_t partition_of_key(const uint8_t* key, size_t length, uint32_t partitions) noexcept nogil
 cdef uint32_t crc32c_update(uint32_t crc, const uint8_t* data, size_t length) noexcept nogil

@@ -59,6 +59,8 @@ cdef extern from "native/shared/batch.h" nogil:
     const uint16_t BATCH_EXPIRY
     const uint16_t BATCH_IDS
     const uint16_t BATCH_NUMBERS
+    const uint64_t LINK_TOMBSTONE
+    const uint64_t LINK_UNKNOWN
 
     ctypedef struct record_fields:
         const uint8_t* subject
@@ -73,6 +75,7 @@ cdef extern from "native/shared/batch.h" nogil:
         size_t headers_len
         bint has_key
         bint has_value
+        bint has_link
         int64_t timestamp
         int64_t expiry
         uint64_t producer
@@ -101,6 +104,7 @@ cdef extern from "native/shared/batch.h" nogil:
         record_ref* refs
         size_t count
 
+    int64_t link_offset(uint64_t link)
     size_t record_size(const record_fields* record)
     void record_write(uint8_t* out, const record_fields* record, size_t size, uint32_t delta)
     int64_t batch_next(const batch_info* info)
@@ -124,6 +128,8 @@ cdef extern from "native/log/filter.h" nogil:
         bint newest_only
         bint expired_deletes
         bint tombstone_deletes
+        const int64_t* offsets
+        size_t offset_count
         bint deleted
         size_t cost
         int64_t first
@@ -131,6 +137,7 @@ cdef extern from "native/log/filter.h" nogil:
         int64_t newest
 
     int64_t record_timestamp(const record_ref* ref)
+    int64_t record_previous(const record_ref* ref)
 
 cdef extern from "native/log/segment.h" nogil:
     const size_t WINDOW_AHEAD
@@ -324,6 +331,7 @@ cdef class BatchBuilder:
         record.key = key
         record.has_key = key_len >= 0
         record.key_len = key_len if key_len >= 0 else 0
+        record.has_link = self.linked and key_len > 0
         record.value = value
         record.has_value = value != NULL
         record.value_len = value_len
@@ -1579,6 +1587,7 @@ cdef class LogSegment:
             free(w.data)
 
 
+include "native/log/keys.pxi"
 include "native/log/append.pxi"
 include "native/log/compact.pxi"
 include "native/log/digest.pxi"

@@ -72,6 +72,8 @@ METHODS = {
     "Publish": ("unary_unary", "PublishRequest", "PublishResponse"),
     "PublishAsync": ("stream_stream", "PublishRequest", "PublishResponse"),
     "PublishToSubject": ("unary_unary", "PublishToSubjectRequest", "PublishToSubjectResponse"),
+    "Append": ("unary_unary", "AppendRequest", "PublishResponse"),
+    "FetchKey": ("unary_unary", "FetchKeyRequest", "FetchKeyResponse"),
     "SetCursor": ("unary_unary", "SetCursorRequest", "SetCursorResponse"),
     "FetchCursor": ("unary_unary", "FetchCursorRequest", "FetchCursorResponse"),
     "JoinConsumerGroup": ("unary_unary", "JoinConsumerGroupRequest", "JoinConsumerGroupResponse"),

@@ -6,8 +6,10 @@ the messages up to there. So no consumer's state refers to a message or a dead l
 Streams may be deleted, and servers may fail, during an export. The export then omits only what can no longer
 be read. It reports each gap, and records it in the last block.
 
-Invariant: an export changes nothing in the cluster. The exception is that older servers resume a paused
-partition when the export reads it.
+Invariants:
+- An export changes nothing in the cluster. The exception is that older servers resume a paused partition when
+  the export reads it.
+- The messages of an append are in one block.
 
 Tests: tests/cli/transfer/test_cli_backup.py, tests/cli/transfer/test_cli_backup_state.py.
 """
@@ -15,7 +17,6 @@ Tests: tests/cli/transfer/test_cli_backup.py, tests/cli/transfer/test_cli_backup
 from __future__ import annotations
 
 import time
-import zlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 
@@ -25,7 +26,7 @@ from liftbridge import client as lc
 from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.broker.stream_state.description import has_server_subject
-from liftbridge.broker.stream_state.messages import stored_form
+from liftbridge.broker.stream_state.messages import checksum_of, stored_form, whole_appends
 from liftbridge.broker.stream_state.state import export_stream, state_blocks
 from liftbridge.proto import backup_pb2
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
@@ -259,6 +260,7 @@ class StreamExporter:
             block.messages.stream, block.messages.partition = name, number
             block.messages.messages.extend(pending)
             end.messages += len(pending)
+            end.checksum = checksum_of(pending, end.checksum)
             pending.clear()
             await self._write(block)
 
@@ -268,10 +270,9 @@ class StreamExporter:
                     async for batch in batches:
                         for message in batch:
                             encoded = stored_form(message)
-                            end.checksum = zlib.crc32(encoded, end.checksum)
                             pending.append(encoded)
                             size += len(encoded)
-                            if size >= BLOCK_BYTES:
+                            if size >= BLOCK_BYTES and whole_appends([encoded]):
                                 await write()
                                 size = 0
                         left -= len(batch)
@@ -283,6 +284,7 @@ class StreamExporter:
             # partition is unreadable.
             await self._same_stream(name)
             self._note_unreadable(name, number, error)
+            del pending[whole_appends(pending) :]
         if pending:
             await write()
         await self._write(backup_pb2.Block(partition_end=end))

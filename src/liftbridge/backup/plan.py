@@ -185,7 +185,7 @@ class RestorePlanner:
                 settings=settings,
                 namespace="",
             )
-            check_subjects(planned.subjects, partitions)
+            check_subjects(planned.subjects, partitions, settings)
         except MetadataError as error:
             raise self._refusal(planned, error.text) from error
 

@@ -27,7 +27,7 @@ from liftbridge.backup.plan import NextBlock, PlannedStream, RestoreOptions, Res
 from liftbridge.backup.reporting import BackupError, BackupReporter
 from liftbridge.backup.selection import RestoreMessageFilter
 from liftbridge.broker.stream_state.kinds import PAGE_BYTES, kind_of
-from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form
+from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
 from liftbridge.broker.stream_state.state import ItemKey, by_key, changes, in_batches, limited
 from liftbridge.client._streams.stream_subjects import several_subjects
 from liftbridge.proto import backup_pb2
@@ -118,7 +118,7 @@ class RestoreDryRun:
         partition.checksum = checksum_of(selected, partition.checksum)
 
     def _requests(self, stream: RestoredStream, number: int, messages: list[bytes]) -> Iterator[list[bytes]]:
-        """Split messages into requests that the target accepts."""
+        """Split messages into requests that the target accepts, between appends if possible."""
         limit = self.plan.max_request_bytes
         begin, size = 0, _REQUEST_OVERHEAD
         for index, message in enumerate(messages) if limit is not None else ():
@@ -131,8 +131,14 @@ class RestoreDryRun:
                 )
             size += len(message) + _MESSAGE_OVERHEAD
             if size > limit and index > begin:
-                yield messages[begin:index]
-                begin, size = index, _REQUEST_OVERHEAD + len(message) + _MESSAGE_OVERHEAD
+                end = begin + whole_appends(messages[begin:index])
+                rest = _REQUEST_OVERHEAD + sum(
+                    len(each) + _MESSAGE_OVERHEAD for each in messages[end : index + 1]
+                )
+                if rest > limit:  # the append alone is larger than a request
+                    end, rest = index, _REQUEST_OVERHEAD + len(message) + _MESSAGE_OVERHEAD
+                yield messages[begin:end]
+                begin, size = end, rest
         if messages:
             yield messages[begin:]
 

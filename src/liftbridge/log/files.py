@@ -16,6 +16,8 @@ from liftbridge.util.sync_progress import note_sync
 SEGMENT_SUFFIX = ".log"
 INDEX_SUFFIX = ".index"
 SUMMARY_SUFFIX = ".summary"
+KEYS_SUFFIX = ".keys"
+DERIVED_SUFFIXES = (SUMMARY_SUFFIX, KEYS_SUFFIX)  # of the files in `derived_blocks.py`
 FAILED_SYNC_NAME = "sync-failed"
 FILE_MODE = 0o640
 READ_CHUNK_BYTES = 1 << 20
@@ -33,10 +35,21 @@ def summary_path(segment: Path) -> Path:
     return segment.with_suffix(SUMMARY_SUFFIX)
 
 
+def keys_path(segment: Path) -> Path:
+    return segment.with_suffix(KEYS_SUFFIX)
+
+
+def remove_derived(segment: Path) -> None:
+    """Remove the summaries and the keys of a segment, if it has any."""
+    for suffix in DERIVED_SUFFIXES:
+        segment.with_suffix(suffix).unlink(missing_ok=True)
+
+
 def remove_segment(segment: Path) -> None:
-    """Remove a segment and then its index and summary, durably. Missing files are not an error."""
-    for path in (segment, index_path(segment), summary_path(segment)):
+    """Remove a segment and then the files that describe it, durably. Missing files are not an error."""
+    for path in (segment, index_path(segment)):
         path.unlink(missing_ok=True)
+    remove_derived(segment)
     sync_directory(segment.parent)
 
 

@@ -57,7 +57,7 @@ __all__ = [
 
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log")
 _INDEX_NAME = re.compile(r"[0-9]{20}\.index")
-_SUMMARY_NAME = re.compile(r"[0-9]{20}\.summary")
+_DERIVED_NAME = re.compile(r"[0-9]{20}\.(?:summary|keys)")
 _SWAP = ".swap"
 _TEMPORARY_SUFFIXES = (".tmp", ".cleaned")
 _DAMAGED_SUFFIX = ".damaged"
@@ -367,11 +367,11 @@ class LogInspector:
             if _INDEX_NAME.fullmatch(name):
                 if _base_of(path) not in segments and not self.live:
                     yield self._orphan(path)
-            elif _SUMMARY_NAME.fullmatch(name):
+            elif _DERIVED_NAME.fullmatch(name):
                 if _base_of(path) not in segments and not self.live:
-                    yield InspectionFinding(
-                        "leftover", False, path, "the summaries of a segment that is gone", ADVICE_NOTHING
-                    )
+                    what = "keys" if path.suffix == ".keys" else "summaries"
+                    text = f"the {what} of a segment that is gone"
+                    yield InspectionFinding("leftover", False, path, text, ADVICE_NOTHING)
             elif name.endswith(_TEMPORARY_SUFFIXES):
                 if not self.live:
                     text = "a temporary file that a stopped server has left behind"

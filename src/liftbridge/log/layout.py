@@ -48,12 +48,14 @@ _SEALED_EXTRA = 12 + 16  # nonce and tag of an encrypted body
 _RECORD = struct.Struct("<IIHHHH")
 _RECORD_KEY = struct.Struct("<QI")
 _RECORD_EXPIRY = struct.Struct("<q")
+_RECORD_LINK = struct.Struct("<Q")
 _RECORD_NUMBER = struct.Struct("<QQ")
 _PLACE_BITS = 40
 _RECORD_MIN = _RECORD.size + 2  # the smallest record has only a timestamp: one tag byte and one value byte
-HAS_KEY, HAS_VALUE, HAS_EXPIRES, HAS_NUMBER = 1, 2, 4, 8
+HAS_KEY, HAS_VALUE, HAS_EXPIRES, HAS_NUMBER, HAS_LINK = 1, 2, 4, 8, 16
 _FIELD_TIMESTAMP, _FIELD_SUBJECT, _FIELD_REPLY = 0x20, 0x3A, 0x42
 _FIELD_KEY, _FIELD_VALUE, _FIELD_HEADERS = 0x12, 0x1A, 0x4A
+_FIELD_CONTINUED = b"\x90\x46\x01"  # with its value
 _ENTRY_NAME, _ENTRY_VALUE = 0x0A, 0x12
 
 _INDEX_MAGIC = b"LBINDEX2"
@@ -271,6 +273,7 @@ class ParsedLogRecord:
     expiry: int | None
     producer: int | None
     number: int  # the producer's sequence number
+    continued: bool = False  # the next record belongs to the same append
 
 
 def parse_records(header: BatchHeader, body: bytes) -> Iterator[ParsedLogRecord]:
@@ -303,11 +306,13 @@ def _record_bounds(body: bytes, at: int) -> tuple[int, int]:
 
 def _parse_record(data: memoryview, offset: int) -> ParsedLogRecord:
     _, _, flags, subject_size, reply_size, reserved = _RECORD.unpack_from(data)
-    if flags & ~(HAS_KEY | HAS_VALUE | HAS_EXPIRES | HAS_NUMBER) or reserved:
+    if flags & ~(HAS_KEY | HAS_VALUE | HAS_EXPIRES | HAS_NUMBER | HAS_LINK) or reserved:
         raise LogFormatError("the record has flags this version does not know")
     fields = _ProtobufFieldReader(data, _RECORD.size)
     key_hash, key_size = fields.unpack(_RECORD_KEY) if flags & HAS_KEY else (0, 0)
     (expiry,) = fields.unpack(_RECORD_EXPIRY) if flags & HAS_EXPIRES else (None,)
+    if flags & HAS_LINK:
+        fields.unpack(_RECORD_LINK)
     producer, place = fields.unpack(_RECORD_NUMBER) if flags & HAS_NUMBER else (None, 0)
     timestamp = fields.number(_FIELD_TIMESTAMP)
     subject = fields.bytes_of(_FIELD_SUBJECT)
@@ -317,7 +322,9 @@ def _parse_record(data: memoryview, offset: int) -> ParsedLogRecord:
     headers = []
     while (entry := fields.bytes_of(_FIELD_HEADERS)) is not None:
         headers.append(_parse_entry(entry))
-    fields.end()
+    continued = data[fields.at :] == _FIELD_CONTINUED
+    if not continued:
+        fields.end()
     if (len(subject or b""), len(reply or b"")) != (subject_size, reply_size):
         raise LogFormatError("the record's subjects do not have the declared lengths")
     if (key is not None) != bool(flags & HAS_KEY) or len(key or b"") != key_size:
@@ -330,7 +337,7 @@ def _parse_record(data: memoryview, offset: int) -> ParsedLogRecord:
     number = place & (1 << _PLACE_BITS) - 1
     texts = (subject or b"", reply or b"")
     return ParsedLogRecord(
-        offset, timestamp, flags, key, stored, *texts, tuple(headers), expiry, producer, number
+        offset, timestamp, flags, key, stored, *texts, tuple(headers), expiry, producer, number, continued
     )
 
 

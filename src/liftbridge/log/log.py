@@ -15,7 +15,7 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, DeduplicationState
+from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, DeduplicationState, KeyTable
 from liftbridge.core.epochs import epochs_of
 from liftbridge.log.encryption_keys import MasterKeyring
 from liftbridge.log.known import learn_known
@@ -84,7 +84,9 @@ class Log:
             directory, stream_id, partition, options, codecs, segments, shared or SharedLogResources()
         )
         learn_known(state)
-        return cls(state, found)
+        log = cls(state, found)
+        log.maintenance.index_keys()
+        return log
 
     def close(self) -> None:
         """Sync everything and close the log. Blocks. Raises LogFailedError. A second call has no effect."""
@@ -112,10 +114,16 @@ class Log:
         state.options = options
         state.codecs.configure(options)
         state.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
+        self.maintenance.configure_keys()
 
-    def hide(self, offsets: tuple[int, ...]) -> None:
-        """Set the offsets (ascending) that reads of messages skip. The files do not change."""
+    def hide(self, offsets: tuple[int, ...], purged: int = 0) -> None:
+        """Set the offsets (ascending) that reads of messages skip. The files do not change.
+
+        The key table ignores these records too, and those below `purged`.
+        """
         self._state.erased = offsets
+        if self._state.keys is not None:
+            self._state.keys.hide(purged, offsets)
 
     @property
     def replacements(self) -> int:
@@ -144,6 +152,11 @@ class Log:
     def known(self) -> DeduplicationState:
         """The ids and sequence numbers of recent messages, which a leader uses to detect duplicates."""
         return self._state.known
+
+    @property
+    def keys(self) -> KeyTable | None:
+        """The offset of each key's newest record, or None unless the log is keyed."""
+        return self._state.keys
 
     @property
     def segments(self) -> SegmentSnapshot:

@@ -40,6 +40,7 @@ from liftbridge.log.compaction import CompactionResult, CompactionRun
 from liftbridge.log.erasure import ErasureResult, erase_records, sealed_early
 from liftbridge.log.errors import CleaningStoppedError
 from liftbridge.log.files import remove_segment
+from liftbridge.log.keys import KeyIndexer
 from liftbridge.log.range_repair import ReplicaBatchRange, SegmentRepairOperation, first_bounds
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange
@@ -68,6 +69,7 @@ class LogMaintenance:
     __slots__ = (
         "_expiries",
         "_expiries_clock",
+        "_keys",
         "_lock",
         "_reader",
         "_removed",
@@ -89,6 +91,30 @@ class LogMaintenance:
         self._removed: tuple[SealedSegment, ...] = ()  # segments whose files are not deleted yet
         self._lock = threading.Lock()
         self._urgent = 0  # number of running or waiting repairs and erasures
+        self._keys: KeyIndexer | None = None
+        self.configure_keys()
+
+    # ---- the index of keys ----
+
+    def configure_keys(self) -> None:
+        """Create an empty key table if the log has become keyed, or drop it if not. Does not block."""
+        if not self._state.options.keyed:
+            self._keys = self._state.keys = None
+        elif self._keys is None:
+            self._keys = KeyIndexer(self._state, self._writer)
+
+    def has_outdated_keys(self) -> bool:
+        """Return whether `index_keys` has work to do. Does not block."""
+        return self._keys is not None and self._keys.is_outdated()
+
+    def index_keys(self) -> list[int]:
+        """Bring the index of a keyed log up to date. See `KeyIndexer.refresh`. Raises OSError, LogError."""
+        with self._lock:
+            return self._index_keys()
+
+    def _index_keys(self, *, everything: bool = False) -> list[int]:
+        keys = self._keys
+        return [] if keys is None else keys.refresh(everything=everything)
 
     # ---- retention ----
 
@@ -275,8 +301,16 @@ class LogMaintenance:
         reappear. The caller must not truncate below the high watermark. Raises OSError, CorruptBatchError,
         LogFailedError, LogClosedError.
         """
-        state, writer = self._state, self._writer
-        with self._lock, writer.sync_lock, state.lock:
+        with self._lock:
+            try:
+                return self._truncate(offset)
+            finally:
+                if self._state.keys is not None and self._state.keys.complete_from and not self._state.failed:
+                    self._index_keys(everything=True)
+
+    def _truncate(self, offset: int) -> int:
+        state, writer, keys = self._state, self._writer, self._keys
+        with writer.sync_lock, state.lock:
             state.check_usable()
             active = writer.open_active()
             offset = max(offset, state.segments.start)
@@ -286,8 +320,14 @@ class LogMaintenance:
                 and active.boundary(offset)[0] == active.end
             ):
                 return active.next_offset
+            if keys is not None:
+                keys.undo(offset)
             try:
                 sealed, fresh = LogTruncationOperation(state, writer.unsynced).run(offset)
+            except CorruptBatchError:
+                if keys is not None:
+                    keys.forget()
+                raise
             except OSError as error:
                 # Some files may be gone and others not. Only recovery can decide what that means.
                 state.failed = error
@@ -426,7 +466,9 @@ class LogMaintenance:
             self._delete_removed()
             if any(offset < state.segments.start for offset in offsets):
                 sync_directory(state.directory)  # retention does not make its deletions durable
-            return erase_records(state, self._reader, offsets, compaction)
+            done = erase_records(state, self._reader, offsets, compaction)
+            self._index_keys(everything=bool(done.removed))
+            return done
 
     # ---- repair ----
 
@@ -439,9 +481,11 @@ class LogMaintenance:
         """
         with self._preempting_compaction():
             try:
-                return self._fill(offset, copied)
+                left = self._fill(offset, copied)
             finally:
                 self._state.replacements += 1
+            self._index_keys()
+            return left
 
     def _fill(self, offset: int, copied: Sequence[ReplicaBatchRange]) -> list[DamagedLogRange]:
         state, writer = self._state, self._writer

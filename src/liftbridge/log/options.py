@@ -43,6 +43,7 @@ class LogOptions:
         tombstone_retention_ns: how long a tombstone is kept after the first compaction that covers it.
         compact_memory_bytes: the memory limit of compaction's key map, at 32 bytes per key. Keys that do not
             fit are left for the next run.
+        keyed: whether the log has an index of its keys (`keys.py`).
         dedup_window_ns: how long the log remembers message ids (`Log.known`).
         dedup_max_bytes: the maximum memory for these ids, 36 bytes for each.
 
@@ -64,6 +65,7 @@ class LogOptions:
     tombstones: bool = False
     tombstone_retention_ns: int = 24 * 3600 * 10**9
     compact_memory_bytes: int = 128 << 20
+    keyed: bool = False
     dedup_window_ns: int = 0
     dedup_max_bytes: int = 256 << 20
 

@@ -29,8 +29,10 @@ from liftbridge._log import (
     ATTRIBUTE_EXPIRY,
     CLOCK_TOLERANCE_NS,
     CorruptBatchError,
+    KeyTable,
     LogSegment,
     RecordFilter,
+    first_misplaced,
     message_digests,
 )
 from liftbridge.log.errors import LogClosedError, LogError
@@ -67,6 +69,10 @@ class LogReader:
         self._clock, self._open_segments = state.shared.clock, state.shared.open_segments
         self.opening = threading.Lock()
         self._summaries = ChunkSummaryStore(state, self.opening)
+
+    @property
+    def keys(self) -> KeyTable | None:
+        return self._state.keys
 
     def _open_segment_at(self, segments: SegmentSnapshot, offset: int, nowait: bool) -> LogSegment | None:
         """Return the open segment with this offset, or None if `segments` is outdated."""
@@ -314,6 +320,18 @@ class LogReader:
         else:
             offset = self.offset_at_or_after(timestamp_ns + 1, strict=strict) - 1
         return offset if offset >= self._state.segments.start else -1
+
+    def first_misplaced(self, offset: int, partitions: int) -> tuple[int, int]:
+        """Search one segment, from `offset` on, for a key that belongs to another partition.
+
+        Returns its offset or -1, and the offset at which to continue. Blocks. Raises OSError, LogError.
+        """
+        while True:
+            segments = self._state.segments
+            offset = max(offset, segments.start)
+            if (segment := self._open_segment_at(segments, offset, nowait=False)) is not None:
+                end = segment.next_offset
+                return first_misplaced(segment, offset, self._state.partition, partitions), end
 
     # ---- for repair ----
 

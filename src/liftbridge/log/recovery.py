@@ -38,14 +38,14 @@ from pathlib import Path
 from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment
 from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError
 from liftbridge.log.files import (
+    DERIVED_SUFFIXES,
     FAILED_SYNC_NAME,
     INDEX_SUFFIX,
     SEGMENT_SUFFIX,
-    SUMMARY_SUFFIX,
     index_path,
+    remove_derived,
     rewrite_file,
     segment_path,
-    summary_path,
     sync_data,
 )
 from liftbridge.log.header import SegmentHeader
@@ -273,9 +273,9 @@ class _LogRecovery:
         """Delete temporary files, and return the segment files in the order of their offsets."""
         paths = [self.directory / name for name in names if _SEGMENT_NAME.fullmatch(name)]
         indexes = {index_path(path).name for path in paths}
-        summaries = {summary_path(path).name for path in paths}
+        stems = {path.stem for path in paths}
         for name in names:
-            if name.endswith(SUMMARY_SUFFIX) and name not in summaries:
+            if name.endswith(DERIVED_SUFFIXES) and Path(name).stem not in stems:
                 (self.directory / name).unlink()
             orphan = name.endswith(INDEX_SUFFIX) and name not in indexes
             if orphan and self._proves_loss(self.directory / name, paths):
@@ -325,7 +325,7 @@ class _LogRecovery:
     def _remove(self, path: Path) -> None:
         path.unlink()
         index_path(path).unlink(missing_ok=True)
-        summary_path(path).unlink(missing_ok=True)
+        remove_derived(path)
 
     def _begin(self, base_offset: int) -> LogSegment:
         return open_segment(self._write_empty(base_offset), os.O_RDWR, self.codecs, self._before())[0]

@@ -1,13 +1,16 @@
 """Reads a log with a filter, and skips the ranges that chunk summaries rule out (`summaries.py`).
 
+In a keyed log, a filter by keys follows the links between the records of each key instead (`keys.py`). It
+uses summaries only below a link that is missing or leads to a removed record.
+
 A search consults summaries only after a read that found no match and did not reach its bound. A search that
 matches often, or that follows the end of a log, therefore never builds a summary.
 
 Invariants:
 
 - The reads return the same messages as `LogReader` does with the filter.
-- Even when it skips ranges, a read examines the last batch that it covers, so the filter can report the
-  timestamp that the search has reached.
+- Even when it skips ranges, a forward read examines the last batch that it covers, so the filter can report
+  the timestamp that the search has reached.
 - A forecast (the ranges that may match, `CandidateOffsetRanges`) covers committed offsets only. Committed
   records can be removed but never change, so the forecast stays valid.
 """
@@ -15,19 +18,31 @@ Invariants:
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Collection
+from contextlib import suppress
 
-from liftbridge._log import RecordFilter
+from liftbridge._log import UNKNOWN_OFFSET, CorruptBatchError, KeyTable, RecordFilter
 from liftbridge.log.reader import DEFAULT_READ_BYTES, LogReader
 from liftbridge.log.summaries import CandidateOffsetRanges
+
+_LINKED_READ_BYTES = 16384
+# Following a link costs about as much as scanning this many records. A forecast follows no more links than
+# that pays for, and at most `_MAX_LINKS`.
+_RECORDS_PER_LINK = 256
+_MAX_LINKS = 16384
 
 
 class FilteredLogReader:
     """The filtered reads of one subscription, which must not run concurrently.
 
     `only` is the filter. `skips` says whether it tests subjects or keys; summaries do not cover headers.
+    `keys` are the filter's keys.
     """
 
-    def __init__(self, only: RecordFilter, *, skips: bool = True) -> None:
+    def __init__(self, only: RecordFilter, *, skips: bool = True, keys: Collection[bytes] = ()) -> None:
+        self._keys = () if b"" in keys else tuple(keys)  # records without a key have no links
+        self._linked: CandidateOffsetRanges | None = None  # the forecast from the links, once it is made
+        self._previous = UNKNOWN_OFFSET  # where the last reverse read has found the next record to be
         self._only = only
         self._skips = skips
         self._forecast = CandidateOffsetRanges()
@@ -48,9 +63,40 @@ class FilteredLogReader:
 
         All offsets between `offset` and `bound` are committed.
         """
+        table = reader.keys if self._keys else None
+        if table is None or not reverse or len(self._keys) > 1:
+            wanted = range(bound, offset + 1) if reverse else range(offset, bound)
+            if table is not None and self._linked is None and len(wanted) >= _RECORDS_PER_LINK:
+                if nowait:
+                    raise BlockingIOError("following the links of keys may take long")
+                self._linked = _follow_links(reader, table, self._keys, wanted)
+            return self._search(reader, offset, bound, prefix, max_bytes, reverse, nowait)
+        if offset != self._previous and UNKNOWN_OFFSET != (newest := table.newest(self._keys[0])) <= offset:
+            offset = self._previous = newest
+        if offset == self._previous:
+            read = reader.read_frames_reverse
+            frames, following = read(offset, bound, prefix, _LINKED_READ_BYTES, nowait, self._only)
+        else:
+            frames, following = self._search(reader, offset, bound, prefix, max_bytes, reverse, nowait)
+        if frames and self._only.previous != UNKNOWN_OFFSET:
+            following = self._previous = self._only.previous
+        return frames, following
+
+    def _search(
+        self,
+        reader: LogReader,
+        offset: int,
+        bound: int,
+        prefix: bytes,
+        max_bytes: int,
+        reverse: bool,
+        nowait: bool,
+    ) -> tuple[bytes, int]:
         only = self._only
         wanted = range(bound, offset + 1) if reverse else range(offset, bound)
-        if self._found_nothing and wanted and offset not in self._forecast.known:
+        if self._linked is not None and offset in self._linked.known:
+            self._forecast = self._linked
+        elif self._found_nothing and wanted and offset not in self._forecast.known:
             self._forecast = reader.forecast(wanted, only, reverse=reverse, nowait=nowait)
         is_known = offset in wanted and offset in self._forecast.known
         if reverse:
@@ -76,3 +122,27 @@ class FilteredLogReader:
         known, admitted = self._forecast.known, self._forecast.admitted
         at = bisect_right(admitted, offset, key=lambda part: part.start)
         return min(offset, admitted[at - 1][-1]) if at else known.start
+
+
+def _follow_links(
+    reader: LogReader, table: KeyTable, keys: Collection[bytes], wanted: range
+) -> CandidateOffsetRanges:
+    """Return the ranges that have records of these keys, in as much of the end of `wanted` as links cover."""
+    first, left, pairs = wanted.start, min(len(wanted) // _RECORDS_PER_LINK + len(keys), _MAX_LINKS), []
+    for key in keys:
+        only, offset = RecordFilter(keys=[key]), table.newest(key)
+        if offset == UNKNOWN_OFFSET:
+            return CandidateOffsetRanges()
+        while offset >= first:
+            frames, left = b"", left - 1
+            with suppress(CorruptBatchError):  # the read that gets there reports it
+                if left >= 0:
+                    frames, before = reader.read_frames_reverse(
+                        offset, first, b"", _LINKED_READ_BYTES, only=only
+                    )
+            if not frames or only.previous == UNKNOWN_OFFSET:
+                first = offset + 1
+                break
+            pairs.append((before + 1, offset + 1))
+            offset = only.previous
+    return CandidateOffsetRanges.of(range(first, wanted.stop), pairs)

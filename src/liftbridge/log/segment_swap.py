@@ -8,7 +8,7 @@ Invariants:
 
 - No old file is changed before the `.swap` is durable, and none is needed afterwards. Recovery therefore
   deletes a `.cleaned` file and completes a `.swap` file.
-- No index or summary of an old segment remains beside the new one: the deletions are durable
+- No index, summary or keys file of an old segment remains beside the new one: the deletions are durable
   before the last rename.
 """
 
@@ -22,13 +22,13 @@ from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES
 from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError
-from liftbridge.log.files import index_path, segment_path, summary_path
+from liftbridge.log.files import index_path, remove_derived, segment_path
 from liftbridge.log.header import SegmentHeader
 from liftbridge.util.durable_files import sync_directory
 
 CLEANED_SUFFIX = ".cleaned"
 SWAP_SUFFIX = ".swap"
-_SEGMENT_FILE = re.compile(r"([0-9]{20})\.(?:log|index|summary)")
+_SEGMENT_FILE = re.compile(r"([0-9]{20})\.(?:log|index|summary|keys)")
 
 
 def cleaned_path(segment: Path) -> Path:
@@ -68,7 +68,7 @@ def _remove_range(segment: Path, end_offset: int) -> None:
     """Delete the old files in the new segment's offset range, except the one that the rename overwrites."""
     base_offset = int(segment.name.partition(".")[0])
     index_path(segment).unlink(missing_ok=True)
-    summary_path(segment).unlink(missing_ok=True)
+    remove_derived(segment)
     for path in sorted(segment.parent.iterdir()):
         match = _SEGMENT_FILE.fullmatch(path.name)
         if match and base_offset < int(match[1]) < end_offset:

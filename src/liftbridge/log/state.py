@@ -70,6 +70,7 @@ class LogState(LogAppendState):
     Attributes:
         attributes: the bitwise OR of the batch attributes in all sealed segments, including removed ones.
         known: the ids and sequence numbers of recent messages, for deduplication.
+        keys: the key table of a keyed log, otherwise None.
         erased: the offsets whose records no subscriber may get, ascending. The files may still have them.
         replacements: the number of truncations and repairs so far.
         failed: why the log accepts no more changes, or None.

@@ -4,14 +4,8 @@ Appends do not maintain summaries. The first search that needs one builds it, in
 records. A summary describes a chunk: about `CHUNK_BYTES` of a segment. So the active segment has summaries,
 too, except for its last chunk. `native/log/summary.h` has their contents.
 
-`<base offset>.summary` is a sparse file. Chunk n has the slot at n * `SLOT_BYTES`, little-endian:
-
-    0    8s  magic, "LBSUMRY1"
-    8   u32  bytes of the body
-   12   u32  bytes of the summary
-   16   u16  attributes of the body, as in a batch
-   18        body: the summary; in an encrypted segment it is encoded like a batch, with the same key
-  end   16s  XXH3-128 of the identity of the chunk, and of everything before
+`<base offset>.summary` is a sparse file. Chunk n has the slot at n * `SLOT_BYTES`, which holds one block
+(`derived_blocks.py`) with the magic "LBSUMRY1".
 
 Summaries are not kept in the index file, because released versions treat a longer index file as damaged.
 
@@ -34,9 +28,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from xxhash import xxh3_128_digest
-
 from liftbridge._log import CorruptBatchError, LogSegment, RecordFilter, admitted_ranges, chunk_at, summarise
+from liftbridge.log.derived_blocks import DerivedBlock
 from liftbridge.log.files import FILE_MODE, summary_path
 from liftbridge.log.state import LogState
 from liftbridge.util.durable_files import write_all
@@ -47,13 +40,9 @@ SMALLEST_CHUNK_BYTES = 64 << 10  # reading a smaller chunk is faster than openin
 _CHUNKS_AT_ONCE = 64
 
 _MAGIC = b"LBSUMRY1"
-_HEAD = struct.Struct("<8sIIH")
 _IDENTITY = struct.Struct("<16sIqqqQqQqQ")
 _END = struct.Struct("<Qq")
 _BATCH_HEADER_BYTES = 80
-_DIGEST_BYTES = 16
-# An attribute bit that batches never use, so an encrypted summary cannot be mistaken for a batch.
-_NO_BATCH = 0x8000
 
 
 class _SegmentChunk(NamedTuple):
@@ -80,8 +69,8 @@ class CandidateOffsetRanges:
         admitted: list[range] = []
         for first, following in sorted(pairs):
             part = range(max(first, known.start), min(following, known.stop))
-            if part and admitted and admitted[-1].stop == part.start:
-                admitted[-1] = range(admitted[-1].start, part.stop)
+            if part and admitted and admitted[-1].stop >= part.start:
+                admitted[-1] = range(admitted[-1].start, max(admitted[-1].stop, part.stop))
             elif part:
                 admitted.append(part)
         return cls(known, admitted)
@@ -136,61 +125,44 @@ class ChunkSummaryStore:
         self, segment: LogSegment, chunk: _SegmentChunk, only: RecordFilter, *, may_make: bool
     ) -> list[tuple[int, int]] | None:
         try:
-            identity = self._identity(segment, chunk)
-            summary = _load(segment, chunk, identity)
+            block = self._block(segment, chunk)
+            summary = _load(block, chunk)
             if summary is None and may_make:
                 with self._making:
-                    summary = _load(segment, chunk, identity) or self._make(segment, chunk, identity)
+                    summary = _load(block, chunk) or self._make(block, chunk)
             return None if summary is None else admitted_ranges(summary, chunk.first_offset, only)
         except (CorruptBatchError, OSError, ValueError):
             return None
 
-    def _identity(self, segment: LogSegment, chunk: _SegmentChunk) -> bytes:
+    def _block(self, segment: LogSegment, chunk: _SegmentChunk) -> DerivedBlock:
         log = self._state.stream_id.bytes, self._state.partition
-        place = _IDENTITY.pack(*log, segment.base_offset, segment.created, segment.end_offset, *chunk)
+        identity = _IDENTITY.pack(*log, segment.base_offset, segment.created, segment.end_offset, *chunk)
         if chunk.stop < segment.end:
-            return place + segment.read(chunk.stop, _BATCH_HEADER_BYTES)
-        return place + _END.pack(segment.count, segment.last_crc)
+            identity += segment.read(chunk.stop, _BATCH_HEADER_BYTES)
+        else:
+            identity += _END.pack(segment.count, segment.last_crc)
+        place = {"base_offset": chunk.first_offset, "max_timestamp": chunk.next_offset, "count": 0}
+        place |= {"base_timestamp": segment.created, "epoch": chunk.stop, "last_delta": 0}
+        return DerivedBlock(_MAGIC, segment, identity, place)
 
-    def _make(self, segment: LogSegment, chunk: _SegmentChunk, identity: bytes) -> bytes:
-        summary = summarise(segment, chunk.position, chunk.stop)
-        attributes, body = _NO_BATCH, summary
-        if segment.codec is not None and segment.codec.encrypted:
-            attributes, body = segment.codec.encode(summary, attributes=attributes, **_place(segment, chunk))
-        content = _HEAD.pack(_MAGIC, len(body), len(summary), attributes) + body
-        content += xxh3_128_digest(identity + content)
+    def _make(self, block: DerivedBlock, chunk: _SegmentChunk) -> bytes:
+        summary = summarise(block.segment, chunk.position, chunk.stop)
+        content = block.encode(summary)
         with self._opening, suppress(OSError):  # the disk may be full
             if len(content) <= SLOT_BYTES and not self._state.closed:
-                _store(segment, chunk, content)
+                _store(block.segment, chunk, content)
         return summary
 
 
-def _place(segment: LogSegment, chunk: _SegmentChunk) -> dict[str, int]:
-    """Return the associated data for encrypting a summary, as the header fields that the codec expects."""
-    offsets = {"base_offset": chunk.first_offset, "max_timestamp": chunk.next_offset}
-    return {**offsets, "base_timestamp": segment.created, "epoch": chunk.stop, "count": 0, "last_delta": 0}
-
-
-def _load(segment: LogSegment, chunk: _SegmentChunk, identity: bytes) -> bytes | None:
+def _load(block: DerivedBlock, chunk: _SegmentChunk) -> bytes | None:
     """Return the summary in the slot of a chunk, or None if it is missing or not valid."""
     try:
-        fd = os.open(summary_path(segment.path), os.O_RDONLY | os.O_CLOEXEC)
+        fd = os.open(summary_path(block.segment.path), os.O_RDONLY | os.O_CLOEXEC)
         try:
-            head = os.pread(fd, _HEAD.size, chunk.number * SLOT_BYTES)
-            magic, size, raw_length, attributes = _HEAD.unpack(head)
-            if magic != _MAGIC or max(size, raw_length) > SLOT_BYTES:
-                return None
-            body = os.pread(fd, size, chunk.number * SLOT_BYTES + _HEAD.size)
-            digest = os.pread(fd, _DIGEST_BYTES, chunk.number * SLOT_BYTES + _HEAD.size + size)
+            return block.read(fd, chunk.number * SLOT_BYTES, SLOT_BYTES)[0]
         finally:
             os.close(fd)
-        if digest != xxh3_128_digest(identity + head + body):
-            return None
-        if segment.codec is None or not segment.codec.encrypted:
-            return body
-        place = _place(segment, chunk)
-        return segment.codec.decode(body, attributes=attributes, raw_length=raw_length, **place)
-    except (OSError, ValueError, struct.error):
+    except (OSError, ValueError):
         return None
 
 

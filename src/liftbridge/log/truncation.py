@@ -27,7 +27,7 @@ from dataclasses import dataclass
 
 from liftbridge._log import LogSegment
 from liftbridge.log.compaction_state import truncate_state
-from liftbridge.log.files import index_path, summary_path, sync_data
+from liftbridge.log.files import index_path, remove_derived, sync_data
 from liftbridge.log.segments import (
     PreviousBatchInfo,
     SealedSegment,
@@ -107,7 +107,7 @@ class LogTruncationOperation:
         if not keep_file:
             sealed.path.unlink()
             sync_directory(self.log.directory)
-        summary_path(sealed.path).unlink(missing_ok=True)
+        remove_derived(sealed.path)
 
     def _cut(
         self, sealed: SealedSegment, before: PreviousBatchInfo, position: int, following: int, *, lost: bool
@@ -120,7 +120,7 @@ class LogTruncationOperation:
         index_path(sealed.path).unlink(missing_ok=True)
         sync_directory(self.log.directory)
         truncate_segment(sealed.path, position, following, lost=lost)
-        summary_path(sealed.path).unlink(missing_ok=True)
+        remove_derived(sealed.path)
         segment, _ = open_segment(sealed.path, os.O_RDWR, self.log.codecs, before)
         scan_to(segment, segment.size, following, "the data at these offsets is missing")
         if not segment.holes:
@@ -145,7 +145,7 @@ def begin_anew(log: LogState, offset: int) -> LogSegment:
     sync_directory(directory)
     for path in old:
         path.unlink()
-        summary_path(path).unlink(missing_ok=True)
+        remove_derived(path)
     sync_directory(directory)
     path = write_segment(directory, log.header(offset, time.time_ns()), log.codecs)
     fresh, _ = open_segment(path, os.O_RDWR, log.codecs, PreviousBatchInfo())

@@ -2,12 +2,13 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
-from liftbridge._log cimport LogAppender, BatchBuilder, DeduplicationState
+from liftbridge._log cimport LogAppender, BatchBuilder, DeduplicationState, KeyTable
 
 include "wire/bytes.pxd"
 include "wire/grpc.pxd"
 include "wire/ttl.pxd"
 include "wire/delays.pxd"
+include "wire/appends.pxd"
 include "wire/envelope.pxd"
 include "wire/reasons.pxd"
 include "wire/nats_headers.pxd"

@@ -5,7 +5,7 @@ from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar
 
 from typing_extensions import Buffer, Self
 
-from liftbridge._log import BatchBuilder, DeduplicationState
+from liftbridge._log import BatchBuilder, DeduplicationState, KeyTable
 from liftbridge.protocol.reasons import Reason
 
 _Owner = TypeVar("_Owner")
@@ -155,6 +155,9 @@ class PartitionSink(SubscriptionSink):
     def refuse_uncommitted(self, now: int) -> None: ...
     is_answered_by: Callable[[bytes, bytes], bool] | None
     def receive_privately(self, prefix: bytes, mark: bytes) -> None: ...
+    def set_keyed(
+        self, keys: KeyTable | None, *, partition: int, partitions: int, key_tokens: int, tombstones: bool
+    ) -> None: ...
     def skip_subjects(self, internal: bytes) -> None: ...
     def take_held(self) -> bytes: ...
     def refusals(self) -> bytes: ...
@@ -239,6 +242,7 @@ class StreamRoute:
     partitions: int
     check_offsets: bool
     internal: bool
+    keyed: bool
     sinks: Final[dict[int, PartitionSink]]
     plain: Final[PlainNatsRoute | None]
     def __init__(
@@ -249,6 +253,8 @@ class StreamRoute:
         check_offsets: bool,
         internal: bool = False,
         plain: PlainNatsRoute | None = None,
+        keyed: bool = False,
+        shares_subject: bool = False,
     ) -> None: ...
     def mark(self, partition: int, *, readonly: bool, waiting: bool) -> None: ...
 
@@ -301,6 +307,7 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
     awaited: bool
     owner: _Owner | None
     unary: Final[bool]
+    appends: bool
     silent: bool
     denied: int
     meter: QuotaMeter | None

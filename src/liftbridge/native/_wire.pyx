@@ -34,6 +34,7 @@ from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strlen
 from posix.unistd cimport close as close_file, read as read_file, write as write_file
 
 from liftbridge._log cimport ATTRIBUTE_IDS, NEW_ID, NO_ID, NUMBER_NEXT, NUMBER_PASSED, NUMBER_UNKNOWN, crc32c_update
+from liftbridge._log cimport LINKED_BATCH_BYTES, OFFSET_UNKNOWN, partition_of_key
 
 cdef extern from "native/shared/clock.h" nogil:
     int64_t wall_clock()
@@ -44,6 +45,7 @@ include "wire/grpc.pxi"
 include "wire/ttl.pxi"
 include "wire/delays.pxi"
 include "wire/jobs.pxi"
+include "wire/appends.pxi"
 include "wire/envelope.pxi"
 include "wire/reasons.pxi"
 include "wire/nats_headers.pxi"

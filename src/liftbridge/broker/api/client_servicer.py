@@ -15,6 +15,7 @@ from contextlib import aclosing, nullcontext, suppress
 from functools import partial
 
 import trio
+from google.protobuf.message import DecodeError
 
 from liftbridge.broker.api.group_starts import GroupStartPositionWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
@@ -29,7 +30,9 @@ from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.internal_streams.cursors import CursorStore
+from liftbridge.broker.partitions import key_reads
 from liftbridge.broker.partitions.consumer_groups import ConsumerGroupManager
+from liftbridge.broker.partitions.current_values import current_values, resolve_current
 from liftbridge.broker.partitions.frame_cache import EncodedMessageCache
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
@@ -47,12 +50,18 @@ from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import PartitionRecord, settings_of_request, subjects_of_request
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
+from liftbridge.log import LogError
 from liftbridge.net.rpc import (
+    AdmissionPendingException,
     EncodedGrpcMessages,
+    InlineUnaryCall,
     RpcRequest,
+    inline,
     rpc_error,
 )
+from liftbridge.net.rpc.call import Guard
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.keys import MAX_KEY_BYTES, partition_of_key
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GAPS_HEADER
 from liftbridge.protocol.reasons import Reason
@@ -94,6 +103,7 @@ class ApiServicer(PublishServicer):
         self._subscriptions = subscriptions
         self._metadata = metadata
         self.forwarder = forwarder
+        self.guard: Guard | None = None  # authorizes the calls that are served inline
         self._frame_cache = EncodedMessageCache(config.streams.read_cache_max_bytes)
 
     # -- streams ---------------------------------------------------------------------------------------
@@ -270,14 +280,19 @@ class ApiServicer(PublishServicer):
             if consumer.groupId:
                 self._groups.fences.check(partition, consumer)
             report_gaps = any(name == GAPS_HEADER for name, _ in request.context.metadata)
-            wanted = await resolve(partition, input_message, report_gaps=report_gaps)
+            if is_per_key := input_message.startPosition == api_pb2.LATEST_PER_KEY:
+                wanted = resolve_current(partition, input_message, report_gaps=report_gaps)
+            else:
+                wanted = await resolve(partition, input_message, report_gaps=report_gaps)
             heartbeats = SubscriptionHeartbeats(request, self._tasks)
             if confirmed := heartbeats.confirmation + (
                 () if wanted.scan is None else wanted.scan.CONFIRMATION
             ):
                 request.begin_response(confirmed)
             reader = self._quotas.reader(request)
-            batches = deliver(partition, wanted, self._frame_cache, reader or request.outlet)
+            sending = wanted, self._frame_cache, reader or request.outlet
+            values = current_values(partition, input_message, *sending) if is_per_key else None
+            batches = deliver(partition, *sending, values)
             if reader is not None:
                 batches = reader.paced(batches)
             if consumer.groupId:
@@ -328,6 +343,53 @@ class ApiServicer(PublishServicer):
         raise led_elsewhere(
             model.partitions[partition_id].leader, f"partition {partition_id} of stream {stream!r}"
         )
+
+    # -- keys ------------------------------------------------------------------------------------------
+
+    def _begin_fetch_key(self, request: bytes, rpc: InlineUnaryCall) -> bool:
+        """Try to serve a `FetchKey` inline. That is possible if nothing has to be confirmed or awaited."""
+        try:
+            message = api_pb2.FetchKeyRequest.FromString(request)
+            number = partition_of_key(
+                message.key, len(self._controller.state.stream(message.stream).partitions)
+            )
+            partition = self._streams.partition(message.stream, number)
+            if (
+                partition is None
+                or self._quotas.limits_reads
+                or not key_reads.needs_no_checks(partition, message)
+            ):
+                return False
+            offset = key_reads.newest_offset(partition, message)
+            if offset > partition.data.high_watermark:
+                return False
+            page = key_reads.read_page(partition, message, offset, nowait=True)
+            if self.guard is not None:
+                self.guard(rpc.context, message, rpc.abort)
+        except (DecodeError, MetadataError, OSError, LogError, AdmissionPendingException):
+            return False  # the handler waits, or reports the error once the caller is authorized
+        rpc.respond(key_reads.encode_page(partition, page))
+        return True
+
+    @inline(_begin_fetch_key)
+    @forwarded
+    async def FetchKey(
+        self, input_message: api_pb2.FetchKeyRequest, request: RpcRequest
+    ) -> EncodedGrpcMessages:
+        name, state = input_message.stream, self._controller.state
+        if name not in state.streams or not state.stream(name).settings.is_keyed:
+            await self._catch_up()
+        key_reads.check_keyed(state.stream(name))
+        if not 0 < len(input_message.key) <= MAX_KEY_BYTES:
+            raise rpc_error(Reason.INVALID_ARGUMENT, f"give a key of 1 to {MAX_KEY_BYTES} bytes")
+        number = partition_of_key(input_message.key, len(state.stream(name).partitions))
+        partition = self._find(name, number)
+        while partition.state is ReplicaState.OPENING:
+            await partition.ready.wait()
+        response = await key_reads.fetch_key(partition, input_message)
+        if (reader := self._quotas.reader(request)) is not None:
+            await reader.wait(len(response))
+        return EncodedGrpcMessages(response)
 
     # -- cursors ---------------------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ and reports it.
 
 Invariants:
 - Only committed offsets are erased, so no later message can be assigned an erased offset.
+- In a keyed stream, a user cannot erase a key's newest message without its older ones.
 - A replica is reported as done only if it has confirmed that itself.
 - A repeated request erases nothing more.
 
@@ -24,6 +25,7 @@ from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, leader_unavailabl
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.partitions.key_reads import erasure_refusal
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, PeerRequest, answered
@@ -78,6 +80,8 @@ class EraseHandler:
         empty = set(offsets).intersection(model.erasures.offsets)
         if new := [each for each in offsets if each not in empty]:
             plan = await self._plan(request, new)
+            if plan.refusal:
+                raise MetadataError(Reason.FAILED_PRECONDITION, f"nothing was erased: {plan.refusal}")
             empty.update(plan.empty)
             operation = await self._operation(stream, model, new, plan)
             try:
@@ -251,6 +255,11 @@ class EraseHandler:
             plan.empty.extend(
                 await trio.to_thread.run_sync(_empty_offsets, partition.data.log, question.offsets)
             )
+            if partition.settings.log.keyed:
+                bounds = partition.data.start_offset, plan.high_watermark
+                plan.refusal = await trio.to_thread.run_sync(
+                    erasure_refusal, partition.data.log, question.offsets, *bounds
+                )
         except (OSError, LogError):
             return internal_pb2.ErasurePlan()  # the log is closing or has failed, so the sender retries
         return plan

@@ -1,6 +1,6 @@
-"""The publish RPCs of `proto.API`: `Publish`, `PublishAsync` and `PublishToSubject`.
+"""The publish RPCs of `proto.API`: `Publish`, `PublishAsync`, `PublishToSubject` and `Append`.
 
-All three pass their requests to the publish pipeline (native/wire/publish.pxi), which validates, sends and
+All of them pass their requests to the publish pipeline (native/wire/publish.pxi), which validates, sends and
 answers them. This normally happens inline while the socket is read, without waking a task. If a request has
 to wait for something (a `PublishWaitReason`), the pipeline stops before it; the call's task then waits here
 and feeds the request again.
@@ -220,8 +220,8 @@ class PublishServicer(api_grpc.APIServicer):
 
     # -- unary calls -----------------------------------------------------------------------------------
 
-    def _begin_publish(self, request: bytes, rpc: InlineUnaryCall) -> bool:
-        """Try to serve a `Publish` inline, without starting a task.
+    def _begin_publish(self, request: bytes, rpc: InlineUnaryCall, *, appends: bool = False) -> bool:
+        """Try to serve a `Publish` or an `Append` inline, without starting a task.
 
         Returns False if the request has to wait for anything other than its ack, and so needs a task.
         """
@@ -229,7 +229,7 @@ class PublishServicer(api_grpc.APIServicer):
         call = self._open_inline(owner, rpc)
         if call is None:
             return False
-        call.silent = rpc.timeout is None
+        call.appends, call.silent = appends, rpc.timeout is None and not appends
         owner.answered = partial(self._end_publish, request, rpc, call)
         rpc.on_end = close = partial(self._publisher.router.close, call)
         if not call.offer(request):
@@ -282,6 +282,12 @@ class PublishServicer(api_grpc.APIServicer):
         call = self._open(_PublishCallWakeupEvents(), request.context, unary=True)
         return await self._publish_one(call, input_message, request)
 
+    @inline(partial(_begin_publish, appends=True))
+    async def Append(self, input_message: api_pb2.AppendRequest, request: RpcRequest) -> EncodedGrpcMessages:
+        call = self._open(_PublishCallWakeupEvents(), request.context, unary=True)
+        call.appends = True
+        return await self._publish_one(call, input_message, request)
+
     async def PublishToSubject(
         self, input_message: api_pb2.PublishToSubjectRequest, request: RpcRequest
     ) -> EncodedGrpcMessages:
@@ -314,17 +320,17 @@ class PublishServicer(api_grpc.APIServicer):
     async def _publish_one(
         self,
         call: PublishCall[_PublishCallWakeupEvents],
-        message: api_pb2.PublishRequest,
+        message: api_pb2.PublishRequest | api_pb2.AppendRequest,
         request: RpcRequest,
         subject: str = "",
     ) -> EncodedGrpcMessages:
         """Publish the message of a unary call, to `subject` if one is given, and close `call`.
 
-        Waits for the ack if the message requests one and the client has set a deadline.
+        Waits for the ack of an append, and of a message that requests one if the client has set a deadline.
         """
         wakeups = call.owner
         assert wakeups is not None
-        call.silent = not request.context.has_deadline
+        call.silent = not (request.context.has_deadline or call.appends)
         if subject:
             call.use_subject(subject.encode(), self._publisher.paths.plain_recorders(subject))
         with ExitStack() as cleanup:
@@ -347,7 +353,7 @@ class PublishServicer(api_grpc.APIServicer):
     async def _wait_unary(
         self,
         call: PublishCall[Any],
-        message: api_pb2.PublishRequest,
+        message: api_pb2.PublishRequest | api_pb2.AppendRequest,
         context: CallContext,
         cleanup: ExitStack,
         obstacle: PublishWaitReason,
@@ -358,6 +364,7 @@ class PublishServicer(api_grpc.APIServicer):
             assert self._quotas.publishing is not None and call.meter is not None
             await self._quotas.publishing.take(context, call.meter.due, message.ByteSize())
         else:
+            assert isinstance(message, api_pb2.PublishRequest), "an append names no ack inbox"
             self._inboxes.check(message.ackInbox, context)
             if not call.silent and message.ackPolicy != api_pb2.NONE:
                 connection = self._publisher.connection
@@ -380,6 +387,10 @@ class PublishServicer(api_grpc.APIServicer):
         reason = Reason.__members__.get(error.reasonCode, status)
         if reason is reason.code:
             reason = status
+        if reason is Reason.KEY_CONFLICT:
+            conflict = rpc_error(reason, text)
+            conflict.status.newest_offset = error.newestOffset
+            return conflict
         if call.lost:
             status = Reason.DEADLINE_EXCEEDED  # clients then treat it like an ack timeout
         elif error.code == _Error.NOT_FOUND:

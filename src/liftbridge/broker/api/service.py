@@ -178,7 +178,7 @@ class ApiService(BaseServerService):
         if authorizer is not None:
             authorizer.changed = streams.routes.touch
         self._connections.rpc.add([ReflectionServicer(), AlphaReflectionServicer()], starting=True)
-        guard = None if authorizer is None else self._callers.guard(authorizer.admit)
+        guard = self._clients.guard = None if authorizer is None else self._callers.guard(authorizer.admit)
         self._connections.rpc.add([self._clients, operators, workers], guard=guard)
 
     async def stop(self) -> None:

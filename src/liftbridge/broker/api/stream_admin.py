@@ -6,6 +6,7 @@ applies, including replicas that were down at the time.
 
 Invariants:
 - A purge removes only messages that were committed when it was requested.
+- A purge never splits an append.
 - Either all partitions of a request are purged or none.
 
 Tests: tests/system/server/test_server_stream_changes.py.
@@ -21,10 +22,12 @@ from functools import partial
 
 import trio
 
+from liftbridge.broker.api.keying import KeyPlacementCheck
 from liftbridge.broker.api.stream_settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
+from liftbridge.broker.partitions.key_reads import start_of_append
 from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.broker.partitions.readiness import READY, about_partitions
 from liftbridge.broker.partitions.service import PartitionService
@@ -32,6 +35,7 @@ from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.dead_letters import extend_retention
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.core.metadata.features import level_of
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import chosen_partitions
@@ -108,6 +112,7 @@ class StreamAdmin:
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._readiness = services[PartitionService].readiness
+        self._keys = KeyPlacementCheck(services)
         self._requests.serve(PLAN_PURGE, self._answer_plan)
 
     async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
@@ -133,7 +138,7 @@ class StreamAdmin:
 
         if settings.nats_plain:
             await self._subscribe_privately(operation)
-        stream = await self._controller.change(operation)
+        stream = await (self._make_keyed(operation) if settings.keyed else self._controller.change(operation))
         assert isinstance(stream, StreamRecord), stream
         if any(name.startswith("retention_") for name in (*settings.given(), *reset)):
             await extend_retention(self._config, self._controller, stream.name, edited=True)
@@ -156,6 +161,26 @@ class StreamAdmin:
         if any(name.startswith(("retention_", "compact_enabled")) for name in (*settings.given(), *reset)):
             warnings += warn_about_retention(self._config, stream)
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
+
+    async def _make_keyed(self, edit: Callable[[ClusterState], EditStreamOperation]) -> object:
+        """Apply an edit that makes a stream keyed, if its messages allow that, and return its result."""
+        await self._controller.refresh()
+        state, checked = self._controller.state, dict[int, int]()
+        state.check(operation := edit(state))
+        before = state.stream(operation.name)
+        if before.settings.is_keyed:
+            return await self._controller.change(edit)
+        await self._controller.require_level(level_of(operation), "keyed streams")
+        await self._keys.run(before, checked)
+        stream = await self._controller.change(edit)
+        try:
+            await self._keys.run(state.stream(before.name), checked)
+        except BaseException:
+            undo = EditStreamOperation(before.name, before.stream_id, StreamSettings(), ("keyed",))
+            with trio.CancelScope(shield=True), trio.move_on_after(LEADER_TIMEOUT):
+                await self._controller.propose(undo)
+            raise
+        return stream
 
     async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStreamOperation]) -> None:
         """Prepare the partition leaders for an edit that turns `nats-plain` on.
@@ -290,6 +315,8 @@ class StreamAdmin:
                 if question.by_time:
                     limit = await trio.to_thread.run_sync(partition.data.log.reader.offset_at_or_after, limit)
                 first = partition.data.start_offset
+                if partition.settings.log.keyed and first < limit < committed:
+                    limit = await trio.to_thread.run_sync(start_of_append, partition.data.log, limit, first)
             except LogClosedError:
                 continue
             except (OSError, LogError) as error:

@@ -198,7 +198,7 @@ def _log_options(server: StreamsConfig, own: StreamSettings, *, tombstones: bool
         segment_max_age_ns=_segment_max_age(server, own),
         retention_max_bytes=_size(own.retention_max_bytes, server.retention_max_bytes),
         retention_max_messages=_size(own.retention_max_messages, server.retention_max_messages),
-        retention_max_age_ns=_time(own.retention_max_age_ms, server.retention_max_age),
+        retention_max_age_ns=_time(own.retention_max_age_ms, 0 if own.is_keyed else server.retention_max_age),
         preallocate_bytes=server.segment_preallocate_bytes,
         compact=server.compact_enabled if own.compact_enabled is None else own.compact_enabled,
         compact_min_dirty_ratio=server.compact_min_dirty_percent / 100,
@@ -209,6 +209,7 @@ def _log_options(server: StreamsConfig, own: StreamSettings, *, tombstones: bool
         compact_memory_bytes=server.compact_memory_bytes,
         compression=own.compression or server.compression,
         encryption=server.encryption if own.encryption is None else own.encryption,
+        keyed=own.is_keyed,
         # No fallback to the server's default: new streams store it at creation, and streams created by
         # earlier versions have no deduplication.
         dedup_window_ns=min((own.dedup_window_ms or 0) * MILLISECOND, INT64_MAX),

@@ -59,7 +59,7 @@ LEADER_WAIT_FRACTION = 0.8
 _LARGEST_MESSAGE = (1 << 32) - 1
 
 T = TypeVar("T")
-Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Message]])
+Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Message | EncodedGrpcMessages]])
 
 
 class RpcForwarder:

@@ -36,7 +36,6 @@ from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.internal_streams.creation import (
     InternalPartitionAccessor,
     NotPartitionLeaderError,
-    messages_in,
 )
 from liftbridge.broker.internal_streams.publisher import (
     InternalStreamPublisher,
@@ -51,6 +50,7 @@ from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.grpc_messages import messages_in
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.durable_files import replace_file
 

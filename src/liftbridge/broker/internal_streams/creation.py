@@ -14,7 +14,7 @@ Tests: tests/virtual/test_virtual_broker_removal.py.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import trio
@@ -30,7 +30,6 @@ from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
 from liftbridge.net.rpc import rpc_error
-from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -198,12 +197,3 @@ class InternalPartitionAccessor:
         state = ReplicaState.PAUSED if partition is None else partition.state
         why = f": {partition.reason}" if partition is not None and partition.reason else ""
         raise NotPartitionLeaderError(f"partition {partition_id} of stream {name} is {state.value}{why}")
-
-
-def messages_in(frames: bytes) -> Iterator[api_pb2.Message]:
-    """Yield the messages in the result of `Log.read_frames`."""
-    at = 0
-    while at < len(frames):
-        end = at + 5 + int.from_bytes(frames[at + 1 : at + 5], "big")
-        yield api_pb2.Message.FromString(frames[at + 5 : end])
-        at = end

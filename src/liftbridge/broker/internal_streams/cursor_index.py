@@ -31,11 +31,11 @@ from pathlib import Path
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, decode
 from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, CursorTableError
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, Log
+from liftbridge.protocol.grpc_messages import messages_in
 
 # The memory that one entry uses, excluding its key, measured with CPython 3.11.
 ENTRY_BYTES = 250

@@ -19,7 +19,7 @@ Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import groupby
 
 import trio
@@ -67,6 +67,7 @@ class _SourceSubscription:
         unclean_epoch: the epoch of an unclean election in the source that is not yet verified, or 0.
         gap_follows: whether the source has announced a gap. The next message then only gives the
             offset at which the source continues.
+        held: the first messages of an append, which are stored together with the rest.
     """
 
     source: MirrorSourceStreamClient
@@ -77,6 +78,7 @@ class _SourceSubscription:
     history: LogDivergenceCheck
     unclean_epoch: int
     gap_follows: bool = False
+    held: list[api_pb2.Message] = field(default_factory=list)
 
 
 class MirrorMessageCopier:
@@ -291,12 +293,20 @@ class MirrorMessageCopier:
                 await self._skip_to(reading, messages.pop(0).offset, removed=True)
             reading.history.check_messages(messages)
             await self._keep_confirmation(reading)
-            await self._target.store(messages, sum(map(len, encoded)))
+            messages = reading.held + messages
+            whole = len(messages)
+            while whole and messages[whole - 1].continued:
+                whole -= 1
+            reading.held = messages[whole:]
+            await self._target.store(messages[:whole], sum(map(len, encoded)))
         await trio.lowlevel.checkpoint()  # let other tasks run even if more messages are already waiting
 
     async def _skip_to(self, reading: _SourceSubscription, offset: int, *, removed: bool) -> None:
         reading.history.check_gap(offset)
         await self._keep_confirmation(reading)
+        held, reading.held = reading.held, []
+        if not removed:  # the rest of this append has expired or was erased
+            await self._target.store(held, 0)
         await self._target.skip_to(offset, removed=removed)
 
     async def _keep_confirmation(self, reading: _SourceSubscription) -> None:

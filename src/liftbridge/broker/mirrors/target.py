@@ -17,7 +17,6 @@ from collections.abc import Callable, Sequence
 
 import trio
 
-from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
 from liftbridge.broker.partitions.appended_copies import append_copies
@@ -26,6 +25,7 @@ from liftbridge.core.metadata.mirror_operations import RecordMirrorCheckOperatio
 from liftbridge.core.metadata.model import MirrorDivergenceResult, MirrorRecord
 from liftbridge.log import Log
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.grpc_messages import messages_in
 
 UNCOMMITTED_BYTES = 8 << 20
 

@@ -4,6 +4,7 @@ Restores and mirrors use this instead of publishing, because consumers rely on t
 
 Invariants:
 - Messages that the log already has are skipped, so appending is idempotent.
+- The messages of an append stay in one batch, so they are stored atomically. Callers pass them together.
 - The ids of copied messages are remembered for the rest of the dedup window, so a publisher's retry is still
   recognized as a duplicate.
 
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from liftbridge._log import KEYED_BATCH_BYTES
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.log import BatchBuilder, Log, LogError
 from liftbridge.native._wire import ttl_of
@@ -24,6 +26,7 @@ from liftbridge.protocol.names import ADDED_HEADERS
 BATCH_BYTES = 256 << 10
 # The largest gap allowed between the offsets of two consecutive messages.
 MAX_OFFSET_GAP = 1 << 36
+_CONTINUED = api_pb2.Message(continued=True).SerializeToString()
 
 
 def append_copies(
@@ -37,8 +40,10 @@ def append_copies(
     Raises OSError and LogError, and MetadataError for an invalid message.
     """
     builder = BatchBuilder()
+    builder.linked = log.options.keyed
+    most = KEYED_BATCH_BYTES if builder.linked else BATCH_BYTES
     base = expected = log.next_offset
-    has_headers = False
+    has_headers = is_continued = False
 
     def append() -> None:
         nonlocal has_headers
@@ -55,12 +60,15 @@ def append_copies(
         for message in messages:
             if message.offset < expected:
                 continue
-            if message.offset > expected or builder.size >= BATCH_BYTES:
+            if message.offset > expected or (builder.size >= most and not is_continued):
                 if builder.count:
                     append()
                 base = expected = message.offset
                 _check_gap(log.next_offset, base)
+            if builder.linked:
+                leader_role.check_key(message.key)
             has_headers |= _add(builder, message)
+            is_continued = message.continued
             expected += 1
         if builder.count:
             append()
@@ -78,6 +86,8 @@ def _add(builder: BatchBuilder, message: api_pb2.Message) -> bool:
         own = {name: value for name, value in message.headers.items() if name not in ADDED_HEADERS}
         headers = api_pb2.Message(headers=own).SerializeToString(deterministic=True)
         ttl = max(ttl_of(name, value) for name, value in own.items())
+    if builder.linked and message.continued:
+        headers += _CONTINUED
     key = message.key or None
     builder.add_record(
         # A key without a value is a tombstone.

@@ -13,6 +13,8 @@ interval ends. A log can still exceed that limit after cleaning, because only co
 and a follower waits for its leader. Such a log is checked again with a backoff. Very small logs are cleaned
 only at the regular interval.
 
+A keyed partition is due whenever a segment is full, and its index is updated after each job.
+
 When a partition is due, its old segments are removed first, which is fast. If its stream is compacted, the
 partition then joins a queue for compaction, which may take minutes. Removal and compaction have separate
 threads, so long compactions do not delay the removal. All compactions share a limit of bytes per second.
@@ -129,9 +131,11 @@ class LogCleaner:
         # A bound method needs half the memory of `functools.partial`, and every replica has one.
         partition.data.on_segment_full = MethodType(self._on_segment_full, partition)
         self._schedule(entry, random.random() * _interval(partition))  # noqa: S311 # jitter
+        if partition.data.is_open and (keys := partition.data.log.keys) is not None and not keys.is_complete:
+            self.hasten(partition)
 
     def _on_segment_full(self, partition: PartitionReplica) -> None:
-        if _has_urgent_size_limit(partition):
+        if _has_urgent_size_limit(partition) or partition.settings.log.keyed:
             self.hasten(partition)
 
     def hasten(self, partition: PartitionReplica) -> None:
@@ -241,6 +245,7 @@ class LogCleaner:
             with self._running_job(entry):
                 if removes:
                     await self._retain(entry)
+                await self._index_keys(partition)
                 partition.data.shrink_buffers()
             if entry.discarded:
                 continue
@@ -302,6 +307,20 @@ class LogCleaner:
             if partition.leader_role is not None and partition.leader_role.followers is not None:
                 partition.leader_role.followers.offer()  # send the new start offset even if the log is idle
 
+    async def _index_keys(self, partition: PartitionReplica) -> None:
+        if partition.state not in _CLEANED or not partition.data.log.maintenance.has_outdated_keys():
+            return
+        try:
+            index = partition.data.log.maintenance.index_keys
+            damaged = await trio.to_thread.run_sync(index, limiter=self._removers)
+        except LogClosedError:
+            return
+        except (OSError, LogError) as error:
+            partition.data.fail(f"the index of keys cannot be built: {error}")
+        else:
+            for offset in damaged:
+                partition.report_damage(offset, "cleaner")
+
     # -- compaction --------------------------------------------------------------------------------------
 
     async def _compact_queued(self) -> None:
@@ -315,6 +334,7 @@ class LogCleaner:
                 if not entry.discarded:
                     with self._running_job(entry):
                         entry.unfinished = await self._compact(partition, go_on=entry.unfinished)
+                        await self._index_keys(partition)
             finally:
                 self._compacting[stream] -= 1
                 self._change_queue()

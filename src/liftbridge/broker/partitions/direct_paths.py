@@ -8,7 +8,7 @@ The outcome must be the same as through NATS, so the direct path is used only if
 
 | condition | who checks it |
 |---|---|
-| no other partition records the subject, and the stream has no load-balance group | `is_only_recorder` |
+| no other stream records the subject, and the stream has no load-balance group | `is_only_recorder` |
 | all servers recognize the mark that identifies a copy | `enable` |
 | the leader receives from NATS, has its lease, and is not about to hand over | `LeaderRole.admits` |
 | all messages that this server sent through NATS earlier have reached the leader | `DirectPublishState` |
@@ -67,15 +67,13 @@ class DirectPublishRegistry:
         self._only.clear()
 
     def is_only_recorder(self, subject: str) -> bool:
-        """Return whether at most one partition in the cluster records a subject.
+        """Return whether at most one stream in the cluster records a subject.
 
-        If several do, messages must go through NATS so that all partitions store them in the same order.
+        If several do, messages must go through NATS so that all of them store them in the same order.
         """
         only = self._only.get(subject)
         if only is None:
-            recorders = self._index.recorders(subject)
-            first = next(recorders, None)
-            only = self._only[subject] = all(each == first for each in recorders)
+            only = self._only[subject] = len(self.recorders(subject)) <= 1
         return only
 
     def recorders(self, subject: str) -> list[str]:

@@ -43,6 +43,7 @@ from liftbridge.broker.replication.followers import PartitionFollowerTracker
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, ProtocolError
+from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import Reason
 
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
@@ -206,8 +207,7 @@ class LeaderRole(ReplicaRole):
 
     def apply_settings(self) -> None:
         """Apply changed settings, subjects and guarantees of the stream."""
-        self._sink.check_offsets = self._replica.settings.check_offsets
-        self._sink.json_name = self._replica.json_name
+        self._replica.configure_sink(self._sink)
         if self._subscriptions is not None:
             self._replica.adjust(self._subscriptions)
             self._report_refused_subjects()
@@ -442,6 +442,11 @@ class LeaderRole(ReplicaRole):
             replica.begin_epoch()  # the epoch record was deleted with the old segment
             self.followers.begins_anew()
         self._commit_appended()
+
+    def check_key(self, key: bytes) -> None:
+        """Raise ValueError if a keyed stream keeps this key in another partition."""
+        if key and partition_of_key(key, len(self._replica.stream.partitions)) != self._replica.model.id:
+            raise ValueError("its key belongs to another partition, so the copy cannot be keyed")
 
     def restore(self, builder: BatchBuilder, offset: int) -> None:
         """Append messages of a backup or of another cluster. New messages have to be refused meanwhile.

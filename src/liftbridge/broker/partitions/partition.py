@@ -520,8 +520,8 @@ class PartitionReplica:
     def _set_metadata(self, stream: StreamRecord, model: PartitionRecord) -> None:
         self.stream = self.data.stream = stream
         before, self.model, self.data.model = self.model, model, model
-        if model.erasures != before.erasures:
-            self.data.hide_erased()
+        if (model.erasures, model.purged) != (before.erasures, before.purged):
+            self.data.hide_removed()
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         """Apply the stream's changed settings or subjects. Call this after `apply_metadata`."""

@@ -273,20 +273,22 @@ class ReplicaLog(ReplicaProgress):
         self._log.configure(self.settings.log)  # the settings may have changed in the meantime
         self._log.writer.on_segment_full = self._segment_full
         self.sync_times.continue_at(self._log.next_offset)
-        self.hide_erased()
+        self.hide_removed()
 
     def _segment_full(self) -> None:
         if self.on_segment_full is not None:
             self.on_segment_full()
 
-    def hide_erased(self) -> None:
-        """Hide the messages that the metadata lists as erased from readers, and keep their ids known.
+    def hide_removed(self) -> None:
+        """Hide the messages that the metadata lists as erased or purged, and keep the erased ids known.
 
-        `eraser.py` removes their bytes.
+        `eraser.py` and `cleaner.py` remove their bytes.
         """
         log, erasures = self._log, self.model.erasures
-        if log is not None and erasures.offsets:
-            log.hide(tuple(sorted(erasures.offsets)))
+        if log is None:
+            return
+        log.hide(tuple(sorted(erasures.offsets)), self.model.purged)
+        if erasures.offsets:
             ids = sorted(map(ERASED_ID.unpack, erasures.ids))
             log.known.set_erased(each for each in ids if each[0] >= self.model.purged)
             self.messages_changed()
@@ -297,6 +299,7 @@ class ReplicaLog(ReplicaProgress):
         self.settings = settings
         if self._log is not None:
             self._log.configure(settings.log)
+            self.hide_removed()  # from a new key table
 
     async def discard_log(self, idle: Callable[[], Awaitable[None]]) -> None:
         """Close a failed log, so that it can be reopened. `idle` must wait until no thread uses the log."""
@@ -371,7 +374,7 @@ class ReplicaLog(ReplicaProgress):
         if log is not None:
             log.known.truncate(log.next_offset)  # forget ids of messages that were never appended
             log.known.purge(self.model.purged)
-        return PartitionSink(
+        sink = PartitionSink(
             owner,
             stream=self.stream.name.encode(),
             base_subject=self.stream.subject.encode(),
@@ -386,14 +389,23 @@ class ReplicaLog(ReplicaProgress):
             max_ack_bytes=services.acks.max_payload,
             internal=settings.excluded_subjects.encode(),
             known=None if log is None else log.known,
-            json_name=self.json_name,
             mark=copy_mark(self.stream.stream_id.bytes, self.model.id),
         )
+        self.configure_sink(sink)
+        return sink
 
-    @property
-    def json_name(self) -> bytes:
-        """The JSON-encoded stream name for JetStream-style acks, or b"" if `nats-acks` is off."""
-        return json.dumps(self.stream.name).encode() if self.settings.nats_acks else b""
+    def configure_sink(self, sink: PartitionSink) -> None:
+        """Apply the settings that can change while a sink is in use."""
+        stream, options = self.stream, self.settings.log
+        sink.check_offsets = self.settings.check_offsets
+        sink.json_name = json.dumps(stream.name).encode() if self.settings.nats_acks else b""
+        sink.set_keyed(
+            None if self._log is None else self._log.keys,
+            partition=self.model.id,
+            partitions=len(stream.partitions) if options.keyed else 0,
+            key_tokens=stream.settings.key_from_subject or 0,
+            tombstones=options.compact and options.tombstones,
+        )
 
     def reception(self, sink: PartitionSink, group: str) -> NatsSubscriptions:
         """Create the NATS subscriptions for the partition's subjects, without starting them."""
@@ -405,7 +417,7 @@ class ReplicaLog(ReplicaProgress):
     def adjust(self, reception: NatsSubscriptions) -> None:
         """Update subscriptions and their sink to the stream's current subjects and settings."""
         sink, subjects = reception.sink, self.stream.partition_subjects(self.model.id)
-        sink.json_name = self.json_name
+        self.configure_sink(sink)
         if sink.json_name:
             sink.is_answered_by = partial(self.services.answering.is_answered_by, self.stream.group)
         if (route := plain_route(self.settings.namespace, self.stream)) is not None:

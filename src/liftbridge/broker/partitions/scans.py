@@ -98,7 +98,9 @@ class FilteredScan:
         newest_only: bool = False,
     ) -> None:
         self.only = RecordFilter(*wanted.encoded(partition))
-        self.search = FilteredLogReader(self.only, skips=bool(wanted.subjects or wanted.keys))
+        self.search = FilteredLogReader(
+            self.only, skips=bool(wanted.subjects or wanted.keys), keys=wanted.keys
+        )
         self.slow = self.only.comparisons > _MAX_LOOP_COMPARISONS
         self.newest_only = newest_only
         self._reports = reports

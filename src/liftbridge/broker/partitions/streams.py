@@ -445,6 +445,7 @@ class ReplicaManager:
             route is None
             or route.partitions != len(stream.partitions)
             or route.check_offsets != settings.check_offsets
+            or route.keyed != stream.settings.is_keyed
             or local.subjects != subjects
             or (route.plain is not None) != is_plain
         ):
@@ -458,6 +459,8 @@ class ReplicaManager:
                 settings.check_offsets,
                 internal=stream.name in RESERVED_NAMES,
                 plain=plain_route(settings.namespace, stream) if is_plain else None,
+                keyed=stream.settings.is_keyed,
+                shares_subject=stream.shares_subjects,
             )
             self.routes.put(route)
             for model in stream.partitions[local.created :]:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
@@ -139,7 +139,7 @@ async def resolve(
             raise ended(partition) from error
         raise _unreadable(partition, "to find a timestamp", error) from error
     if request.newestOnly:
-        await _committed(partition, min(start, partition.data.newest_offset), replica=replica)
+        await wait_committed(partition, min(start, partition.data.newest_offset), replica=replica)
     due = None
     if report_gaps:
         due = start
@@ -160,7 +160,7 @@ async def resolve(
     return SubscriptionRange(start, stop, reverse=False, replica=replica, due=due, scan=scan)
 
 
-async def _committed(partition: PartitionReplica, offset: int, *, replica: bool) -> None:
+async def wait_committed(partition: PartitionReplica, offset: int, *, replica: bool) -> None:
     """Wait until an offset is committed on this replica.
 
     A client may ask for an offset that is not committed here yet, because its publisher was acked under the
@@ -258,11 +258,13 @@ async def deliver(
     wanted: SubscriptionRange,
     shared: EncodedMessageCache,
     outlet: NonblockingResponseSender,
+    batches: AsyncIterator[EncodedGrpcMessages] | None = None,
 ) -> AsyncGenerator[EncodedGrpcMessages, None]:
     """Yield the handshake and then the messages of a range. Always end with an RpcFailedError.
 
     Arguments:
         outlet: sends newly committed messages directly while the caller is waiting for the next frames.
+        batches: the messages, if they are not simply those of the range.
     """
     partition.subscribers += 1
     try:
@@ -271,9 +273,10 @@ async def deliver(
             raise _readonly_end()
         if wanted.ended:
             raise rpc_error(Reason.STOP_REACHED, "there is nothing to deliver")
-        batches = (
-            _backward(partition, wanted) if wanted.reverse else _forward(partition, wanted, shared, outlet)
-        )
+        if batches is None:
+            batches = (
+                _backward(partition, wanted) if wanted.reverse else forward(partition, wanted, shared, outlet)
+            )
         async for frames in batches:
             yield frames
         if wanted.readonly:
@@ -287,12 +290,13 @@ async def deliver(
         partition.subscribers -= 1
 
 
-async def _forward(
+async def forward(
     partition: PartitionReplica,
     wanted: SubscriptionRange,
     shared: EncodedMessageCache,
     outlet: NonblockingResponseSender,
 ) -> AsyncIterator[EncodedGrpcMessages]:
+    """Yield the messages of a range in ascending order, and wait for those that are not committed yet."""
     offset = wanted.start if wanted.due is None else wanted.due
     scan = wanted.scan
     tail = None
@@ -304,7 +308,7 @@ async def _forward(
             yield EncodedGrpcMessages(scan.report())
         if wanted.stop is not None and offset > wanted.stop:
             return
-        _check_running(partition, wanted)
+        check_running(partition, wanted)
         log, begin = partition.data.log, _begin(partition)
         if offset < begin:
             offset = begin if wanted.stop is None else min(begin, wanted.stop + 1)
@@ -462,7 +466,7 @@ async def _backward(
     assert floor is not None, "a reverse range always has an end"
     # Retention or a purge may advance the log start during the loop. The subscription then ends there.
     while offset >= (floor := max(floor, partition.data.start_offset)):
-        _check_running(partition, wanted)
+        check_running(partition, wanted)
         last = wanted.sent.noted = offset
         data, offset = await read_batch(partition, offset, floor, scan, reverse=True)
         if scan is not None and scan.newest_only and data:
@@ -484,22 +488,33 @@ async def _backward(
 async def read_batch(
     partition: PartitionReplica, offset: int, bound: int, scan: FilteredScan | None, *, reverse: bool
 ) -> Read:
-    """Read one batch, in a worker thread if it is not in memory. If it is corrupt, wait for its
-    repair and retry."""
+    """Read one batch with `read_log`."""
+
+    def read(*, nowait: bool = False) -> Read:
+        reader = partition.data.log.reader
+        if scan is not None:
+            arguments = reader, offset, bound, partition.prefix, READ_BYTES
+            return scan.search.read(*arguments, reverse=reverse, nowait=nowait)
+        frames = reader.read_frames_reverse if reverse else reader.read_frames
+        return frames(offset, bound, partition.prefix, READ_BYTES, nowait=nowait)
+
+    run = partial(read_soon, read) if scan is None else partial(scan.read, read, abs(bound - offset))
+    return await read_log(partition, offset, run)
+
+
+async def read_soon(read: Callable[..., Read]) -> Read:
+    """Call a read of the log, in a worker thread if its data is not in memory."""
+    try:
+        return read(nowait=True)
+    except BlockingIOError:
+        return await trio.to_thread.run_sync(partial(read, nowait=False))
+
+
+async def read_log(partition: PartitionReplica, offset: int, read: Callable[[], Awaitable[Read]]) -> Read:
+    """Run a read at an offset. If it meets damage, wait for the repair and retry. Raises RpcFailedError."""
     while True:
         try:
-            log = partition.data.log
-            if scan is not None:
-                arguments = log.reader, offset, bound, partition.prefix, READ_BYTES
-                filtered = partial(scan.search.read, *arguments, reverse=reverse)
-                return await scan.read(filtered, abs(bound - offset))
-            read = log.reader.read_frames_reverse if reverse else log.reader.read_frames
-            try:
-                return read(offset, bound, partition.prefix, READ_BYTES, nowait=True)
-            except BlockingIOError:
-                return await trio.to_thread.run_sync(
-                    partial(read, offset, bound, partition.prefix, READ_BYTES, nowait=False)
-                )
+            return await read()
         except CorruptBatchError as error:  # noqa: PERF203 (retried after a repair)
             damaged = offset if error.first_offset < 0 else error.first_offset
             if not await partition.repaired(damaged, "reader"):
@@ -527,7 +542,7 @@ def _readonly_end() -> RpcFailedError:
     return rpc_error(Reason.END_OF_READONLY, "End of readonly partition")
 
 
-def _check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> None:
+def check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> None:
     """Raise the status that ends a running subscription if the partition may not be read here any more."""
     if not _may_be_read(partition, replica=wanted.replica):
         raise interrupted(partition)

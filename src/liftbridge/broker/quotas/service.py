@@ -68,6 +68,10 @@ class QuotaService(BaseServerService):
         """Return the streams whose quotas apply to a message on a subject."""
         return self._paths.recorders(subject) if self._of_streams.rate else ()
 
+    @property
+    def limits_reads(self) -> bool:
+        return bool(self._read.rate)
+
     def reader(self, request: RpcRequest) -> ReadThrottle | None:
         """Return the throttle for a call that reads messages, or None if there is no read quota."""
         if not self._read.rate:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from liftbridge.native._wire import ttl_of
 from liftbridge.proto import api_pb2
@@ -32,6 +32,14 @@ def stored_form(received: bytes) -> bytes:
 
 def offset_of(message: bytes) -> int:
     return api_pb2.Message.FromString(message).offset
+
+
+def whole_appends(messages: Sequence[bytes]) -> int:
+    """Return how many of the messages precede an append whose last message is missing."""
+    count = len(messages)
+    while count and api_pb2.Message.FromString(messages[count - 1]).continued:
+        count -= 1
+    return count
 
 
 def expiry_of(encoded: bytes) -> int:

@@ -229,7 +229,7 @@ class StreamRecord:
 
     Attributes:
         name: unique among existing streams.
-        subject: the NATS subject of partition 0; partition N listens on `<subject>.<N>`.
+        subject: the NATS subject of partition 0; see `partition_subject` for the others.
         group: NATS queue group of the subscriptions, empty for none.
         stream_id: UUID, never reused; directories and internal addresses contain it.
         creation_ns: time of its creation, ns since the epoch.
@@ -263,13 +263,18 @@ class StreamRecord:
     def subjects(self) -> tuple[str, ...]:
         return (self.subject, *self.more_subjects)
 
+    @property
+    def shares_subjects(self) -> bool:
+        """Whether every partition records the stream's subjects unchanged, and keeps its own keys."""
+        return bool(self.settings.key_from_subject)
+
     def partition_subject(self, partition_id: int) -> str:
         """Return the subject to which servers publish the messages for a partition."""
-        return f"{self.subject}.{partition_id}" if partition_id else self.subject
+        return f"{self.subject}.{partition_id}" if partition_id and not self.shares_subjects else self.subject
 
     def partition_subjects(self, partition_id: int) -> tuple[str, ...]:
         """Return all subjects that a partition records, with `partition_subject` first."""
-        if partition_id:
+        if partition_id and not self.shares_subjects:
             return tuple(f"{each}.{partition_id}" for each in self.subjects)
         return (*self.subjects, *self.zero_subjects)
 
@@ -279,7 +284,7 @@ class StreamRecord:
 
         NATS's `partition()` subject mapping adds a suffix for every partition, including partition 0.
         """
-        if not self.settings.nats_zero_suffix or len(self.partitions) == 1:
+        if not self.settings.nats_zero_suffix or len(self.partitions) == 1 or self.shares_subjects:
             return ()
         subjects = self.subjects
         return tuple(f"{each}.0" for each in subjects if f"{each}.0" not in subjects)

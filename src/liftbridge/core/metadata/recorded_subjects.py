@@ -43,8 +43,9 @@ class RecordedSubjectSet:
 
 
 def partition_counts(stream: StreamRecord) -> dict[str, int]:
-    """Map each subject of a stream to its partition count. Partition N listens on `<subject>.<N>`."""
-    return dict.fromkeys(stream.subjects, len(stream.partitions)) | dict.fromkeys(stream.zero_subjects, 1)
+    """Map each subject of a stream to the number of its variants: itself, `<subject>.1` and so on."""
+    count = 1 if stream.shares_subjects else len(stream.partitions)
+    return dict.fromkeys(stream.subjects, count) | dict.fromkeys(stream.zero_subjects, 1)
 
 
 def partition_of_token(token: str) -> int:

@@ -408,7 +408,9 @@ class ClusterState:
             raise invalid("a stream needs a name and a subject")
         if not operation.partitions:
             raise invalid(f"stream {operation.name!r} needs at least one partition")
-        check_subjects((operation.subject, *operation.more_subjects), len(operation.partitions))
+        check_subjects(
+            (operation.subject, *operation.more_subjects), len(operation.partitions), operation.settings
+        )
         self._check_placed(operation, 0)
 
     def _check_add_partitions(self, operation: AddPartitionsOperation) -> None:
@@ -422,7 +424,13 @@ class ClusterState:
             )
         if not operation.partitions:
             raise invalid(f"the operation adds no partition to stream {operation.name!r}")
-        check_subjects(stream.subjects, count + len(operation.partitions))
+        if stream.settings.is_keyed:
+            raise MetadataError(
+                Reason.FAILED_PRECONDITION,
+                f"stream {stream.name!r} is keyed, and more partitions would move its keys; create a keyed "
+                "stream with more partitions, and publish the messages to it",
+            )
+        check_subjects(stream.subjects, count + len(operation.partitions), stream.settings)
         self._check_placed(operation, count)
 
     def _check_placed(self, operation: CreateStreamOperation | AddPartitionsOperation, first: int) -> None:

@@ -8,14 +8,15 @@ message.
 Invariants:
 - The first subject never changes. Servers publish the messages of gRPC clients to it, and a server that had
   not yet applied the change would publish to a subject that is no longer recorded.
-- No NATS subject belongs to two partitions of a stream.
+- No NATS subject belongs to two partitions of a stream, unless all of them record it and each keeps its own
+  keys (`key_from_subject`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.core.metadata.validation import MAX_PARTITIONS, check_subject_count, resolve_partitions, shown
 from liftbridge.protocol.metadata_errors import invalid
@@ -24,7 +25,7 @@ from liftbridge.protocol.metadata_errors import invalid
 MAX_SUBSCRIPTIONS = MAX_PARTITIONS
 
 
-def check_subjects(subjects: Sequence[str], partitions: int) -> None:
+def check_subjects(subjects: Sequence[str], partitions: int, settings: StreamSettings) -> None:
     """Raise INVALID_ARGUMENT if a stream would have too many subjects, or its partitions would share one."""
     if len(subjects) == 1:
         return
@@ -34,7 +35,7 @@ def check_subjects(subjects: Sequence[str], partitions: int) -> None:
             f"{len(subjects)} subjects in {partitions} partitions need more than {MAX_SUBSCRIPTIONS} "
             "NATS subscriptions; use wildcards, or fewer partitions"
         )
-    if partitions == 1:
+    if partitions == 1 or settings.key_from_subject:
         return
     index = SubjectIndex()
     for subject in subjects:
@@ -67,5 +68,5 @@ def edited_subjects(stream: StreamRecord, added: Sequence[str], removed: Collect
         if subject in gone:
             raise invalid(f"subject {shown(subject)} cannot be added and removed at once")
     subjects = tuple(each for each in dict.fromkeys((*stream.subjects, *added)) if each not in gone)
-    check_subjects(subjects, len(stream.partitions))
+    check_subjects(subjects, len(stream.partitions), stream.settings)
     return subjects

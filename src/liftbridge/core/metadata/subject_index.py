@@ -34,6 +34,7 @@ class SubjectIndex:
     def __init__(self) -> None:
         self._root = _SubjectTrieNode()
         self._subjects: dict[str, Sequence[str]] = {}
+        self._shared: dict[str, int] = {}  # the partition counts of the streams with `shares_subjects`
 
     def put(self, stream: str, subjects: Sequence[str], partitions: int) -> None:
         """Add or replace a stream, whose subjects must be distinct."""
@@ -42,6 +43,8 @@ class SubjectIndex:
     def put_stream(self, stream: StreamRecord) -> None:
         """Add or replace a stream, indexing every subject that its partitions record."""
         self._put(stream.name, partition_counts(stream))
+        if stream.shares_subjects:
+            self._shared[stream.name] = len(stream.partitions)
 
     def _put(self, stream: str, counts: Mapping[str, int]) -> None:
         self.remove(stream)
@@ -54,6 +57,7 @@ class SubjectIndex:
 
     def remove(self, stream: str) -> None:
         """Remove a stream from the index. An unknown stream is ignored."""
+        self._shared.pop(stream, None)
         for subject in self._subjects.pop(stream, ()):
             self._remove(stream, subject.split("."))
 
@@ -71,7 +75,10 @@ class SubjectIndex:
 
         The subject may have wildcards. A partition is yielded once for each of its subjects that overlaps.
         """
-        tokens = subject.split(".")
+        for stream, first in self._first_recorders(subject.split(".")):
+            yield from ((stream, first + each) for each in range(self._shared.get(stream, 1)))
+
+    def _first_recorders(self, tokens: list[str]) -> Iterator[tuple[str, int]]:
         nodes = [self._root]
         for place, token in enumerate(tokens, 1):
             for node in nodes:

@@ -26,6 +26,7 @@ from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.names import RESERVED_NAMES as RESERVED_NAMES
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
+from liftbridge.protocol.subjects import has_wildcards
 
 MAX_NAME_LENGTH = 249
 MAX_PARTITIONS = 100_000
@@ -33,6 +34,8 @@ MAX_PARTITIONS = 100_000
 # a queue group.
 MAX_SUBJECT_BYTES = 2048
 MAX_SUBJECTS = 256
+# With `key_from_subject`, NATS sends each message to every partition.
+MAX_SHARING_PARTITIONS = 128
 MAX_GROUP_BYTES = 1024
 
 # A valid stream name. `\w` matches Unicode letters and digits, not only ASCII.
@@ -73,8 +76,10 @@ def check_create_stream(
     if not is_copy or dead_letter_namespace(name, subject) != namespace:
         _check_foreign_subject(subject, namespace)
     _check_group(group)
-    partitions = resolve_partitions(partitions, subject)
+    partitions = resolve_partitions(partitions, "" if settings.key_from_subject else subject)
     check_settings(settings)
+    _check_keyed(name, group, partitions, settings)
+    _check_key_from_subject([subject, *more_subjects], partitions, settings)
     _check_nats_acks(subject, settings)
     _check_nats_plain(group, settings)
     check_subject_count([subject, *more_subjects])
@@ -172,6 +177,14 @@ def check_edit_stream(
             f"encryption of stream {stream.name!r} cannot be changed, because stored messages would not be "
             "converted; create a new stream with the desired encryption and copy the messages to it"
         )
+    if "key_from_subject" in changed or (
+        "keyed" in changed and stream.settings.is_keyed and not settings.keyed
+    ):
+        raise invalid(
+            f"stream {stream.name!r} cannot stop being keyed or change keyFromSubject, because its keys "
+            "and its writers depend on that; create a new stream, and publish the messages to it"
+        )
+    _check_keyed(stream.name, stream.group, len(stream.partitions), settings)
     for subject in stream.subjects:
         if subject not in removed:
             _check_nats_acks(subject, settings)
@@ -333,6 +346,32 @@ def check_settings(settings: StreamSettings) -> None:
             )
         if not setting.words and value < 0:
             raise invalid(f"{setting.request_field} must not be negative, got {value}")
+
+
+def _check_keyed(name: str, group: str, partitions: int, settings: StreamSettings) -> None:
+    if settings.is_keyed and group:
+        raise invalid(
+            f"a keyed stream cannot be in the load-balance group {shown(group)}, which would spread each key "
+            "over several streams; use partitions instead of the group"
+        )
+    if settings.is_keyed and partitions > 1 and name.endswith(DEAD_LETTER_SUFFIX):
+        raise invalid(f"stream {name!r} can be keyed only with one partition, which gets all dead letters")
+
+
+def _check_key_from_subject(subjects: Sequence[str], partitions: int, settings: StreamSettings) -> None:
+    if not (tokens := settings.key_from_subject):
+        return
+    if partitions > MAX_SHARING_PARTITIONS:
+        raise invalid(
+            f"with keyFromSubject, NATS sends each message to every partition, so there can be at most "
+            f"{MAX_SHARING_PARTITIONS}; got {partitions}"
+        )
+    keys = {tuple(subject.split(".")[:tokens]) for subject in subjects}
+    if len(keys) == 1 and not has_wildcards(key := list(keys.pop())):
+        raise invalid(
+            f"with keyFromSubject {tokens}, every message would have the key {shown('.'.join(key))}; use a "
+            "subject with a wildcard, such as 'devices.*', and count the tokens up to and including it"
+        )
 
 
 def _check_nats_plain(group: str, settings: StreamSettings) -> None:

@@ -12,6 +12,7 @@ cdef class LogAppendState:
     cdef public object failed
     cdef public object read_only
     cdef public bint closed
+    cdef public KeyTable keys
     cdef object _segments
     cdef LogSegment active           # `segments.active`
     cdef object _options
@@ -91,6 +92,7 @@ cdef class LogAppender:
         """
         cdef LogAppendState state = <LogAppendState> self._state
         cdef LogSegment active
+        cdef KeyTable keys
         cdef int64_t offset
         if builder is None:
             raise TypeError("the builder is None")
@@ -102,11 +104,16 @@ cdef class LogAppender:
             self.used = True
             if active.count and state.is_full(builder.length, builder.base_timestamp):
                 active = self._roll_full(builder.base_timestamp)
-            offset = active.next_offset
+            offset, keys = active.next_offset, state.keys
+            if keys is not None:
+                keys.step_pending(builder, offset, KEYS_LINK)
             try:
                 active._append(builder, offset, epoch)
-            except OSError as error:
-                self._note_failed_write(active, error)
+            except BaseException as error:
+                if keys is not None:
+                    keys.step_pending(builder, offset, KEYS_UNDO)
+                if isinstance(error, OSError):
+                    self._note_failed_write(active, error)
                 raise
             self._written_bytes += builder.length
             return offset

@@ -85,7 +85,8 @@ static inline key_slot *key_find(const key_map *map, uint64_t secret_hash, uint6
 /* ---- records ---- */
 
 typedef struct {
-    const uint8_t *start, *end;
+    const uint8_t *start, *end, *key, *link;
+    uint32_t key_len;
     int64_t offset, timestamp, expiry;
     uint64_t secret_hash, stored_hash; /* of the key */
     uint16_t flags;
@@ -112,7 +113,7 @@ static inline const uint8_t *record_key(const record_ref *ref, const uint8_t *st
 }
 
 /* Checks the record at p. Returns its end, or NULL if it is invalid. */
-static inline const uint8_t *compact_record_check(const key_map *map, const uint8_t *p, const uint8_t *end,
+static inline const uint8_t *compact_record_check(const uint64_t secret[2], const uint8_t *p, const uint8_t *end,
                                                   const batch_info *info, int64_t *last_delta,
                                                   compact_record *record)
 {
@@ -126,18 +127,17 @@ static inline const uint8_t *compact_record_check(const key_map *map, const uint
     record->end = stop;
     record->offset = info->base_offset + delta;
     record->expiry = ref.expiry;
-    record->flags = load_u16(p + 8);
+    record->flags = ref.flags;
+    record->link = record_link(&ref);
     record->keyed = 0;
     if (record->flags & RECORD_HAS_KEY) {
-        uint32_t key_len = load_u32(p + RECORD_HEADER + 8);
-        const uint8_t *key = record_key(&ref, stop, key_len);
-        if (key == NULL)
+        record->key_len = load_u32(p + RECORD_HEADER + 8);
+        if ((record->key = record_key(&ref, stop, record->key_len)) == NULL)
             return NULL;
-        if (key_len) {
+        if (record->key_len) {
             record->keyed = 1;
             record->stored_hash = load_u64(p + RECORD_HEADER);
-            record->secret_hash = siphash13(map->secret, key, key_len);
-            __builtin_prefetch(&map->slots[key_home(map, record->secret_hash)], 1);
+            record->secret_hash = siphash13(secret, record->key, record->key_len);
         }
     }
     return stop;
@@ -161,13 +161,13 @@ static inline void group_begin(record_group *group, const uint8_t *records, cons
 }
 
 /* Reads the next records of the batch. group->count is 0 after the last one. Returns an error, or NULL. */
-static const char *group_read(record_group *group, const key_map *map, const batch_info *info)
+static const char *group_read(record_group *group, const uint64_t secret[2], const batch_info *info)
 {
     group->count = 0;
     if (group->left == 0)
         return group->next == group->end ? NULL : "bytes are left over after its records";
     while (group->left && group->count < PREFETCH_GROUP) {
-        group->next = compact_record_check(map, group->next, group->end, info, &group->last_delta,
+        group->next = compact_record_check(secret, group->next, group->end, info, &group->last_delta,
                                            &group->records[group->count]);
         if (group->next == NULL)
             return "a record in it is malformed";
@@ -175,6 +175,16 @@ static const char *group_read(record_group *group, const key_map *map, const bat
         group->left--;
     }
     return NULL;
+}
+
+/* Like group_read, and prefetches the slots of the records' keys. */
+static const char *group_read_for(record_group *group, const key_map *map, const batch_info *info)
+{
+    const char *reason = group_read(group, map->secret, info);
+    for (int i = 0; i < group->count; i++)
+        if (group->records[i].keyed)
+            __builtin_prefetch(&map->slots[key_home(map, group->records[i].secret_hash)], 1);
+    return reason;
 }
 
 /*
@@ -189,7 +199,7 @@ static const char *keys_note(key_map *map, const uint8_t *records, const batch_i
     record_group group;
 
     group_begin(&group, records, info);
-    while ((reason = group_read(&group, map, info)) == NULL && group.count)
+    while ((reason = group_read_for(&group, map, info)) == NULL && group.count)
         for (int i = 0; i < group.count; i++) {
             const compact_record *record = &group.records[i];
             if (record->offset >= limit) {
@@ -233,23 +243,10 @@ typedef struct {
     uint16_t attributes;
 } survivors;
 
-static inline int is_erased(const compaction_rules *rules, int64_t offset)
-{
-    size_t low = 0, high = rules->erased_count;
-    while (low < high) {
-        size_t middle = low + (high - low) / 2;
-        if (rules->erased[middle] < offset)
-            low = middle + 1;
-        else
-            high = middle;
-    }
-    return low < rules->erased_count && rules->erased[low] == offset;
-}
-
 static inline int record_survives(const key_map *map, const compaction_rules *rules, const compact_record *record)
 {
     if (rules->erased_count)
-        return !is_erased(rules, record->offset);
+        return !offsets_contain(rules->erased, rules->erased_count, record->offset);
     if (record->offset >= rules->limit)
         return 1;
     if (record->expiry && record->offset < rules->expired_below &&
@@ -298,7 +295,7 @@ static const char *survivors_copy(const key_map *map, const compaction_rules *ru
 
     memset(kept, 0, sizeof *kept);
     group_begin(&group, records, info);
-    while ((reason = group_read(&group, map, info)) == NULL && group.count)
+    while ((reason = group_read_for(&group, map, info)) == NULL && group.count)
         for (int i = 0; i < group.count; i++) {
             const compact_record *record = &group.records[i];
             if (record_survives(map, rules, record)) {

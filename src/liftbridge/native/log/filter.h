@@ -21,12 +21,27 @@ typedef struct {
     int newest_only;             /* a read keeps only the last record that passes */
     int expired_deletes;         /* with newest_only: expired records are checked, too, and delete their keys */
     int tombstone_deletes;       /* with newest_only: records without a value delete their keys */
+    const int64_t *offsets;      /* unless NULL, only records at these ascending offsets pass */
+    size_t offset_count;
     /* What the current read has checked: */
     int deleted;                 /* with newest_only: the record that is kept deletes its key */
     size_t cost;                 /* the sum of batch_cost, 0 before the first batch */
     int64_t first;               /* the lowest offset */
     int64_t oldest, newest;      /* the timestamps of the first and last checked batch */
 } record_filter;
+
+static inline int offsets_contain(const int64_t *ascending, size_t count, int64_t offset)
+{
+    size_t low = 0, high = count;
+    while (low < high) {
+        size_t middle = low + (high - low) / 2;
+        if (ascending[middle] < offset)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low < count && ascending[low] == offset;
+}
 
 static inline int key_passes(const filter_rules *filter, const uint8_t *record, const record_ref *ref)
 {
@@ -49,9 +64,7 @@ static inline int record_prefilter(const filter_rules *filter, const uint8_t *re
 {
     const uint64_t continued = 0x8080808080808080u;
     uint16_t flags = load_u16(record + 8), length = load_u16(record + 10);
-    size_t start = RECORD_HEADER + (flags & RECORD_HAS_KEY ? RECORD_KEY_HEADER : 0) +
-                   (flags & RECORD_EXPIRES ? RECORD_EXPIRY_HEADER : 0) +
-                   (flags & RECORD_NUMBERED ? RECORD_NUMBER_HEADER : 0);
+    size_t start = record_header_size(flags);
     if (size < start)
         return RECORD_UNDECIDED;
     if (filter->keys.count &&
@@ -97,6 +110,13 @@ static inline int64_t record_timestamp(const record_ref *ref)
     return (int64_t)stamp;
 }
 
+/* The offset of the previous record of a record's key, as link_offset returns it. */
+static inline int64_t record_previous(const record_ref *ref)
+{
+    int64_t previous = link_offset(record_link(ref) == NULL ? LINK_UNKNOWN : load_u64(record_link(ref)));
+    return previous < ref->offset ? previous : link_offset(LINK_UNKNOWN);
+}
+
 /* Like batch_records, but adds only the records that pass the filter. */
 static const char *filter_records(record_filter *filter, const uint8_t *records, const batch_info *info, int64_t first,
                                   int64_t limit, int64_t now, const clock_errors *clock, int64_t bound,
@@ -119,7 +139,8 @@ static const char *filter_records(record_filter *filter, const uint8_t *records,
         last_delta = delta;
         int64_t offset = info->base_offset + delta;
         int prefiltered = offset < first || offset >= limit ? RECORD_FAILS : record_prefilter(filter->rules, p, size);
-        if (prefiltered == RECORD_FAILS)
+        if (prefiltered == RECORD_FAILS ||
+            (filter->offsets != NULL && !offsets_contain(filter->offsets, filter->offset_count, offset)))
             continue;
         if (record_check(p, end, &delta, &timestamp, &ref) == NULL) {
             wrong = "a record in it is malformed";

@@ -8,6 +8,9 @@ cdef class RecordFilter(FilterRules):
     cdef readonly size_t passed  # how many records the last read has returned
     cdef readonly int64_t first  # the lowest offset that the last read checked, or -1
     cdef readonly int64_t timestamp  # the message timestamp (ns) that the last read reached; 0 if unknown
+    # Where the oldest record of the last read says that its key's previous one is: an offset, -1, or UNKNOWN_OFFSET.
+    cdef readonly int64_t previous
+    cdef object offsets  # owns `state.offsets`
 
     def __cinit__(self, subjects=(), keys=(), headers=()):
         self.state.rules = &self.rules
@@ -22,6 +25,13 @@ cdef class RecordFilter(FilterRules):
         self.state.newest_only = True
         self.state.expired_deletes = expired_deletes
         self.state.tombstone_deletes = tombstone_deletes
+
+    def keep_offsets(self, const int64_t[::1] offsets):
+        """Let only the records at these ascending offsets pass. None lifts that restriction."""
+        self.offsets = offsets
+        self.state.offsets = NULL
+        if offsets is not None:
+            self.state.offsets, self.state.offset_count = <int64_t*> &offsets[0], offsets.shape[0]
 
     @property
     def deleted(self):
@@ -41,6 +51,7 @@ cdef class RecordFilter(FilterRules):
             self.first = self.state.first
             self.timestamp = self.state.oldest if reverse else self.state.newest
         if found.count:
+            self.previous = record_previous(&found.refs[0])
             last = &found.refs[0 if reverse else found.count - 1]
             # The read stopped at this record, possibly mid-batch, so use its timestamp rather than the batch's.
             if following == last.offset + (-1 if reverse else 1):

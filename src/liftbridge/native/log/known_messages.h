@@ -26,7 +26,7 @@ static const char *known_learn(known_ids *ids, known_producers *producers, const
             id = id_find(ref.payload, p);
         if (id.length)
             ids_note(ids, &id, offset, timestamp);
-        if (producers == NULL || !ref.numbered)
+        if (producers == NULL || !(ref.flags & RECORD_NUMBERED))
             continue;
         uint64_t producer = load_u64(ref.payload - RECORD_NUMBER_HEADER), place = load_u64(ref.payload - 8);
         if (producer)

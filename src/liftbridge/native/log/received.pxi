@@ -112,24 +112,28 @@ cdef class ReceivedBatches:
         batch_finish(<uint8_t*> PyBytes_AS_STRING(batch), &info)
         return batch
 
-    def learn_known(self, DeduplicationState known not None, size_t first, size_t stop, opener):
-        """Load the message ids and producer numbers of the batches `first` to `stop - 1` into `known`.
+    def learn(self, DeduplicationState known not None, KeyTable keys, size_t first, size_t stop, opener):
+        """Load the batches `first` to `stop - 1` into the deduplication state, and into `keys` unless that is None.
 
         `opener` is the codec for compressed bodies.
         """
         cdef batch_info* info
         cdef bytes opened
+        cdef const uint8_t* records
         cdef uint16_t kinds = BATCH_NUMBERS | (BATCH_IDS if known.window else 0)
         assert stop <= self.number
         for at in range(first, stop):
             info = &self.infos[at]
-            if not info.attributes & kinds:
+            if keys is None and not info.attributes & kinds:
                 continue
+            records = self.at(at) + BATCH_HEADER
             if info.attributes & BATCH_CODEC:
                 opened = decode_body(opener, self.at(at), info)
-                learn_known(known, <const uint8_t*> PyBytes_AS_STRING(opened), info, kinds)
-            else:
-                learn_known(known, self.at(at) + BATCH_HEADER, info, kinds)
+                records = <const uint8_t*> PyBytes_AS_STRING(opened)
+            if keys is not None:
+                keys_step(<key_table*> keys.table, records, info, KEYS_NOTE)
+            if info.attributes & kinds:
+                learn_known(known, records, info, kinds)
 
     def records(self, size_t number):
         assert number < self.number

@@ -38,19 +38,25 @@
  *
  *    0  u32  length of the record with these fields
  *    4  u32  offset delta
- *    8  u16  flags: 1 has a key, 2 has a value, which may be empty (tombstones have none), 4 expires, 8 has a number
+ *    8  u16  flags: 1 has a key, 2 has a value, which may be empty (tombstones have none), 4 expires, 8 has a number,
+ *            16 has a link
  *   10  u16  length of the subject
  *   12  u16  length of the reply subject
  *   14  u16  reserved, zero
  *   16  u64  XXH64 of the key   } only with flag 1
  *   24  u32  length of the key  }
  *        i64  when the record expires, ns since the epoch; only with flag 4
+ *        u64  link to the previous record of the key; only with flags 1 and 16
  *        u64  producer of the message                            }
  *        u64  its number in the low 40 bits, and above them how  } only with flag 8
  *            many older ones had no ack when it was sent         }
  *        .   payload: fields of the client's Message as protobuf encodes them, in this order: timestamp (4,
  *            always), subject (7, unless empty), replySubject (8, unless empty), key (2, with flag 1),
- *            value (3, unless empty), entries of headers (9)
+ *            value (3, unless empty), entries of headers (9), continued (1122, if the next record belongs to the
+ *            same append)
+ *
+ * A link is (offset + 1) * 2, plus 1 if the record at that offset is a tombstone. It is 0 if the key had no record, and
+ * all ones if the writer did not know. Only keyed streams have links (log/keys.py).
  *
  * All subscribers get the same payload. The server only adds a few bytes before it, and two header entries after it:
  * "subject" and "reply". In protobuf, the last entry of a map counts, so these two override a publisher's headers with
@@ -88,13 +94,34 @@
 #define RECORD_HEADER 16
 #define RECORD_KEY_HEADER 12
 #define RECORD_EXPIRY_HEADER 8
+#define RECORD_LINK_HEADER 8
 #define RECORD_NUMBER_HEADER 16
 #define RECORD_SMALLEST (RECORD_HEADER + 2)
 #define RECORD_HAS_KEY 1
 #define RECORD_HAS_VALUE 2
 #define RECORD_EXPIRES 4
 #define RECORD_NUMBERED 8
-#define RECORD_FLAGS (RECORD_HAS_KEY | RECORD_HAS_VALUE | RECORD_EXPIRES | RECORD_NUMBERED)
+#define RECORD_LINKED 16
+#define RECORD_FLAGS (RECORD_HAS_KEY | RECORD_HAS_VALUE | RECORD_EXPIRES | RECORD_NUMBERED | RECORD_LINKED)
+
+#define LINK_TOMBSTONE 1
+#define LINK_UNKNOWN UINT64_MAX
+
+static inline uint64_t link_to(int64_t offset, uint16_t flags)
+{
+    return ((uint64_t)offset + 1) << 1 | (flags & RECORD_HAS_VALUE ? 0 : LINK_TOMBSTONE);
+}
+
+/* The offset in a link: -1 for none, and -2 for LINK_UNKNOWN. */
+static inline int64_t link_offset(uint64_t link) { return link == LINK_UNKNOWN ? -2 : (int64_t)(link >> 1) - 1; }
+
+/* The size of the fields before the payload of a record with these flags. */
+static inline uint32_t record_header_size(uint16_t flags)
+{
+    return RECORD_HEADER + (flags & RECORD_HAS_KEY ? RECORD_KEY_HEADER : 0) +
+           (flags & RECORD_EXPIRES ? RECORD_EXPIRY_HEADER : 0) + (flags & RECORD_LINKED ? RECORD_LINK_HEADER : 0) +
+           (flags & RECORD_NUMBERED ? RECORD_NUMBER_HEADER : 0);
+}
 
 /* A "place" packs a message's producer number with the count of its producer's older unacked messages. */
 #define PLACE_BITS 40
@@ -130,7 +157,7 @@ static inline uint8_t *field_write(uint8_t *out, uint8_t tag, const uint8_t *dat
 typedef struct {
     const uint8_t *subject, *reply, *key, *value, *headers;
     size_t subject_len, reply_len, key_len, value_len, headers_len;
-    int has_key, has_value;
+    int has_key, has_value, has_link;
     int64_t timestamp;
     int64_t expiry; /* 0 for never */
     uint64_t producer, place; /* 0 without a number */
@@ -147,6 +174,8 @@ static inline size_t record_size(const record_fields *r)
         size += RECORD_KEY_HEADER + field_size(r->key_len);
     if (r->expiry)
         size += RECORD_EXPIRY_HEADER;
+    if (r->has_link)
+        size += RECORD_LINK_HEADER;
     if (r->producer)
         size += RECORD_NUMBER_HEADER;
     if (r->value_len)
@@ -159,7 +188,8 @@ static inline void record_write(uint8_t *out, const record_fields *r, size_t siz
     store_u32(out, (uint32_t)size);
     store_u32(out + 4, delta);
     store_u16(out + 8, (uint16_t)((r->has_key ? RECORD_HAS_KEY : 0) | (r->has_value ? RECORD_HAS_VALUE : 0) |
-                                  (r->expiry ? RECORD_EXPIRES : 0) | (r->producer ? RECORD_NUMBERED : 0)));
+                                  (r->expiry ? RECORD_EXPIRES : 0) | (r->producer ? RECORD_NUMBERED : 0) |
+                                  (r->has_link ? RECORD_LINKED : 0)));
     store_u16(out + 10, (uint16_t)r->subject_len);
     store_u16(out + 12, (uint16_t)r->reply_len);
     store_u16(out + 14, 0);
@@ -172,6 +202,10 @@ static inline void record_write(uint8_t *out, const record_fields *r, size_t siz
     if (r->expiry) {
         store_u64(out, (uint64_t)r->expiry);
         out += RECORD_EXPIRY_HEADER;
+    }
+    if (r->has_link) {
+        store_u64(out, LINK_UNKNOWN); /* until the batch is appended */
+        out += RECORD_LINK_HEADER;
     }
     if (r->producer) {
         store_u64(out, r->producer);
@@ -322,8 +356,16 @@ typedef struct {
     uint32_t subject_at; /* in the payload */
     uint32_t reply_at;
     uint16_t subject_len, reply_len;
-    uint16_t numbered;   /* whether a producer id and number precede the payload */
+    uint16_t flags;
 } record_ref;
+
+/* Where the link of a record is, or NULL. */
+static inline const uint8_t *record_link(const record_ref *ref)
+{
+    if (!(ref->flags & RECORD_LINKED))
+        return NULL;
+    return ref->payload - (ref->flags & RECORD_NUMBERED ? RECORD_NUMBER_HEADER : 0) - RECORD_LINK_HEADER;
+}
 
 static inline const uint8_t *field_skip(const uint8_t *p, const uint8_t *end, uint8_t tag, size_t length)
 {
@@ -340,21 +382,12 @@ static inline const uint8_t *record_check(const uint8_t *p, const uint8_t *end, 
 {
     if (end - p < RECORD_HEADER)
         return NULL;
-    uint32_t size = load_u32(p), start = RECORD_HEADER;
     uint16_t flags = load_u16(p + 8);
-    if (flags & ~RECORD_FLAGS)
+    uint32_t size = load_u32(p), start = record_header_size(flags);
+    if (flags & ~RECORD_FLAGS || size > (size_t)(end - p) || size < start + 2)
         return NULL;
-    if (flags & RECORD_HAS_KEY)
-        start += RECORD_KEY_HEADER;
-    uint32_t expiry_at = start;
-    if (flags & RECORD_EXPIRES)
-        start += RECORD_EXPIRY_HEADER;
-    if (flags & RECORD_NUMBERED)
-        start += RECORD_NUMBER_HEADER;
-    if (size > (size_t)(end - p) || size < start + 2)
-        return NULL;
-    ref->expiry = flags & RECORD_EXPIRES ? (int64_t)load_u64(p + expiry_at) : 0;
-    ref->numbered = flags & RECORD_NUMBERED;
+    ref->expiry = flags & RECORD_EXPIRES ? (int64_t)load_u64(p + record_header_size(flags & RECORD_HAS_KEY)) : 0;
+    ref->flags = flags;
     const uint8_t *payload = p + start, *stop = p + size, *q;
     uint64_t stamp;
     if (*payload != TAG_TIMESTAMP || (q = varint_read(payload + 1, stop, &stamp)) == NULL)

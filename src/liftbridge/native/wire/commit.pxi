@@ -101,7 +101,7 @@ cdef class BatchCommitter:
         if self.ended:
             return 0
         if not count:
-            if sink.has_acks():  # acks for duplicates of messages that are already stored
+            if sink.has_acks():  # for duplicates of stored messages, or conflicts with them
                 self.commit_stored()
             return 0
         if self.space is not None and self.space.problem is not None:
@@ -174,6 +174,7 @@ cdef class BatchCommitter:
             released = self.sink.release(leader, committed, self.clock())
             if released:
                 self.acks.enqueue(released)
+            self.send_refusals()
         if 0 < self.timed_end <= (committed if self.timed_commit else leader):
             self.timed_end = 0
             self.ack_latency.note(<double> time.monotonic() - self.timed_since)

@@ -44,11 +44,14 @@ cdef struct Envelope:
     bint relayed  # whether a server published it for a gRPC client; only servers set the subject
     ProducerNumber numbered
     const uint8_t* mark  # the mark of a NATS copy (direct.pxi), or NULL
+    Append append  # with events, the value and the headers above are those of the last one
 
 # Return whether protobuf can decode the bytes as an entry of a headers map.
 cdef int is_header_entry(const uint8_t* data, size_t length) noexcept nogil
 # Decode the `Message` of a publish envelope. Returns 0, -1 if it is invalid, or -2 if out of memory.
 cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil
+# Decode the value and the headers of an event, in place of those in `envelope`. Returns the same as `decode_message`.
+cdef int decode_event(const ProtoField* event, Envelope* envelope, ByteBuffer* headers) noexcept nogil
 # Return the protobuf in an envelope of type `kind`, or NULL if the data is not one: too short, wrong magic, version,
 # type, header length or CRC.
 cdef const uint8_t* envelope_payload(const uint8_t* data, size_t length, uint8_t kind) noexcept nogil

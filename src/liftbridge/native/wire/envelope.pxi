@@ -3,7 +3,7 @@
 # An envelope starts with the magic B9 0E 43 B4, version 0, the header length, flags, the type, and a CRC-32C if flag
 # bit 0 is set. A payload that is not a valid envelope is a plain message and is stored unchanged.
 #
-# Uses: bytes, ttl
+# Uses: bytes, ttl, appends
 
 MAGIC[:] = [0xB9, 0x0E, 0x43, 0xB4]
 
@@ -57,6 +57,42 @@ cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, B
     return 0
 
 
+cdef int decode_event(const ProtoField* event, Envelope* envelope, ByteBuffer* headers) noexcept nogil:
+    cdef const uint8_t* p = event.data
+    cdef ProtoField field
+    cdef int status
+    envelope.value, envelope.value_length, envelope.headers, envelope.ttl = NULL, 0, 0, TTL_NONE
+    headers.length = 0
+    while p < event.data + event.length:
+        p = get_field(p, event.data + event.length, &field)
+        if p == NULL:
+            return -1
+        if field.wire == 2 and field.number == 3:
+            envelope.value, envelope.value_length = field.data if field.length else NULL, field.length
+        elif field.wire == 2 and field.number == 9:
+            status = decode_header(field.data, field.length, envelope, headers)
+            if status < 0:
+                return status
+    return 0
+
+
+cdef int decode_events(Envelope* envelope, ByteBuffer* headers) noexcept nogil:
+    """Check all events of an append, and leave the last one in `envelope`, with TTL_BAD if any of them has that."""
+    cdef ProtoField event
+    cdef const uint8_t* p = next_event(&envelope.append, envelope.append.start, &event)
+    cdef bint has_bad_ttl = False
+    cdef int status
+    while p != NULL:
+        status = decode_event(&event, envelope, headers)
+        if status < 0:
+            return status
+        has_bad_ttl |= envelope.ttl == TTL_BAD
+        p = next_event(&envelope.append, p, &event)
+    if has_bad_ttl:
+        envelope.ttl = TTL_BAD
+    return 0
+
+
 cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil:
     cdef const uint8_t* end = p + length
     cdef ProtoField field
@@ -80,12 +116,15 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
     envelope.relayed = False
     envelope.mark = NULL
     memset(&envelope.numbered, 0, sizeof(ProducerNumber))
+    envelope.append = Append(p, end, 0, 0, False, 0)
     headers.length = 0
     while p < end:
         p = get_field(p, end, &field)
         if p == NULL:
             return -1
-        if field.wire == 2:
+        if field.number >= EVENT_FIELD:
+            get_append_field(&field, &envelope.append)
+        elif field.wire == 2:
             if field.number == 3:
                 envelope.value = field.data
                 envelope.value_length = field.length
@@ -125,7 +164,7 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
                 envelope.policy = <int64_t> field.value
         elif field.number >= PRODUCER_FIELD:
             get_numbered(&field, &envelope.numbered)
-    return 0
+    return decode_events(envelope, headers) if envelope.append.events else 0
 
 
 cdef const uint8_t* envelope_payload(const uint8_t* data, size_t length, uint8_t kind) noexcept nogil:

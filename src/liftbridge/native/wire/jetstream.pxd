@@ -5,12 +5,14 @@ cdef enum:
     WRONG_ID = 102
     UNSUPPORTED_HEADER = 103
     UNREADABLE_HEADERS = 104
+    WRONG_SUBJECT_SEQUENCE = 105
 
 cdef struct PublishConditions:
     int status  # ACK_OK or UNREADABLE_HEADERS
     # A header with an empty value counts as absent.
     NatsHeader stream
     NatsHeader sequence
+    NatsHeader subject_sequence
     NatsHeader message_id
     NatsHeader unsupported
     # The text that the error reply quotes: the unsupported header, or the id of the last message.
@@ -21,12 +23,12 @@ cdef struct PublishConditions:
 cdef int add_conditional_headers(
     const uint8_t* block, size_t length, ByteBuffer* headers, PublishConditions* conditions,
 ) noexcept nogil
-# Return whether the value of a header is this number in decimal digits.
-cdef bint is_number(const NatsHeader* header, uint64_t expected) noexcept nogil
+# Return the value of a header as a number, or -1 if it is not one.
+cdef int64_t header_number(const NatsHeader* header) noexcept nogil
 # Append a JetStream-style ack or error. Returns -1 if out of memory. `stream` is the JSON-encoded stream name.
-# `sequence` is the message's sequence number, or that of the last stored message if it was refused. `reason`
-# is the error text for ACK_UNKNOWN, the header name for UNSUPPORTED_HEADER, and the id of the last stored
-# message for WRONG_ID.
+# `sequence` is the message's sequence number, or that of the last stored message (of its subject, for
+# WRONG_SUBJECT_SEQUENCE) if it was refused. `reason` is the error text for ACK_UNKNOWN, the header name for
+# UNSUPPORTED_HEADER, and the id of the last stored message for WRONG_ID.
 cdef int put_jetstream_ack(
     ByteBuffer* b, const uint8_t* stream, size_t stream_length, int error, uint64_t sequence, bint duplicate,
     const uint8_t* reason, size_t reason_length,

@@ -36,6 +36,8 @@ cdef int add_conditional_headers(
             conditions.stream = header[0]
         elif bytes_equal(header.name, header.name_length, b"Nats-Expected-Last-Sequence", 27):
             conditions.sequence = header[0]
+        elif bytes_equal(header.name, header.name_length, b"Nats-Expected-Last-Subject-Sequence", 35):
+            conditions.subject_sequence = header[0]
         elif bytes_equal(header.name, header.name_length, b"Nats-Expected-Last-Msg-Id", 25):
             conditions.message_id = header[0]
         elif is_unsupported(header):
@@ -43,16 +45,16 @@ cdef int add_conditional_headers(
     return add_split_headers(found, count, headers)
 
 
-cdef bint is_number(const NatsHeader* header, uint64_t expected) noexcept nogil:
+cdef int64_t header_number(const NatsHeader* header) noexcept nogil:
     cdef uint64_t value = 0
     cdef size_t i
     if header.value_length > 19:
-        return False
+        return -1
     for i in range(header.value_length):
         if not 48 <= header.value[i] <= 57:
-            return False
+            return -1
         value = value * 10 + (header.value[i] - 48)
-    return value == expected
+    return max(<int64_t> value, -1)
 
 
 cdef void put_text(ByteBuffer* b, const char* text) noexcept nogil:
@@ -107,7 +109,7 @@ cdef int put_jetstream_ack(
             put_jetstream_error(b, 400, 10054, b"message size exceeds maximum allowed")
         elif error == WRONG_STREAM:
             put_jetstream_error(b, 400, 10060, b"expected stream does not match")
-        elif error == WRONG_SEQUENCE:
+        elif error in (WRONG_SEQUENCE, WRONG_SUBJECT_SEQUENCE):
             put_jetstream_error(b, 400, 10071, b"wrong last sequence: ")
             put_decimal(b, sequence)
         elif error == WRONG_ID:

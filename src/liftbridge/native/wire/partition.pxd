@@ -59,6 +59,10 @@ cdef class PartitionSink(SubscriptionSink):
     cdef readonly BatchBuilder builder
     cdef readonly AckQueue leader_acks
     cdef readonly AckQueue commit_acks
+    cdef AckQueue conflicts  # negative acks that wait until the message that caused them is committed
+    cdef KeyTable keys  # this and the next five: see `set_keyed`
+    cdef bint keyed, tombstones
+    cdef uint32_t partition, partitions, key_tokens
     cdef SubscriptionSink router
     cdef DeduplicationState known
     cdef public DirectPublishState path
@@ -121,6 +125,14 @@ cdef class PartitionSink(SubscriptionSink):
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil
     cdef inline bint is_private(self, const uint8_t* subject, size_t length) noexcept nogil
     cdef int other_stream_acks(self, const NatsHeader* expected, const uint8_t* subject, size_t length) except -1 nogil
+    cdef int add_earlier_events(
+        self, Envelope* envelope, const uint8_t* subject, size_t subject_length, const uint8_t* reply,
+        size_t reply_length, int64_t now,
+    ) except -1 nogil
+    cdef Refusal check_key(self, const Envelope* envelope, bint is_misplaced) noexcept nogil
+    cdef int check_newest(
+        self, Envelope* envelope, const uint8_t* subject, size_t subject_length, int64_t now,
+    ) except -1 nogil
     cdef void take_copy(self, Envelope* envelope) noexcept nogil
     cdef int check_conditions(self, PublishConditions* conditions, int64_t offset) noexcept nogil
     cdef bint is_addressed(self, const Envelope* envelope) noexcept nogil

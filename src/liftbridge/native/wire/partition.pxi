@@ -3,7 +3,7 @@
 # Invariant: an ack has the offset of its message. The sink counts from the next offset of the log, and the owner
 # appends the batches in order.
 #
-# Uses: bytes, ttl, delays, envelope, reasons, nats_headers, jetstream, plain, direct, nats
+# Uses: bytes, ttl, delays, appends, envelope, reasons, nats_headers, jetstream, plain, direct, nats
 
 cdef enum:
     MAX_CLOCK_STEP_BACK = 1000000000  # ns
@@ -16,6 +16,8 @@ cdef enum:
     # Until the year 2262, a timestamp in ns takes nine bytes as a varint, so the commit timestamp can be patched into
     # an ack that is already encoded.
     TIMESTAMP_BYTES = 9
+    EVENT_OVERHEAD = 100  # an upper bound for what an event's record has besides its key, subjects, value and headers
+    MAX_CONFLICT_BYTES = 8388608  # of the negative acks that wait for a commit
 
 cdef int64_t MIN_TIMESTAMP = 1 << 56
 
@@ -25,6 +27,12 @@ cdef Refusal NUMBER_TOO_EARLY = refusal_for(
 )
 cdef Refusal NUMBER_IN_DOUBT = refusal_for(
     b"PRODUCER_FORGOTTEN", b"its producer is not known any more; the message may have been stored or not", ACK_UNKNOWN
+)
+cdef Refusal KEY_IN_DOUBT = refusal_for(
+    b"PUBLISH_AGAIN",
+    b"the newest message of the key is not known, because the index is being built or the log is damaged; publish "
+    b"again, or see `liftbridge cluster status`",
+    ACK_UNKNOWN,
 )
 
 
@@ -293,6 +301,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.builder = builder
         self.leader_acks = AckQueue()
         self.commit_acks = AckQueue()
+        self.conflicts = AckQueue()
         self.router = self.leader_acks.router = self.commit_acks.router = router
         if router is not None:
             self.local_inboxes = (<object> router).inboxes
@@ -347,6 +356,21 @@ cdef class PartitionSink(SubscriptionSink):
         self.named = name
         self.json_data = <const uint8_t*> PyBytes_AS_STRING(name)
         self.json_length = len(name)
+
+    def set_keyed(
+        self, KeyTable keys, *, uint32_t partition, uint32_t partitions, uint32_t key_tokens, bint tombstones,
+    ) -> None:
+        """Configure the sink for a keyed stream, or for another one if `partitions` is 0.
+
+        Arguments:
+            keys: the key table of the log, or None if no log is open.
+            key_tokens: if not 0, a message without a key gets this many tokens of its subject as the key. Every
+                partition then receives all messages, and skips those of the others.
+            tombstones: whether a message without a value deletes its key.
+        """
+        self.keys, self.tombstones = keys, tombstones
+        self.partition, self.partitions, self.key_tokens = partition, partitions, key_tokens
+        self.keyed = self.builder.linked = partitions > 0
 
     def skip_subjects(self, bytes internal) -> None:
         """Skip the messages whose subject begins with the prefix `internal`."""
@@ -447,6 +471,8 @@ cdef class PartitionSink(SubscriptionSink):
         cdef const uint8_t* message
         cdef bint enveloped = False
         cdef bint conditional = False
+        cdef bint is_misplaced = False
+        cdef size_t size
         cdef int64_t offset
         cdef int64_t first = NO_ID  # the offset of an earlier message with the same id
         cdef int64_t place
@@ -477,16 +503,24 @@ cdef class PartitionSink(SubscriptionSink):
                     self.take_copy(&envelope)
             elif self.path is not None:
                 self.path.arrived(envelope.inbox, envelope.inbox_length, now)
+        else:
+            envelope.key, envelope.key_length = NULL, -1
+            envelope.value, envelope.value_length = payload, payload_length
+        if self.key_tokens and envelope.key_length < 0:
+            envelope.key, envelope.key_length = subject, tokens_length(subject, subject_length, self.key_tokens)
+            if not envelope.value_length:
+                envelope.value = NULL  # a tombstone, like any message with a key and an empty value
+        if self.partitions > 1 and envelope.key_length > 0:
+            is_misplaced = partition_of_key(envelope.key, envelope.key_length, self.partitions) != self.partition
+            if is_misplaced and self.key_tokens:
+                return 0
         self.counts.received(payload_length, 0 if enveloped and envelope.relayed else payload_length)
         if not is_utf8(subject, subject_length) or not is_utf8(reply, reply_length):
             self.messages_undecodable += 1
             self.counts.refused(1)
             return 0
         if not enveloped:
-            envelope.key = NULL
-            envelope.key_length = -1
-            envelope.value = payload
-            envelope.value_length = payload_length
+            memset(&envelope.append, 0, sizeof(Append))
             envelope.inbox_length = 0
             envelope.expected_offset = 0
             envelope.headers = envelope.headers_refused = 0
@@ -522,7 +556,10 @@ cdef class PartitionSink(SubscriptionSink):
             envelope.ttl = self.ttl
         refusal.error, refusal.length = ACK_OK, 0
         offset = self.batch_offset + self.builder.count
-        if payload_length > self.max_message_bytes:
+        size = payload_length + envelope.append.events * (
+            subject_length + reply_length + envelope.key_length + EVENT_OVERHEAD
+        )
+        if size > self.max_message_bytes:
             refusal = refusal_for(b"MESSAGE_TOO_LARGE", b"", ACK_TOO_LARGE)
         elif self.readonly:
             refusal = self.closed
@@ -545,6 +582,12 @@ cdef class PartitionSink(SubscriptionSink):
                 conditions.stream.value, conditions.stream.value_length, self.stream_data, self.stream_length
             ):
                 refusal.error = WRONG_STREAM
+        if refusal.error == ACK_OK and (self.keyed or envelope.append.events or envelope.append.conditional):
+            refusal = self.check_key(&envelope, is_misplaced)
+            if refusal.error != ACK_OK and not self.keyed:
+                envelope.numbered.producer = 0  # a retry may succeed
+            if enveloped and (not self.keyed or self.is_for_another(&envelope)):
+                envelope.append.conditional = False  # the condition is about the offsets of another stream
         if refusal.error == ACK_OK and self.known.window and self.headers.length:
             first = self.known.find(self.headers.data, self.headers.length, now)
             if first >= 0:
@@ -567,6 +610,11 @@ cdef class PartitionSink(SubscriptionSink):
                 # Higher sequence numbers of this producer are already stored, so store this message without its number.
                 envelope.numbered.producer = 0
         if refusal.error == ACK_OK and conditional:
+            if conditions.subject_sequence.value_length:
+                envelope.append.conditional = True
+                envelope.append.after = header_number(&conditions.subject_sequence) - 1
+                if <size_t> envelope.key_length != subject_length:
+                    conditions.unsupported = conditions.subject_sequence
             refusal.error = self.check_conditions(&conditions, offset)
         if refusal.error == ACK_OK and self.check_offsets and envelope.expected_offset not in (-1, offset):
             refusal = refusal_for(b"INCORRECT_OFFSET", b"", ACK_INCORRECT_OFFSET)
@@ -579,6 +627,10 @@ cdef class PartitionSink(SubscriptionSink):
             if envelope.inbox_length and self.push_refusal(&envelope, subject, subject_length, now, now, &refusal) < 0:
                 return out_of_memory()
             return 0
+        if envelope.append.conditional and not self.check_newest(&envelope, subject, subject_length, now):
+            return 0
+        if envelope.append.events > 1:
+            offset += self.add_earlier_events(&envelope, subject, subject_length, reply, reply_length, now)
         self.builder.add(
             subject, subject_length, reply, reply_length, envelope.key, envelope.key_length,
             envelope.value, envelope.value_length, self.headers.data, self.headers.length, now,
@@ -607,7 +659,82 @@ cdef class PartitionSink(SubscriptionSink):
         return self.is_full()
 
     cdef inline bint is_full(self) noexcept nogil:
-        return self.builder.count >= self.batch_max_messages or self.builder.length >= BATCH_BYTES
+        cdef size_t most = <size_t> LINKED_BATCH_BYTES if self.keyed else <size_t> BATCH_BYTES
+        return self.builder.count >= self.batch_max_messages or self.builder.length >= most
+
+    cdef Refusal check_key(self, const Envelope* envelope, bint is_misplaced) noexcept nogil:
+        """Return why a message breaks the rules for keys and appends. The error is ACK_OK if it does not."""
+        if is_misplaced:
+            return bad_request(
+                b"the stream is keyed, and the key belongs to another partition than this subject's; publish to the "
+                b"stream by its name, or to the subject of partition CRC-32(key) modulo the number of partitions"
+            )
+        if self.keyed and envelope.key_length > MAX_KEY_BYTES:
+            return bad_request(b"the stream is keyed, and the key is longer than 1024 bytes")
+        if envelope.append.events or envelope.append.conditional:
+            if envelope.key_length < 0 or envelope.append.events > MAX_EVENTS:
+                return bad_request(b"an append needs a key, and has at most 1000 messages")
+            if not self.keyed and self.is_addressed(envelope):
+                return refusal_for(b"PUBLISH_AGAIN", b"the stream is not keyed here yet; append again", ACK_UNKNOWN)
+        return Refusal(ACK_OK, NULL, NULL, 0)
+
+    cdef int check_newest(
+        self, Envelope* envelope, const uint8_t* subject, size_t subject_length, int64_t now,
+    ) except -1 nogil:
+        """Return whether the newest message of the key is the expected one, and otherwise queue a negative ack.
+
+        The ack waits until that message is committed, after which no attempt of the publisher can succeed on any
+        leader. The producer number stays unused, so that a retry gets the same answer.
+        """
+        cdef bint is_tombstone = False
+        cdef int64_t newest = OFFSET_UNKNOWN
+        cdef int status
+        cdef Refusal conflict = refusal_for(
+            b"KEY_CONFLICT", b"the newest message of the key is not the expected one; read the key again",
+            <int> WRONG_SUBJECT_SEQUENCE if envelope.json else <int> ACK_UNKNOWN,
+        )
+        if self.keys is not None:
+            newest = self.keys.find(envelope.key, envelope.key_length, self.builder, self.batch_offset, &is_tombstone)
+        if newest != OFFSET_UNKNOWN and (
+            envelope.append.after == newest or (envelope.append.after == -1 and is_tombstone and self.tombstones)
+        ):
+            return True
+        self.counts.refused(1)
+        if not envelope.inbox_length:
+            return False
+        if newest == OFFSET_UNKNOWN or self.conflicts.data.length > MAX_CONFLICT_BYTES:
+            status = self.push_refusal(envelope, subject, subject_length, now, now, &KEY_IN_DOUBT)
+        else:
+            status = self.push_ack(self.conflicts, envelope, subject, subject_length, newest, now, False, &conflict)
+        if status < 0:
+            return out_of_memory()
+        return False
+
+    cdef int add_earlier_events(
+        self, Envelope* envelope, const uint8_t* subject, size_t subject_length, const uint8_t* reply,
+        size_t reply_length, int64_t now,
+    ) except -1 nogil:
+        """Add all events of an append but the last, which is decoded again afterwards. Returns how many."""
+        cdef ProtoField event
+        cdef const uint8_t* p = envelope.append.start
+        cdef uint32_t number
+        for number in range(envelope.append.events):
+            p = next_event(&envelope.append, p, &event)
+            if decode_event(&event, envelope, &self.headers) < 0 or bytes_reserve(&self.headers, 3) < 0:
+                return out_of_memory()
+            if number + 1 == envelope.append.events:
+                break
+            if self.known.window and self.known.find(self.headers.data, self.headers.length, now) != NO_ID:
+                self.builder.attributes |= ATTRIBUTE_IDS
+                self.known.add(self.headers.data, self.headers.length, self.batch_offset + self.builder.count, now)
+            if self.keyed:
+                put(&self.headers, b"\x90\x46\x01", 3)  # Message.continued
+            self.builder.add(
+                subject, subject_length, reply, reply_length, envelope.key, envelope.key_length,
+                envelope.value, envelope.value_length, self.headers.data, self.headers.length, now,
+                now + envelope.ttl if envelope.ttl > 0 else 0, 0, 0,
+            )
+        return envelope.append.events - 1
 
     cdef void take_copy(self, Envelope* envelope) noexcept nogil:
         """Prepare to store the NATS copy of a message that another partition stored directly. That partition may belong
@@ -625,7 +752,7 @@ cdef class PartitionSink(SubscriptionSink):
             conditions.named = conditions.unsupported.name
             conditions.named_length = conditions.unsupported.name_length
             return UNSUPPORTED_HEADER
-        if conditions.sequence.value_length and not is_number(&conditions.sequence, <uint64_t> offset):
+        if conditions.sequence.value_length and header_number(&conditions.sequence) != offset:
             return WRONG_SEQUENCE
         if conditions.message_id.value_length and not self.known.precede(
             conditions.message_id.value, conditions.message_id.value_length, offset
@@ -698,7 +825,7 @@ cdef class PartitionSink(SubscriptionSink):
         entry.policy = <int> envelope.policy
         entry.reception = now
         entry.local = (
-            self.local_length > 0 and not envelope.json and envelope.inbox_length > self.local_length
+            queue.router is not None and not envelope.json and envelope.inbox_length > self.local_length
             and memcmp(envelope.inbox, self.local_data, self.local_length) == 0
         )
         status = self.encode_ack(
@@ -807,10 +934,11 @@ cdef class PartitionSink(SubscriptionSink):
     ) noexcept nogil:
         """Append a PUB command with a JetStream-style ack to `b`. Returns 1, or -1 if out of memory."""
         cdef uint64_t last = <uint64_t> (self.batch_offset + self.builder.count)  # the sequence of the last message
+        if error in (ACK_OK, WRONG_SUBJECT_SEQUENCE):
+            last = <uint64_t> entry.offset + 1
         self.answer.length = 0
         if put_jetstream_ack(
-            &self.answer, self.json_data, self.json_length, error,
-            <uint64_t> entry.offset + 1 if error == ACK_OK else last, duplicate, reason, reason_length,
+            &self.answer, self.json_data, self.json_length, error, last, duplicate, reason, reason_length,
         ) < 0 or bytes_reserve(b, envelope.inbox_length + self.answer.length + 64) < 0:
             return -1
         put(b, b"PUB ", 4)
@@ -830,9 +958,16 @@ cdef class PartitionSink(SubscriptionSink):
     cpdef bytes release(self, int64_t leader, int64_t committed, int64_t now):
         """Return the LEADER acks below `leader` and the ALL acks below `committed`, as NATS protocol bytes.
 
-        `now` is the commit timestamp. Acks for publish calls on this server are delivered directly instead.
+        `now` is the commit timestamp. Acks for publish calls on this server are delivered directly instead. The
+        conflicts below `committed` move to `refusals`.
         """
         cdef bytes released = b""
+        cdef bytes conflicts
+        if self.conflicts.count > self.conflicts.head:
+            conflicts = self.conflicts.release(committed, now)
+            if bytes_reserve(&self.refused, len(conflicts)) < 0:
+                raise MemoryError
+            put(&self.refused, PyBytes_AS_STRING(conflicts), len(conflicts))
         if self.leader_acks.count > self.leader_acks.head:
             released = self.leader_acks.release(leader, now)
         if self.commit_acks.count > self.commit_acks.head:
@@ -846,7 +981,10 @@ cdef class PartitionSink(SubscriptionSink):
         return self.has_acks()
 
     cdef inline bint has_acks(self) noexcept:
-        return self.leader_acks.count > self.leader_acks.head or self.commit_acks.count > self.commit_acks.head
+        return (
+            self.leader_acks.count > self.leader_acks.head or self.commit_acks.count > self.commit_acks.head
+            or self.conflicts.count > self.conflicts.head
+        )
 
     cpdef int appended(self, int64_t next_offset) except -1:
         """Start a new batch after the current one was appended. `next_offset` is the new end of the log."""
@@ -867,17 +1005,19 @@ cdef class PartitionSink(SubscriptionSink):
         self.counts.refused(self.builder.count)
         self.leader_acks.refuse(self.batch_offset, self, now)
         self.commit_acks.refuse(self.batch_offset, self, now)
+        self.conflicts.refuse(self.batch_offset, self, now)
         self.known.truncate(self.batch_offset)
         self.builder.reset()
 
     def refuse_waiting(self, int64_t now) -> None:
         """Replace all pending acks with negative acks, because the log has failed."""
         self.leader_acks.refuse(0, self, now)
-        self.commit_acks.refuse(0, self, now)
+        self.refuse_uncommitted(now)
 
     def refuse_uncommitted(self, int64_t now) -> None:
         """Replace the acks that wait for a commit with negative acks, because no commit will follow."""
         self.commit_acks.refuse(0, self, now)
+        self.conflicts.refuse(0, self, now)
 
     def detach_deduplication(self) -> None:
         """Stop using the log's deduplication state, because another role has taken over the log."""
@@ -892,6 +1032,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.builder.release()
         self.leader_acks.shrink()
         self.commit_acks.shrink()
+        self.conflicts.shrink()
         bytes_free(&self.headers)
         bytes_free(&self.answer)
         if not self.refused.length:

@@ -17,8 +17,7 @@ cdef struct EnvelopeLayout:
     size_t subject_length
     size_t inbox_length
     size_t size
-    PlainMessage plain
-    Py_ssize_t plain_block  # the size of the headers of its plain copy; 0 without one, -1 if they are invalid
+    Py_ssize_t plain_size  # the size of its largest plain copy; 0 without one, -1 if the headers are invalid
 
 cdef enum:
     # The results of `PublishCall.add_ack`.
@@ -41,6 +40,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef public GrpcCallStream outlet
     cdef public bint awaited
     cdef readonly bint unary
+    cdef public bint appends  # whether the requests are AppendRequests
     cdef public bint silent  # whether the caller of a unary call does not wait for an ack
     cdef object permit  # see `restrict`; None without authorization
     cdef PermittedRoutes permitted
@@ -90,7 +90,9 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int publish(self, DecodedRequest* request, tuple failure) except -1
     cdef object find(self, DecodedRequest* request)
     cdef object authorize(self, bytes name)
-    cdef bytes check_delay(self, DecodedRequest* request, StreamRoute route)
+    cdef bytes place_key(self, DecodedRequest* request, StreamRoute route)
+    cdef bytes check_append(self, DecodedRequest* request, StreamRoute route)
+    cdef bytes check_delay(self, const uint8_t* p, const uint8_t* end, uint64_t number, StreamRoute route)
     cdef int measure(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1
     cdef Py_ssize_t number_of(self, StreamRoute route) except -1
     cdef int send(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1
@@ -102,9 +104,11 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int refuse_invalid(self, DecodedRequest* request, bytes text) except -1
     cdef int put_error(
         self, const uint8_t* correlation, size_t correlation_length, int code, bytes reason, bytes text,
+        uint64_t newest=*,
     ) except -1
     cdef bint counts(self, uint64_t number, const uint8_t* stream, size_t length) noexcept nogil
     cdef int put_negative(
         self, const uint8_t* correlation, size_t length, uint64_t error, ProtoField* reason, ProtoField* text,
+        uint64_t offset,
     ) except -1 nogil
     cdef uint64_t fail_each(self, str reason, str text, Destination* place, size_t least, uint64_t since) except? 0

@@ -1,12 +1,12 @@
-# The publish pipeline, which every message of `Publish`, `PublishAsync` and `PublishToSubject` goes through.
+# The pipeline that every message of `Publish`, `PublishAsync`, `PublishToSubject` and `Append` goes through.
 #
 # `PublishCall.publish` runs the steps. Each step accepts a request, refuses it, or stops the call because it has to
 # wait for something. broker/api/publish_servicer.py does the waiting and then submits the same request again.
 #
 # Invariant: a request that has to wait has had no effect yet and has not been charged to a quota.
 #
-# Uses: bytes, grpc, ttl, delays, envelope, reasons, plain, request, read_cycle, stream, direct, partition, unacked,
-# quota, routes
+# Uses: bytes, grpc, ttl, delays, appends, envelope, reasons, plain, request, read_cycle, stream, direct, partition,
+# unacked, quota, routes
 
 cdef enum:
     # How many names of denied or missing streams a call caches.
@@ -16,6 +16,7 @@ cdef enum:
     # The maximum number of outstanding messages, and of unsent response bytes, in an asynchronous call.
     OUTSTANDING_LIMIT = 65536
     ANSWER_BYTES_LIMIT = 4194304
+    NEWEST_OFFSET_FIELD = 1120  # of PublishAsyncError
 
 MAX_OUTSTANDING = OUTSTANDING_LIMIT
 MAX_ANSWERS = ANSWER_BYTES_LIMIT
@@ -94,7 +95,7 @@ cdef class PublishCall(InlineRequestHandler):
         self.subject_route = StreamRoute(b"", subject, 1, False)
         self.subject_route.acked = True  # with this flag, a publish that NATS refuses is reported as possibly stored
         if plain_recorders:
-            self.subject_route.marks = b"".join([plain.mark for plain, _ in plain_recorders])
+            self.subject_route.marks = b"".join({plain.mark: None for plain, _ in plain_recorders})
             self.subject_route.prefixes = [b"%s%d." % (plain.prefix, each) for plain, each in plain_recorders]
 
     def restrict(self, permit not None, PermittedRoutes permitted not None) -> None:
@@ -134,7 +135,7 @@ cdef class PublishCall(InlineRequestHandler):
         to wait."""
         cdef DecodedRequest request
         cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(data)
-        if not self.upstream.has_room() or decode_request(p, p + len(data), &request) < 0:
+        if not self.upstream.has_room() or decode_request(p, p + len(data), self.appends, &request) < 0:
             return False
         try:
             return self.publish(&request, None) == NO_OBSTACLE
@@ -167,7 +168,7 @@ cdef class PublishCall(InlineRequestHandler):
                 if end - p < GRPC_PREFIX or p[0] != 0 or <size_t> (end - p) < GRPC_PREFIX + length:
                     problem[0] = "a gRPC message is compressed or cut off"
                     break
-                if decode_request(p + GRPC_PREFIX, p + GRPC_PREFIX + length, &request) < 0:
+                if decode_request(p + GRPC_PREFIX, p + GRPC_PREFIX + length, self.appends, &request) < 0:
                     problem[0] = "not a PublishRequest"
                     break
                 self.obstacle = <PublishWaitReason> self.publish(&request, failure)
@@ -202,7 +203,16 @@ cdef class PublishCall(InlineRequestHandler):
             return self.refuse(
                 request, ERROR_PERMISSION_DENIED, b"PERMISSION_DENIED", b"only servers publish to this stream",
             )
-        if request.partition == PARTITION_BY_KEY:
+        if self.appends:
+            if not route.keyed:
+                return self.refuse(
+                    request, ERROR_BAD_REQUEST, b"NOT_KEYED",
+                    b"the stream is not keyed; `liftbridge stream edit NAME --keyed` changes that",
+                )
+            if (refusal := self.check_append(request, route)) is not None:
+                return self.refuse_invalid(request, refusal)
+            choose_partition(request, route.partitions)
+        elif request.partition == PARTITION_BY_KEY:
             if request.numbered.producer:
                 return self.refuse_invalid(
                     request,
@@ -210,6 +220,8 @@ cdef class PublishCall(InlineRequestHandler):
                     b"partition; with PARTITION_BY_KEY, use the header Nats-Msg-Id instead",
                 )
             choose_partition(request, route.partitions)
+        if route.keyed and (refusal := self.place_key(request, route)) is not None:
+            return self.refuse_invalid(request, refusal)
         if request.partition < 0 or request.partition >= route.partitions:
             return self.refuse(request, ERROR_NOT_FOUND, b"PARTITION_NOT_FOUND", b"no such partition")
         flags = route.flags[request.partition] if route.flags != NULL else 0
@@ -221,7 +233,7 @@ cdef class PublishCall(InlineRequestHandler):
             return self.refuse_invalid(request, b"stream with concurrency control must have AckPolicy set")
         if request.policy < POLICY_LEADER or request.policy > POLICY_NONE:
             return self.refuse_invalid(request, b"unknown ack policy %d; it is LEADER, ALL or NONE" % request.policy)
-        if request.headers_size and (refusal := self.check_delay(request, route)) is not None:
+        if request.headers_size and (refusal := self.check_delay(request.start, request.end, 5, route)) is not None:
             return self.refuse_invalid(request, refusal)
         if not self.unary:
             request.inbox_length = 0
@@ -232,9 +244,9 @@ cdef class PublishCall(InlineRequestHandler):
                 return self.refuse(request, ERROR_INTERNAL, b"PUBLISH_AGAIN", self.upstream.closed_reason)
             return self.refuse(request, ERROR_INTERNAL, b"NATS_UNAVAILABLE", b"the server has no connection to NATS")
         self.measure(request, route, &layout)
-        if layout.plain_block < 0:
+        if layout.plain_size < 0:
             return self.refuse_invalid(request, INVALID_PLAIN_HEADER)
-        size = max(layout.size, layout.plain_block + request.value_length)
+        size = max(layout.size, <size_t> layout.plain_size)
         if size > self.upstream.max_message:
             if not self.limit_checked:
                 return PAYLOAD_LIMIT
@@ -292,9 +304,48 @@ cdef class PublishCall(InlineRequestHandler):
             self.unusable[name] = found
         return found
 
-    cdef bytes check_delay(self, DecodedRequest* request, StreamRoute route):
-        """Return an error message if a delayed message would be removed before it is due, otherwise None."""
-        cdef JobDelay delay = find_delay(request.start, request.end, 5, 0)
+    cdef bytes place_key(self, DecodedRequest* request, StreamRoute route):
+        """Direct a message for a keyed stream to the partition of its key. Return an error message or None."""
+        cdef int64_t named = request.partition
+        cdef bint by_key = request.by_key
+        if request.key_length > MAX_KEY_BYTES:
+            return b"the key has %d bytes, and a keyed stream takes at most %d" % (request.key_length, MAX_KEY_BYTES)
+        if not request.key_length:
+            if self.appends or route.shares_subject:
+                return b"a message that is appended, or published to a stream with keyFromSubject, needs a key"
+            return None
+        choose_partition(request, route.partitions)
+        if request.partition == named:
+            request.by_key = by_key
+        # Partition 0 looks like no choice at all, unless the publisher has numbered the message for that partition.
+        elif named or request.numbered.producer:
+            return (
+                b"the stream is keyed, and keeps this key in partition %d, not %d; name that partition, or choose it "
+                b"by the key" % (request.partition, named)
+            )
+        return None
+
+    cdef bytes check_append(self, DecodedRequest* request, StreamRoute route):
+        """Return what is wrong with an append, or None."""
+        cdef ProtoField event
+        cdef const uint8_t* p = request.start
+        if not 1 <= request.append.events <= MAX_EVENTS:
+            return b"an append has 1 to %d messages, not %d" % (MAX_EVENTS, request.append.events)
+        if request.policy == POLICY_NONE:
+            return b"an append needs an ack; its ack policy is LEADER or ALL"
+        if request.append.after < -1:
+            return b"`after` is the offset of the key's newest message, or -1 for none; got %d" % request.append.after
+        while (p := next_event(&request.append, p, &event)) != NULL:
+            if (refusal := self.check_delay(event.data, event.data + event.length, 9, route)) is not None:
+                return refusal
+        return None
+
+    cdef bytes check_delay(self, const uint8_t* p, const uint8_t* end, uint64_t number, StreamRoute route):
+        """Return an error message if a delayed message would be removed before it is due, otherwise None.
+
+        The message is encoded between `p` and `end`, with its headers in field `number`.
+        """
+        cdef JobDelay delay = find_delay(p, end, number, 0)
         if not delay.delay or route is self.subject_route:
             return None
         retention = 0 if self.table.retentions is None else self.table.retentions[route.name]
@@ -304,7 +355,9 @@ cdef class PublishCall(InlineRequestHandler):
         """Choose the subject and the inbox of a message, and compute its size."""
         layout.stream = self.number if route is self.sent else self.number_of(route)
         layout.waits = not self.silent and request.policy != POLICY_NONE
-        layout.subject_length = len(route.subject) + (decimal_size(request.partition) + 1 if request.partition else 0)
+        layout.subject_length = len(route.subject)
+        if request.partition and not route.shares_subject:
+            layout.subject_length += 1 + decimal_size(request.partition)
         if request.inbox_length or (self.unary and not layout.waits):
             layout.inbox_length = request.inbox_length
         else:  # even with ack policy NONE, the leader needs an inbox for a negative ack
@@ -315,10 +368,9 @@ cdef class PublishCall(InlineRequestHandler):
             ENVELOPE_HEADER + number_size(<uint64_t> request.expected_offset) + field_size(request.key_length)
             + field_size(request.value_length) + field_size(request.stream_length) + field_size(layout.subject_length)
             + request.headers_size + field_size(layout.inbox_length) + field_size(request.correlation_length)
-            + number_size(<uint64_t> request.policy) + numbered_size(&request.numbered)
+            + number_size(<uint64_t> request.policy) + numbered_size(&request.numbered) + append_size(&request.append)
         )
-        layout.plain = PlainMessage(request.start, request.end, 5, request.value, request.value_length)
-        layout.plain_block = 0 if route.marks is None else plain_block_size(&layout.plain, len(route.marks))
+        layout.plain_size = 0 if route.marks is None else plain_copies(NULL, request, route)
         return 0
 
     cdef Py_ssize_t number_of(self, StreamRoute route) except -1:
@@ -358,9 +410,9 @@ cdef class PublishCall(InlineRequestHandler):
         cdef size_t start, payload
         cdef bytes prefix = b""
         # Send the plain copy (plain.pxi) before the envelope, so that NATS has it by the time the envelope arrives.
-        if layout.plain_block:
-            put_plain(b, route.subject, route.marks, &layout.plain, layout.plain_block)
-            if direct:
+        if layout.plain_size:
+            plain_copies(b, request, route)
+            for _ in range(max(request.append.events, 1) if direct else 0):
                 self.table.copies.added()
             prefix = route.prefixes[0] if route.plain is None else route.plain.prefix
         if bytes_reserve(b, length + len(prefix) + layout.subject_length + PUB_OVERHEAD) < 0:
@@ -372,7 +424,7 @@ cdef class PublishCall(InlineRequestHandler):
             put(b, PyBytes_AS_STRING(prefix), len(prefix))
         start = b.length
         put(b, PyBytes_AS_STRING(route.subject), len(route.subject))
-        if request.partition:
+        if request.partition and not route.shares_subject:
             put_byte(b, 46)
             put_decimal(b, <size_t> request.partition)
         put_byte(b, 32)
@@ -399,6 +451,8 @@ cdef class PublishCall(InlineRequestHandler):
         put_field(b, 11, request.correlation, request.correlation_length)
         put_number(b, 12, <uint64_t> request.policy)
         put_numbered(b, &request.numbered)
+        if self.appends:
+            put_append(b, &request.append)
         put(b, b"\r\n", 2)
         if route.prefixes is not None:
             repeat_command(b, start, route.prefixes[1:])
@@ -512,9 +566,12 @@ cdef class PublishCall(InlineRequestHandler):
 
     cdef int put_error(
         self, const uint8_t* correlation, size_t correlation_length, int code, bytes reason, bytes text,
+        uint64_t newest=0,
     ) except -1:
         cdef ByteBuffer* b = &self.answers
         cdef size_t detail = number_size(code) + field_size(len(text)) + reason_code_size(len(reason))
+        if newest:
+            detail += varint_size(NEWEST_OFFSET_FIELD << 3) + varint_size(newest)
         cdef size_t length = 2 + 1 + varint_size(detail) + detail + field_size(correlation_length)
         if bytes_reserve(b, GRPC_PREFIX + length) < 0:
             raise MemoryError
@@ -525,6 +582,9 @@ cdef class PublishCall(InlineRequestHandler):
         put_number(b, 1, code)
         put_field(b, 2, text, len(text))
         put_reason_code(b, reason, len(reason))
+        if newest:
+            put_varint(b, NEWEST_OFFSET_FIELD << 3)
+            put_varint(b, newest)
         put_field(b, 3, correlation, correlation_length)
         self.failed = True
         return 0
@@ -555,7 +615,7 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const uint8_t* correlation = ack
         cdef const uint8_t* stream = ack
         cdef size_t correlation_length = 0, stream_length = 0, size
-        cdef uint64_t error = ACK_OK
+        cdef uint64_t error = ACK_OK, offset = 0
         cdef ProtoField field, reason, text
         cdef ByteBuffer* b = &self.answers
         cdef SentMessage* sent = self.unacked.find(message)
@@ -582,6 +642,8 @@ cdef class PublishCall(InlineRequestHandler):
                     reason = field
             elif field.number == 10 and field.wire == 0:
                 error = field.value
+            elif field.number == 4 and field.wire == 0:
+                offset = field.value
         if not self.counts(number, stream, stream_length):
             return ACK_IGNORED
         if self.sent is not None and number == self.number:
@@ -589,7 +651,7 @@ cdef class PublishCall(InlineRequestHandler):
         if message != NO_NUMBER and not self.unacked.take(message) and (self.unary or message < self.given_up):
             return ACK_IGNORED
         if error != ACK_OK and self.subject_route is None:
-            self.put_negative(correlation, correlation_length, error, &reason, &text)
+            self.put_negative(correlation, correlation_length, error, &reason, &text, offset)
             return ACK_ANSWERED
         if self.unary:
             correlation_length = 0  # a unary response has the correlation id only inside the ack
@@ -610,9 +672,10 @@ cdef class PublishCall(InlineRequestHandler):
 
     cdef int put_negative(
         self, const uint8_t* correlation, size_t length, uint64_t error, ProtoField* reason, ProtoField* text,
+        uint64_t offset,
     ) except -1 with gil:
         code, name, message = error_of_ack(error, reason.data[:reason.length], text.data[:text.length])
-        return self.put_error(correlation, length, code, name, message)
+        return self.put_error(correlation, length, code, name, message, offset if name == b"KEY_CONFLICT" else 0)
 
     # -- messages whose acks will not come
 
@@ -674,7 +737,9 @@ cdef class PublishCall(InlineRequestHandler):
             message = self.unacked.find(number)
             if message == NULL or message.size < least:
                 continue
-            if place != NULL and (message.stream != place.stream or message.partition != place.partition):
+            if place != NULL and (
+                message.stream != place.stream or place.partition not in (message.partition, ANY_PARTITION)
+            ):
                 continue
             self.put_error(self.unacked.correlation(message), message.length, ERROR_INTERNAL, name, encoded)
             self.unacked.take(number)
@@ -685,6 +750,32 @@ cdef class PublishCall(InlineRequestHandler):
     def forget_outstanding(self) -> None:
         """Do not wait for acks of earlier messages. If they come, the client still gets them."""
         self.unacked.forget()
+
+
+cdef Py_ssize_t plain_copies(ByteBuffer* b, const DecodedRequest* request, StreamRoute route) except -2:
+    """Append the plain copy of a message, or of each event of an append, unless `b` is NULL.
+
+    Returns the size of the largest copy, or -1 if NATS cannot represent a header.
+    """
+    cdef PlainMessage plain = PlainMessage(request.start, request.end, 5, request.value, request.value_length)
+    cdef ProtoField event, field
+    cdef const uint8_t* p = request.start
+    cdef const uint8_t* inner
+    cdef Py_ssize_t block, largest = 0
+    for _ in range(max(request.append.events, 1)):
+        if request.append.events:
+            p = next_event(&request.append, p, &event)
+            plain, inner = PlainMessage(event.data, p, 9, p, 0), event.data
+            while inner < p and (inner := get_field(inner, p, &field)) != NULL:
+                if field.number == 3 and field.wire == 2:
+                    plain.value, plain.value_length = field.data, field.length
+        block = plain_block_size(&plain, len(route.marks))
+        if block < 0:
+            return -1
+        if b != NULL:
+            put_plain(b, route.subject, route.marks, &plain, block)
+        largest = max(largest, block + <Py_ssize_t> plain.value_length)
+    return largest
 
 
 cdef int repeat_command(ByteBuffer* b, size_t start, list prefixes) except -1:

@@ -20,6 +20,8 @@ cdef tuple error_of_ack(uint64_t error, bytes reason, bytes text):
     reason = reason or reason_in_ack(text.decode()).encode()
     if reason == b"READONLY":
         return ERROR_READONLY, reason, text
+    if reason == b"KEY_CONFLICT":
+        return ERROR_INCORRECT_OFFSET, reason, text
     if reason == b"BAD_REQUEST":
         return ERROR_BAD_REQUEST, reason, text
     # Any other cause is temporary, such as a full disk. Clients retry after this code.

@@ -21,10 +21,11 @@ cdef struct DecodedRequest:
     const uint8_t* inbox  # only unary calls use it
     size_t inbox_length
     ProducerNumber numbered
+    Append append
 
-# Decode a `PublishRequest`. Returns -1 if it is invalid.
-cdef int decode_request(const uint8_t* p, const uint8_t* end, DecodedRequest* request) noexcept nogil
+# Decode a `PublishRequest`, or with `appends` an `AppendRequest`. Returns -1 if it is invalid.
+cdef int decode_request(const uint8_t* p, const uint8_t* end, bint appends, DecodedRequest* request) noexcept nogil
 # Choose the partition by the CRC-32 of the key, as the Python client and go-liftbridge do.
-cdef int choose_partition(DecodedRequest* request, uint32_t partitions) except -1
+cdef void choose_partition(DecodedRequest* request, uint32_t partitions) noexcept nogil
 # Append the headers of a request as the headers field of a Message.
 cdef void put_request_headers(ByteBuffer* b, const DecodedRequest* request) noexcept nogil

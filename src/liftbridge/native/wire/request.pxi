@@ -1,19 +1,34 @@
 # Decodes publish requests, and chooses their partitions by key.
 #
-# Uses: bytes, envelope
+# Uses: bytes, appends, envelope
 
-from zlib import crc32
+cdef bint is_event(const ProtoField* event) noexcept nogil:
+    cdef const uint8_t* p = event.data
+    cdef ProtoField field
+    while p < event.data + event.length:
+        p = get_field(p, event.data + event.length, &field)
+        if p == NULL or (field.number == 9 and field.wire == 2 and not is_header_entry(field.data, field.length)):
+            return False
+    return True
 
-cdef int decode_request(const uint8_t* p, const uint8_t* end, DecodedRequest* request) noexcept nogil:
+
+cdef int decode_request(const uint8_t* p, const uint8_t* end, bint appends, DecodedRequest* request) noexcept nogil:
     cdef ProtoField field
     memset(request, 0, sizeof(DecodedRequest))
     request.start = request.key = request.value = request.stream = request.correlation = request.inbox = p
     request.end = end
+    if appends:
+        request.append.start, request.append.end = p, end
+        request.policy, request.expected_offset = POLICY_ALL, -1
     while p < end:
         p = get_field(p, end, &field)
         if p == NULL:
             return -1
-        if field.wire == 2:
+        if appends and field.number not in (1, 3, 8) and not PRODUCER_FIELD <= field.number < EVENT_FIELD:
+            if field.number == EVENT_FIELD and field.wire == 2 and not is_event(&field):
+                return -1
+            get_append_field(&field, &request.append)
+        elif field.wire == 2:
             if field.number == 1:
                 request.key = field.data
                 request.key_length = field.length
@@ -49,11 +64,9 @@ cdef int decode_request(const uint8_t* p, const uint8_t* end, DecodedRequest* re
     return 0
 
 
-cdef int choose_partition(DecodedRequest* request, uint32_t partitions) except -1:
-    cdef uint32_t checksum = crc32(request.key[:request.key_length])
-    request.partition = checksum % partitions
+cdef inline void choose_partition(DecodedRequest* request, uint32_t partitions) noexcept nogil:
+    request.partition = partition_of_key(request.key, request.key_length, partitions)
     request.by_key = True
-    return 0
 
 
 cdef void put_request_headers(ByteBuffer* b, const DecodedRequest* request) noexcept nogil:

@@ -4,9 +4,15 @@ cdef enum:
     ROUTE_WAITING = 2  # paused or still opening: a message would be lost, so the publisher has to wait
 
 
+cdef enum:
+    ANY_PARTITION = 0x7FFFFFFF
+
+
 cdef class StreamRoute:
     cdef readonly bytes name
-    cdef readonly bytes subject  # of partition 0; partition N has `subject.N`
+    cdef readonly bytes subject  # of partition 0; partition N has `subject.N`, unless `shares_subject` is set
+    cdef readonly bint keyed
+    cdef bint shares_subject
     cdef readonly int partitions
     cdef readonly bint check_offsets  # optimistic concurrency control, which requires publishes to request an ack
     cdef readonly bint internal  # whether clients are refused, because only servers publish to the stream
@@ -18,7 +24,7 @@ cdef class StreamRoute:
     cdef bint acked  # whether a message was acked since NATS last refused one
     cdef uint8_t* flags  # the ROUTE_ flags of each partition; NULL until one is set
 
-    # Return the partition with this subject, or -1.
+    # Return the partition with this subject, ANY_PARTITION if all have it, or -1.
     cdef int partition_of(self, bytes subject) except -2
 
 

@@ -9,9 +9,10 @@ cdef class StreamRoute:
     """
 
     def __init__(
-        self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False, PlainNatsRoute
-        plain=None,
+        self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False,
+        PlainNatsRoute plain=None, bint keyed=False, bint shares_subject=False,
     ):
+        self.keyed, self.shares_subject = keyed, shares_subject
         self.plain = plain
         self.marks = None if plain is None else plain.mark
         self.name = name
@@ -32,8 +33,8 @@ cdef class StreamRoute:
         if not subject.startswith(self.subject):
             return -1
         if <size_t> len(subject) == length:
-            return 0
-        if p[length] != 46 or p[length + 1] == 48:
+            return ANY_PARTITION if self.shares_subject else 0
+        if self.shares_subject or p[length] != 46 or p[length + 1] == 48:
             return -1
         if get_decimal(p + length + 1, len(subject) - length - 1, &number) < 0:
             return -1

@@ -22,13 +22,15 @@ __all__ = ["ErrorStatus", "RpcFailedError", "Status", "StatusCode", "rpc_error",
 class ErrorStatus(Status):  # type: ignore[misc]  # purerpc is untyped
     """A status other than OK. The arguments are those of `rpc_error`.
 
-    With DATA_LOSS, `damaged_offsets` are the first and the last unreadable offset, if they are known.
+    With DATA_LOSS, `damaged_offsets` are the first and the last unreadable offset, if they are known. With
+    KEY_CONFLICT, `newest_offset` is that of the key's newest message, or -1.
     """
 
     def __init__(self, reason: Reason, message: str, code: Reason | None = None) -> None:
         super().__init__(StatusCode[code or reason.code], message)
         self.reason: str = reason
         self.damaged_offsets: tuple[int, int] | None = None
+        self.newest_offset: int | None = None
 
 
 def reason_of(status: Status) -> str:

@@ -23,7 +23,7 @@ from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
 from liftbridge.protocol.http2 import NOT_RUN, Http2ConnectionFailure, Http2ErrorCode, header_text, literal
-from liftbridge.protocol.reasons import DAMAGED_OFFSETS_TRAILER, TRAILER, Reason
+from liftbridge.protocol.reasons import DAMAGED_OFFSETS_TRAILER, NEWEST_OFFSET_TRAILER, TRAILER, Reason
 
 from .context import Metadata
 from .errors import ErrorStatus, Status, StatusCode, reason_of
@@ -409,6 +409,8 @@ def trailers(status: Status, *, refused: bool = False) -> bytes:
         block += literal(TRAILER, reason_of(status))
     if isinstance(status, ErrorStatus) and status.damaged_offsets:
         block += literal(DAMAGED_OFFSETS_TRAILER, "-".join(map(str, status.damaged_offsets)))
+    if isinstance(status, ErrorStatus) and status.newest_offset is not None:
+        block += literal(NEWEST_OFFSET_TRAILER, str(status.newest_offset))
     if refused:
         block += literal(NOT_RUN, "1")
     return block

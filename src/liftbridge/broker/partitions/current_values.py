@@ -1,0 +1,128 @@
+"""Subscriptions that start with LATEST_PER_KEY: the newest message of each key, and then every change.
+
+The key table gives the offsets of the current values, so the time to send them does not depend on how many
+older messages the log has. Writers continue meanwhile, and a key that changes may be missing from that part.
+
+Invariant: the report that the reader has caught up follows all messages that the log had when the last
+current value was sent. By then the reader has a value of every key that is not deleted.
+
+Tests: tests/system/server/test_server_keys.py.
+"""
+
+from __future__ import annotations
+
+import time
+from array import array
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Collection
+from dataclasses import replace
+from functools import partial
+
+import trio
+
+from liftbridge.broker.partitions.frame_cache import EncodedMessageCache
+from liftbridge.broker.partitions.key_reads import check_keyed
+from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.scans import FilteredScan, scan_of
+from liftbridge.broker.partitions.subscriptions import (
+    SubscriptionRange,
+    check_running,
+    forward,
+    read_batch,
+    wait_committed,
+)
+from liftbridge.log import Log
+from liftbridge.net.rpc import EncodedGrpcMessages, NonblockingResponseSender, rpc_error
+from liftbridge.proto import api_pb2
+from liftbridge.protocol.filters import SubscriptionFilter
+from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
+from liftbridge.protocol.reasons import Reason
+
+# One read covers at most this many offsets, so that it scans little between values that are far apart.
+_OFFSETS_PER_READ = 2048
+
+
+def resolve_current(
+    partition: PartitionReplica, request: api_pb2.SubscribeRequest, *, report_gaps: bool
+) -> SubscriptionRange:
+    """Return the range for a request. Raises RpcFailedError."""
+    check_keyed(partition.stream)
+    has_plain_stop = request.stopPosition in (api_pb2.STOP_ON_CANCEL, api_pb2.STOP_LATEST)
+    if request.reverse or request.readISRReplica or request.consumer.groupId or not has_plain_stop:
+        raise rpc_error(
+            Reason.INVALID_ARGUMENT,
+            "LATEST_PER_KEY cannot be combined with reverse, readISRReplica, a consumer group, or a stop "
+            "position other than STOP_LATEST",
+        )
+    if (keys := partition.data.log.keys) is None or not keys.is_complete:
+        raise rpc_error(
+            Reason.UNAVAILABLE,
+            f"the newest messages of {partition} are not known, because its index is being built or its log "
+            "is damaged; try again, or see `liftbridge cluster status`",
+        )
+    start = max(request.startOffset, 0)
+    scan = scan_of(request, partition.settings.log, len(partition.stream.partitions))
+    return SubscriptionRange(start, None, reverse=False, due=start if report_gaps else None, scan=scan)
+
+
+async def current_values(
+    partition: PartitionReplica,
+    request: api_pb2.SubscribeRequest,
+    wanted: SubscriptionRange,
+    shared: EncodedMessageCache,
+    outlet: NonblockingResponseSender,
+) -> AsyncIterator[EncodedGrpcMessages]:
+    """Yield the current values, the report that the reader has caught up, and later messages."""
+
+    def changes(start: int, stop: int | None) -> AsyncIterator[EncodedGrpcMessages]:
+        due = None if wanted.due is None else start
+        return forward(partition, replace(wanted, start=start, stop=stop, due=due), shared, outlet)
+
+    log = partition.data.log
+    end = log.next_offset
+    async for frames in _values_below(end, partition, request.keys, wanted):
+        yield frames
+    caught_up = log.next_offset
+    async for frames in changes(max(end, wanted.start), caught_up - 1):
+        yield frames
+    skipped = b"" if wanted.scan is None else wanted.scan.report()
+    report = api_pb2.Message(offset=caught_up, caughtUp=True).SerializeToString()
+    yield EncodedGrpcMessages(skipped + EMPTY_MESSAGE + message_frame(report))
+    if request.stopPosition == api_pb2.STOP_ON_CANCEL:
+        async for frames in changes(caught_up, None):
+            yield frames
+
+
+async def _values_below(
+    end: int, partition: PartitionReplica, keys: Collection[bytes], wanted: SubscriptionRange
+) -> AsyncIterator[EncodedGrpcMessages]:
+    log = partition.data.log
+    offsets = await _newest_offsets(log, keys, wanted.start, end)
+    # A value is left out in favor of a newer one only if no later leader can lack the newer one.
+    await wait_committed(partition, log.next_offset - 1, replica=False)
+    scan, following = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False), 0
+    while True:
+        check_running(partition, wanted)
+        at = bisect_left(offsets, max(following, partition.data.start_offset))
+        if at == len(offsets):
+            return
+        wanted.sent.noted = offsets[at]
+        part = offsets[at : bisect_left(offsets, offsets[at] + _OFFSETS_PER_READ)]
+        scan.only.keep_offsets(part)
+        frames, following = await read_batch(partition, part[0], part[-1] + 1, scan, reverse=False)
+        scan.only.keep_offsets(None)
+        if frames:
+            partition.data.sent.add(scan.only.passed, len(frames), time.monotonic())
+            yield EncodedGrpcMessages(frames)
+
+
+async def _newest_offsets(log: Log, keys: Collection[bytes], start: int, end: int) -> memoryview:
+    """Return the ascending offsets in a range that are the newest of these keys, or of any key."""
+    table = log.keys
+    assert table is not None, "`resolve_current` has checked that"
+    # A reader that continues after an interruption may have a value of a key that was deleted since.
+    tombstones = start > 0 or not (log.options.compact and log.options.tombstones)
+    if keys:
+        found = {table.newest(key, tombstones) for key in keys}
+        return memoryview(array("q", sorted(each for each in found if start <= each < end)))
+    return await trio.to_thread.run_sync(partial(table.offsets, start, end, tombstones=tombstones))

@@ -1,0 +1,320 @@
+/*
+ * The key table of a keyed log: where the newest record of each key is. log/keys.py describes the whole index.
+ *
+ * The table identifies a key by 72 bits. The low byte of its stored XXH64 selects one of 256 shards, and a SipHash
+ * identifies it within the shard. Shards grow and are scanned one at a time, so no step stops a leader for long. A slot
+ * has 16 bytes, and a shard is 64 to 80 % full, so a key takes 20 to 25 bytes.
+ *
+ * Invariants:
+ *
+ * - A slot holds the link (batch.h) of the newest record of its key among those that the table has seen.
+ * - The table has seen every record from `complete_from` on. It makes no claim about a key without such a record,
+ *   unless all earlier records are purged.
+ * - Every function whose name begins with `keys_` takes the table's lock, and none needs the GIL.
+ */
+#ifndef LIFTBRIDGE_KEYS_H
+#define LIFTBRIDGE_KEYS_H
+
+#include <pthread.h>
+
+#include "compact.h"
+
+#define KEY_SHARDS 256
+#define KEY_COUNTS (KEY_SHARDS * sizeof(uint32_t))
+#define LINK_GONE 1 /* in a slot whose key has no record any more; 0 marks a free slot */
+
+typedef struct {
+    uint64_t hash, link;
+} key_entry;
+
+typedef struct {
+    key_entry *slots;
+    uint32_t capacity, used;
+} key_shard;
+
+typedef struct {
+    pthread_mutex_t lock;
+    uint64_t secret[2];
+    uint64_t scatter; /* odd and random, so that publishers cannot choose keys that crowd one part of a shard */
+    int64_t complete_from;
+    uint64_t losses;  /* how often the table has lost track of a key */
+    int64_t purged;   /* the records below this offset, and those at the ascending offsets `erased`, do not count */
+    const int64_t *erased;
+    size_t erased_count;
+    key_shard shards[KEY_SHARDS];
+} key_table;
+
+/* ---- the partition of a key ---- */
+
+static uint32_t crc32_steps[256];
+
+static void crc32_init(void)
+{
+    for (uint32_t byte = 0; byte < 256; byte++) {
+        uint32_t crc = byte;
+        for (int bit = 0; bit < 8; bit++)
+            crc = crc >> 1 ^ (crc & 1 ? 0xEDB88320u : 0);
+        crc32_steps[byte] = crc;
+    }
+}
+
+/* Equals `partition_of_key` in protocol/keys.py, which uses the CRC-32 of zlib. */
+static inline uint32_t key_partition(const uint8_t *key, size_t length, uint32_t partitions)
+{
+    uint32_t crc = 0xFFFFFFFFu;
+    for (size_t i = 0; i < length; i++)
+        crc = crc >> 8 ^ crc32_steps[(crc ^ key[i]) & 0xFF];
+    return ~crc % partitions;
+}
+
+/* ---- shards ---- */
+
+static inline key_entry *shard_home(const key_table *table, const key_shard *shard, uint64_t hash)
+{
+    return &shard->slots[(hash * table->scatter >> 32) * shard->capacity >> 32];
+}
+
+/* The slot of a key, or a free one. The shard must have slots. */
+static inline key_entry *shard_find(const key_table *table, const key_shard *shard, uint64_t hash)
+{
+    key_entry *slot = shard_home(table, shard, hash);
+    while (slot->link && slot->hash != hash)
+        slot = slot + 1 == shard->slots + shard->capacity ? shard->slots : slot + 1;
+    return slot;
+}
+
+/* Resizes a shard for its keys and one more, and drops the keys that are gone. Returns -1 if out of memory. */
+static int shard_resize(const key_table *table, key_shard *shard)
+{
+    key_shard resized = {NULL, 0, 0};
+    for (uint32_t i = 0; i < shard->capacity; i++)
+        resized.used += shard->slots[i].link > LINK_GONE;
+    resized.capacity = (uint32_t)((uint64_t)resized.used * 25 / 16 + 4);
+    if ((resized.slots = calloc(resized.capacity, sizeof(key_entry))) == NULL)
+        return -1;
+    for (uint32_t i = 0; i < shard->capacity; i++)
+        if (shard->slots[i].link > LINK_GONE)
+            *shard_find(table, &resized, shard->slots[i].hash) = shard->slots[i];
+    free(shard->slots);
+    *shard = resized;
+    return 0;
+}
+
+static inline void table_lose(key_table *table)
+{
+    table->complete_from = INT64_MAX;
+    table->losses++;
+}
+
+/* Records a link unless the key has a newer one. Returns the link that the key had. */
+static inline uint64_t shard_raise(key_table *table, key_shard *shard, uint64_t hash, uint64_t link)
+{
+    if (((uint64_t)shard->used + 1) * 5 > (uint64_t)shard->capacity * 4 && shard_resize(table, shard) < 0) {
+        table_lose(table);
+        return 0;
+    }
+    key_entry *slot = shard_find(table, shard, hash);
+    uint64_t before = slot->link;
+    shard->used += before == 0;
+    if (link > before)
+        *slot = (key_entry){hash, link};
+    return before;
+}
+
+/* What the content of a slot says about its key: a link, 0 if the key has no record, or LINK_UNKNOWN. */
+static inline uint64_t table_meaning(const key_table *table, uint64_t link)
+{
+    int64_t offset = link_offset(link);
+    if (offset + 1 < table->complete_from && table->purged < table->complete_from)
+        return LINK_UNKNOWN;
+    return offset < table->purged || offsets_contain(table->erased, table->erased_count, offset) ? 0 : link;
+}
+
+/* ---- single keys ---- */
+
+static uint64_t keys_newest(key_table *table, const uint8_t *key, size_t length)
+{
+    const key_shard *shard = &table->shards[xxh64(key, length) % KEY_SHARDS];
+    uint64_t hash = siphash13(table->secret, key, length);
+    pthread_mutex_lock(&table->lock);
+    uint64_t link = table_meaning(table, shard->capacity ? shard_find(table, shard, hash)->link : 0);
+    pthread_mutex_unlock(&table->lock);
+    return link;
+}
+
+/* The link of a key's last record among records that this server has just encoded, or 0. */
+static uint64_t pending_newest(const uint8_t *p, const uint8_t *end, int64_t base, const uint8_t *key, size_t length)
+{
+    uint64_t hash = xxh64(key, length), link = 0;
+    int64_t timestamp;
+    uint32_t delta;
+    record_ref ref;
+    for (; p < end; p += load_u32(p)) {
+        if (!(load_u16(p + 8) & RECORD_HAS_KEY) || load_u64(p + RECORD_HEADER) != hash)
+            continue;
+        const uint8_t *stop = record_check(p, end, &delta, &timestamp, &ref);
+        const uint8_t *found = stop == NULL ? NULL : record_key(&ref, stop, (uint32_t)length);
+        if (found != NULL && memcmp(found, key, length) == 0)
+            link = link_to(base + delta, ref.flags);
+    }
+    return link;
+}
+
+/* ---- batches ---- */
+
+typedef enum {
+    KEYS_NOTE, /* the records are in the log */
+    KEYS_LINK, /* they are about to be appended, and get the links to their predecessors */
+    KEYS_UNDO, /* they are removed from the end of the log; all later batches must follow in order */
+} key_step;
+
+static inline void table_step(key_table *table, const compact_record *record, key_step step)
+{
+    key_shard *shard = &table->shards[record->stored_hash % KEY_SHARDS];
+    uint64_t link = link_to(record->offset, record->flags);
+    if (step != KEYS_UNDO) {
+        uint64_t before = shard_raise(table, shard, record->secret_hash, link);
+        if (step == KEYS_LINK && record->link != NULL)
+            store_u64((uint8_t *)record->link, table_meaning(table, before));
+        return;
+    }
+    key_entry *slot = shard->capacity ? shard_find(table, shard, record->secret_hash) : NULL;
+    if (slot == NULL || slot->link < link)
+        return; /* an earlier record of the key was removed too */
+    uint64_t before = record->link == NULL ? LINK_UNKNOWN : load_u64(record->link);
+    if (before >= link)
+        table_lose(table);
+    slot->link = before == 0 || before >= link ? LINK_GONE : before;
+}
+
+/* Applies a step to the records of a checked batch. Returns NULL, or an error message if the batch is invalid. */
+static const char *keys_step(key_table *table, const uint8_t *records, const batch_info *info, key_step step)
+{
+    const char *reason;
+    record_group group;
+    group_begin(&group, records, info);
+    pthread_mutex_lock(&table->lock);
+    while ((reason = group_read(&group, table->secret, info)) == NULL && group.count) {
+        const compact_record *record, *end = group.records + group.count;
+        for (record = group.records; record < end; record++)
+            if (record->keyed && table->shards[record->stored_hash % KEY_SHARDS].capacity)
+                __builtin_prefetch(
+                    shard_home(table, &table->shards[record->stored_hash % KEY_SHARDS], record->secret_hash), 1);
+        for (record = group.records; record < end; record++)
+            if (record->keyed)
+                table_step(table, record, step);
+    }
+    if (reason != NULL)
+        table_lose(table);
+    pthread_mutex_unlock(&table->lock);
+    return reason;
+}
+
+/* Sets *found to the offset of the first record from `first` on whose key belongs to another partition, if there is
+ * one. Returns the same as keys_step. */
+static const char *find_misplaced(const uint8_t *records, const batch_info *info, int64_t first, uint32_t partition,
+                                  uint32_t partitions, int64_t *found)
+{
+    static const uint64_t unused[2];
+    const char *reason;
+    record_group group;
+    group_begin(&group, records, info);
+    while ((reason = group_read(&group, unused, info)) == NULL && group.count)
+        for (const compact_record *record = group.records; record < group.records + group.count; record++)
+            if (record->keyed && record->offset >= first &&
+                key_partition(record->key, record->key_len, partitions) != partition) {
+                *found = record->offset;
+                return NULL;
+            }
+    return reason;
+}
+
+/* ---- whole tables ---- */
+
+static size_t keys_count(key_table *table)
+{
+    size_t count = 0;
+    pthread_mutex_lock(&table->lock);
+    for (int i = 0; i < KEY_SHARDS; i++)
+        count += table->shards[i].used;
+    pthread_mutex_unlock(&table->lock);
+    return count;
+}
+
+/* Writes a table that no other thread uses: a u32 count for each shard, and then the entries of all shards. */
+static void table_dump(const key_table *table, uint8_t *out)
+{
+    uint8_t *p = out + KEY_COUNTS;
+    for (int i = 0; i < KEY_SHARDS; i++) {
+        const key_shard *shard = &table->shards[i];
+        store_u32(out + i * sizeof(uint32_t), shard->used);
+        for (uint32_t at = 0; at < shard->capacity; at++)
+            if (shard->slots[at].link) {
+                store_u64(p, shard->slots[at].hash);
+                store_u64(p + 8, shard->slots[at].link);
+                p += sizeof(key_entry);
+            }
+    }
+}
+
+/* Adds the entries of a dump, in place of those with first <= offset < limit. A key that stays is never missing in
+ * between. Returns -1, and changes nothing, if the dump is invalid. */
+static int keys_merge(key_table *table, const uint8_t *dump, size_t length, int64_t first, int64_t limit)
+{
+    uint64_t count = 0;
+    for (int i = 0; length >= KEY_COUNTS && i < KEY_SHARDS; i++)
+        count += load_u32(dump + i * sizeof(uint32_t));
+    if (length != KEY_COUNTS + count * sizeof(key_entry))
+        return -1;
+    const uint8_t *p = dump + KEY_COUNTS;
+    for (int i = 0; i < KEY_SHARDS; i++) {
+        key_shard *shard = &table->shards[i];
+        int has_gone = 0;
+        pthread_mutex_lock(&table->lock);
+        for (uint32_t at = 0; first < limit && at < shard->capacity; at++) {
+            int64_t offset = link_offset(shard->slots[at].link);
+            if (first <= offset && offset < limit)
+                shard->slots[at].link = LINK_GONE, has_gone = 1;
+        }
+        for (uint32_t left = load_u32(dump + i * sizeof(uint32_t)); left; left--, p += sizeof(key_entry))
+            shard_raise(table, shard, load_u64(p), load_u64(p + 8));
+        if (has_gone)
+            shard_resize(table, shard); /* without memory, the shard just stays as large as it is */
+        pthread_mutex_unlock(&table->lock);
+    }
+    return 0;
+}
+
+static int compare_offsets(const void *a, const void *b)
+{
+    return (*(const int64_t *)a > *(const int64_t *)b) - (*(const int64_t *)a < *(const int64_t *)b);
+}
+
+/* Writes at most `room` of the offsets in the table with first <= offset < limit to `out` in ascending order, and
+ * returns how many. Tombstones are left out unless `tombstones` is set. */
+static size_t keys_offsets(key_table *table, int64_t first, int64_t limit, int tombstones, int64_t *out, size_t room)
+{
+    size_t count = 0;
+    for (int i = 0; i < KEY_SHARDS; i++) {
+        const key_shard *shard = &table->shards[i];
+        pthread_mutex_lock(&table->lock);
+        for (uint32_t at = 0; at < shard->capacity && count < room; at++) {
+            uint64_t link = shard->slots[at].link;
+            if (first <= link_offset(link) && link_offset(link) < limit && (tombstones || !(link & LINK_TOMBSTONE)))
+                out[count++] = link_offset(link);
+        }
+        pthread_mutex_unlock(&table->lock);
+    }
+    qsort(out, count, sizeof *out, compare_offsets);
+    return count;
+}
+
+static void keys_hide(key_table *table, const int64_t *erased, size_t count)
+{
+    pthread_mutex_lock(&table->lock);
+    table->erased = erased;
+    table->erased_count = count;
+    pthread_mutex_unlock(&table->lock);
+}
+
+#endif
