@@ -82,6 +82,13 @@ external:
 
 # Whether servers may (soft) or may not (hard) share a node.
 antiAffinity: soft
+zones:
+  # Whether servers and NATS servers should (soft) or must (hard) be spread evenly over the zones. A volume keeps its pod
+  # in the first zone that it got, so choose hard if all nodes have the label topology.kubernetes.io/zone.
+  spread: soft
+  # From Kubernetes 1.35 on, pods get that label from their node, and the servers take their zone from it. With earlier
+  # versions, set this: an init container then reads the node, for which the chart creates a cluster role.
+  readNode: false
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""

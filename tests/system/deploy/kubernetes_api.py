@@ -8,7 +8,13 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 KINDS = {
-    "v1": {"Secret": "secrets", "Service": "services", "ConfigMap": "configmaps", "Pod": "pods"},
+    "v1": {
+        "Secret": "secrets",
+        "Service": "services",
+        "ConfigMap": "configmaps",
+        "Pod": "pods",
+        "Node": "nodes",
+    },
     "apps/v1": {"StatefulSet": "statefulsets"},
     "policy/v1": {"PodDisruptionBudget": "poddisruptionbudgets"},
     "networking.k8s.io/v1": {"NetworkPolicy": "networkpolicies"},
@@ -45,19 +51,22 @@ def _answers(objects):
     for each in objects:
         meta = each["metadata"]
         name = KINDS[each["apiVersion"]][each["kind"]]
-        path = f"{_root(each['apiVersion'])}/namespaces/{meta['namespace']}/{name}/{meta['name']}"
-        found[path] = each
+        scope = f"/namespaces/{meta['namespace']}" if "namespace" in meta else ""
+        found[f"{_root(each['apiVersion'])}{scope}/{name}/{meta['name']}"] = each
     return found
 
 
 @contextmanager
-def kubernetes_api(*objects):
-    """Run it with these objects. Yields its URL."""
+def kubernetes_api(*objects, tls=None, token=None):
+    """Run it with these objects, and optionally an SSL context and a required token. Yields its URL."""
     answers = _answers(objects)
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             answer = answers.get(self.path.split("?")[0])
+            if token and self.headers["Authorization"] != f"Bearer {token}":
+                self.send_error(401)
+                return
             missing = {
                 "kind": "Status",
                 "apiVersion": "v1",
@@ -76,10 +85,12 @@ def kubernetes_api(*objects):
             pass
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
         try:
-            yield f"http://127.0.0.1:{server.server_port}"
+            yield f"http{'s' if tls else ''}://127.0.0.1:{server.server_port}"
         finally:
             server.shutdown()
             thread.join()

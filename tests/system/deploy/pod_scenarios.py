@@ -38,6 +38,7 @@ def one_three_one_three(cluster):
     cluster.exec(f"{SERVER}-0", "liftbridge", "publish", "--stream", "orders", "first")
     cluster.install(values | {"replicas": 3})
     assert active(cluster) == names(3)
+    assert "\tzone-2\t" in cluster.exec(f"{SERVER}-0", "liftbridge", "cluster", "brokers")
     cluster.exec(f"{SERVER}-0", "liftbridge", "cluster", "replicas", "orders", "3")
     cluster.exec(f"{SERVER}-0", "liftbridge", "cluster", "status", "--wait")
     cluster.exec(f"{SERVER}-0", "liftbridge", "cluster", "replicas", "orders", "1")

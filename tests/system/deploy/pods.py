@@ -414,6 +414,8 @@ class Pod:
             origin = each.get("valueFrom", {})
             if "fieldRef" in origin:
                 own = {"metadata.name": self.name, "metadata.uid": self.directory.name}
+                own["spec.nodeName"] = f"node-{self.number}"
+                own["metadata.labels['topology.kubernetes.io/zone']"] = f"zone-{self.number % 3}"
                 found[each["name"]] = own[origin["fieldRef"]["fieldPath"]]
             elif "secretKeyRef" in origin:
                 secret = self.cluster.secrets[origin["secretKeyRef"]["name"]].path

@@ -4,10 +4,13 @@ import contextlib
 import functools
 import json
 import re
+import ssl
 import subprocess
+import sys
 from base64 import b64encode
 
 import pytest
+import trustme
 import yaml
 from calls import until
 from deploy_tools import DEPLOY, program, run
@@ -22,6 +25,7 @@ from liftbridge.net.nats.embedded import find_nats_server
 
 CHART = DEPLOY / "helm" / "liftbridge"
 KUBERNETES = ("1.25", "1.34")  # the oldest that the chart takes, and a new one
+ZONE_LABEL = "topology.kubernetes.io/zone"
 VALUES = {
     "defaults": {},
     "one server": {"replicas": 1, "nats": {"replicas": 1}, "antiAffinity": "hard"},
@@ -73,7 +77,8 @@ VALUES = {
         "extraEnv": [{"name": "GOMAXPROCS", "value": 1}],
     },
     # `helm upgrade --reuse-values` gives the values of the first versions, which did not know these.
-    "values of an older chart": {"external": None},
+    "values of an older chart": {"external": None, "zones": None},
+    "zones before Kubernetes 1.35": {"zones": {"spread": "hard", "readNode": True}},
     "a part of another chart": {"enabled": True, "global": {"a": 1}},
 }
 
@@ -185,6 +190,7 @@ def test_an_upgrade_keeps_the_secret_of_the_cluster():
 def environment(container, pod, login=None):
     """The environment of a container. `login` has the entries of the secret `nats-login`."""
     found = {"POD_NAME": pod, "LIFTBRIDGE_CLUSTERING_REJOIN": "the id of the pod"}
+    found |= {"LIFTBRIDGE_CLUSTERING_ZONE": "", "LIFTBRIDGE_CLUSTERING_MACHINE": "node-7"}
     for each in container["env"]:
         if "value" in each:
             found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], each["value"])
@@ -193,6 +199,44 @@ def environment(container, pod, login=None):
             known = login if login and secret["name"] == "nats-login" else {}
             found[each["name"]] = known.get(secret["key"], "0123456789abcdef")
     return found
+
+
+@pytest.mark.parametrize(("spread", "otherwise"), [("soft", "ScheduleAnyway"), ("hard", "DoNotSchedule")])
+@pytest.mark.parametrize("name", ["logs-liftbridge", "logs-liftbridge-nats"])
+def test_pods_are_spread_over_zones(name, spread, otherwise):
+    spec = render({"zones": {"spread": spread}})["StatefulSet", name]["spec"]
+    (constraint,) = spec["template"]["spec"]["topologySpreadConstraints"]
+    assert (constraint["topologyKey"], constraint["whenUnsatisfiable"]) == (ZONE_LABEL, otherwise)
+    assert constraint["labelSelector"] == spec["selector"]
+
+
+@pytest.mark.parametrize(
+    ("labels", "token", "error"),
+    [({ZONE_LABEL: "1"}, "right", ""), ({}, "right", "has no label"), ({}, "wrong", "cannot be read")],
+)
+def test_init_container_passes_on_the_zone_of_its_node(tmp_path, labels, token, error):
+    objects = render({"zones": {"readNode": True}})
+    pod = objects["StatefulSet", "logs-liftbridge"]["spec"]["template"]["spec"]
+    (init,), (server,) = pod["initContainers"], pod["containers"]
+    assert "account" not in {each["name"] for each in server["volumeMounts"]}
+    source, target, account = (tmp_path / each[1:] for each in init["args"])
+    for folder in account, target.parent:
+        folder.mkdir(parents=True)
+    source.write_text(objects["ConfigMap", "logs-liftbridge"]["data"]["liftbridge.yaml"])
+    (account / "token").write_text(token)
+    authority, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.cert_pem.write_to_path(account / "ca.crt")
+    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node-7", "labels": labels}}
+    with kubernetes_api(node, tls=tls, token="right") as url:
+        api = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": url.rpartition(":")[2]}
+        command = [sys.executable, *init["command"][1:], source, target, account]
+        variables = api | {"NODE_NAME": "node-7"}
+        done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+    assert done.returncode == bool(error) and error in done.stderr, done.stderr
+    if not error:
+        config = load(str(tmp_path / server["args"][1][1:]), {}, {"LIFTBRIDGE_CLUSTERING_ZONE": ""})
+        assert (config.clustering.zone, config.cursors.stream_partitions) == ("1", 8)
 
 
 def test_the_server_accepts_its_configuration(rendered, tmp_path):

@@ -170,6 +170,17 @@ others. The n-th entries of all ids belong together, so `*` needs an entry besid
 {{- end }}
 {{- end }}
 
+{{/* Keeps the pods with some labels apart, over zones and over nodes. */}}
+{{- define "liftbridge.spreading" -}}
+topologySpreadConstraints:
+  - topologyKey: topology.kubernetes.io/zone
+    maxSkew: 1
+    whenUnsatisfiable: {{ eq ((.values.zones).spread | default "soft") "hard" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+    labelSelector:
+      matchLabels: {{- .labels | nindent 8 }}
+affinity: {{- include "liftbridge.antiAffinity" (dict "mode" .values.antiAffinity "labels" .labels) | nindent 2 }}
+{{- end }}
+
 {{- define "liftbridge.antiAffinity" -}}
 podAntiAffinity:
   {{- if eq .mode "hard" }}

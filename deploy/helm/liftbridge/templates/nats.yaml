@@ -72,7 +72,7 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 60
       {{- with include "liftbridge.scheduling" . | trim }}{{ . | nindent 6 }}{{ end }}
-      affinity: {{- include "liftbridge.antiAffinity" (dict "mode" .Values.antiAffinity "labels" $labels) | nindent 8 }}
+      {{- include "liftbridge.spreading" (dict "values" .Values "labels" $labels) | nindent 6 }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000

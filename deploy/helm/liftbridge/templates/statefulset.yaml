@@ -1,5 +1,6 @@
 {{- $name := include "liftbridge.name" . }}
 {{- $labels := printf "%s\napp.kubernetes.io/component: server" (include "liftbridge.labels" .) }}
+{{- $readNode := (.Values.zones).readNode }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -27,7 +28,7 @@ spec:
       # For the wait, and then for the server to transfer leadership and to send its last acks.
       terminationGracePeriodSeconds: {{ add .Values.waitForReplicasSeconds 60 }}
       {{- with include "liftbridge.scheduling" . | trim }}{{ . | nindent 6 }}{{ end }}
-      affinity: {{- include "liftbridge.antiAffinity" (dict "mode" .Values.antiAffinity "labels" $labels) | nindent 8 }}
+      {{- include "liftbridge.spreading" (dict "values" .Values "labels" $labels) | nindent 6 }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -35,11 +36,33 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      {{- if $readNode }}
+      serviceAccountName: {{ $name }}
+      # Only this container gets the token of the service account.
+      initContainers:
+        - name: zone
+          image: {{ include "liftbridge.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [python, -c, {{ .Files.Get "files/add_zone.py" | toJson }}]
+          args: [/etc/liftbridge/liftbridge.yaml, /tmp/liftbridge.yaml, /etc/liftbridge/account]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: config, mountPath: /etc/liftbridge/liftbridge.yaml, subPath: liftbridge.yaml, readOnly: true}
+            - {name: account, mountPath: /etc/liftbridge/account, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      {{- end }}
       containers:
         - name: liftbridge
           image: {{ include "liftbridge.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [--config, /etc/liftbridge/liftbridge.yaml]
+          args: [--config, {{ if $readNode }}/tmp{{ else }}/etc/liftbridge{{ end }}/liftbridge.yaml]
           ports:
             - {name: grpc, containerPort: 9292}
             - {name: http, containerPort: 9300}
@@ -47,6 +70,11 @@ spec:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: LIFTBRIDGE_CLUSTERING_SERVER_ID, value: $(POD_NAME)}
+            # This is empty, and so ignored, if the pod lacks the label.
+            - name: LIFTBRIDGE_CLUSTERING_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - name: LIFTBRIDGE_CLUSTERING_MACHINE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: LIFTBRIDGE_HOST
               value: $(POD_NAME).{{ $name }}-servers.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
             - {name: LIFTBRIDGE_LISTEN, value: ":9292"}
@@ -128,6 +156,13 @@ spec:
           secret: {secretName: {{ include "liftbridge.clusterSecret" . }}, defaultMode: 0440}
         - name: tmp
           emptyDir: {}
+        {{- if $readNode }}
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+        {{- end }}
         {{- with .Values.tls.existingSecret }}
         - name: tls
           secret: {secretName: {{ . }}, defaultMode: 0440}
