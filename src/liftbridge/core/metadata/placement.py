@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 
 from liftbridge.core.metadata.topology import Topology
 
@@ -45,11 +46,13 @@ def place(
     led = {load.broker: load.leaders for load in brokers}
     assert len(hosted) == len(brokers), "a broker is listed twice"
 
+    # This runs in the event loop for up to 100,000 partitions, and few combinations of brokers occur.
+    suitable = cache(partial(topology.suitable, hosted))
     placements = []
     for _ in range(partitions):
-        replicas: list[str] = []
+        replicas: tuple[str, ...] = ()
         while len(replicas) < replication_factor:
-            replicas.append(topology.best(hosted, replicas, lambda broker: (hosted[broker],)))
+            replicas += (min(suitable(replicas), key=hosted.__getitem__),)
         leader = min(replicas, key=lambda each: (each in topology.unfit, led[each], hosted[each], each))
         for broker in replicas:
             hosted[broker] += 1

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 
 from liftbridge.core.metadata.brokers import RegisteredBroker
 from liftbridge.core.metadata.model import StreamRecord
@@ -42,7 +43,7 @@ def placement_risks(
     if len(zones - {""}) > 1:
         kind, domains, least = "zone", topology.zones, 1
     # A broker that is down may still have the id that its machine had before a reboot.
-    elif len({each.machine for each in members if each.alive}) > 1:
+    elif topology.machines.matters and len({each.machine for each in members if each.alive}) > 1:
         kind, domains, least = "machine", topology.machines, 2
     else:
         return
@@ -63,11 +64,12 @@ def _exposed(
 ) -> dict[str, list[tuple[str, int]]]:
     """Return, by cause, the partitions that cannot spare the `least` or more replicas in one domain."""
     found: dict[str, list[tuple[str, int]]] = {}
+    most_lost = cache(domains.most_lost)
     for stream in streams:
         for partition in stream.partitions:
             replicas = partition.target
             spare = max(0, len(replicas) - stream.guarantees.min_isr)
-            if domains.most_lost(replicas) >= max(least, spare + 1):
+            if most_lost(replicas) >= max(least, spare + 1):
                 cause = f"{kind}_shared" if domains.can_spread(len(replicas), spare) else f"few_{kind}s"
                 found.setdefault(cause if spare else "few_replicas", []).append((stream.name, partition.id))
     return found
@@ -78,6 +80,6 @@ def _remedies(kind: str, members: Iterable[RegisteredBroker]) -> dict[str, str]:
     closed = ", ".join(sorted(each.id for each in members if each.unfit or not each.serves))
     return {
         f"{kind}_shared": rebalance + (f", which cannot move replicas to {closed} now" if closed else ""),
-        f"few_{kind}s": f"lower their minIsr, or add another {kind} and {rebalance}",
-        "few_replicas": "give them more replicas than their minIsr with `liftbridge cluster replicas`",
+        f"few_{kind}s": f"lower minIsr, or add another {kind} and {rebalance}",
+        "few_replicas": "add replicas beyond minIsr with `liftbridge cluster replicas STREAM COUNT`",
     }

@@ -29,7 +29,11 @@ Load: TypeAlias = Callable[[str], tuple[int, ...]]
 
 
 class FailureDomains:
-    """A division of the brokers into groups that fail together. `domains` has the group of each broker."""
+    """A division of the brokers into groups that fail together. `domains` has the group of each broker.
+
+    Attributes:
+        matters: whether some brokers share a group, but not all.
+    """
 
     def __init__(self, domains: Mapping[str, str]) -> None:
         self._domains = domains
@@ -65,13 +69,17 @@ class Topology:
         """Return a sort key that is lowest for the broker that is furthest apart from `others`."""
         return [level.shared(broker, others) for level in self._levels]
 
+    def suitable(self, candidates: Iterable[str], others: Collection[str]) -> list[str]:
+        """Return the candidates that are best apart from their load, sorted by id."""
+        ranks = {
+            each: (each in self.unfit, self.crowding(each, others)) for each in {*candidates} - {*others}
+        }
+        lowest = min(ranks.values(), default=None)
+        return sorted(each for each, rank in ranks.items() if rank == lowest)
+
     def best(self, candidates: Iterable[str], others: Collection[str], load: Load) -> str:
         """Return the candidate that should get a replica beside those on `others`, or "" if there is none."""
-        return min(
-            (each for each in candidates if each not in others),
-            key=lambda each: (each in self.unfit, self.crowding(each, others), load(each), each),
-            default="",
-        )
+        return min(self.suitable(candidates, others), key=load, default="")
 
     def move_apart(
         self, replicas: Sequence[str], candidates: Collection[str], load: Load = lambda _: ()
