@@ -5,7 +5,15 @@ from dataclasses import replace
 import pytest
 from console_support import server_status as server
 
-from liftbridge.client import BrokerState, BrokerStatus, ClusterStatus, Metadata, PartitionStatus, Problem
+from liftbridge.client import (
+    BrokerState,
+    BrokerStatus,
+    ClusterStatus,
+    Metadata,
+    PartitionStatus,
+    PlacementRisk,
+    Problem,
+)
 from liftbridge.client._cluster.upgrades import UpgradeStatus
 from liftbridge.console.findings import findings_of, level_of
 from liftbridge.console.snapshot import ClusterSnapshot
@@ -52,6 +60,13 @@ def test_rule_that_can_never_apply_is_a_note():
     (finding,) = found(servers=servers)
     assert finding.title == f"a and b: {said}"
     assert level_of((finding,)) == "good"
+
+
+@pytest.mark.parametrize(("cause", "level"), [("zone_shared", "warn"), ("few_replicas", "note")])
+def test_partitions_that_would_not_survive_a_zone_are_named(cause, level):
+    (finding,) = found(risks=(PlacementRisk(cause, "1 partition would not", "run `it`", (("orders", 3),)),))
+    assert (finding.level, finding.title, finding.advice) == (level, "1 partition would not", "Run it.")
+    assert finding.partitions == (("orders", 3),)
 
 
 def test_partitions_without_a_leader_come_first():
