@@ -76,7 +76,9 @@ def parser() -> argparse.ArgumentParser:
     remove.add_argument("--wait", action="store_true", help="wait until the server is removed")
     add_client_action(remove, _remove)
 
-    rebalance = actions.add_parser("rebalance", help="spread partitions and leaders evenly")
+    rebalance = actions.add_parser(
+        "rebalance", help="spread partitions and leaders evenly, and replicas over zones"
+    )
     rebalance.add_argument("--dry-run", action="store_true", help="print the plan without changing anything")
     rebalance.add_argument(
         "--end", action="store_true", help="start no further moves; moves in progress continue"
