@@ -184,7 +184,8 @@ static inline void table_step(key_table *table, const compact_record *record, ke
     uint64_t before = record->link == NULL ? LINK_UNKNOWN : load_u64(record->link);
     if (before >= link)
         table_lose(table);
-    slot->link = before == 0 || before >= link ? LINK_GONE : before;
+    /* The previous record may have been erased since the link was written. */
+    slot->link = before >= link || before == 0 || table_meaning(table, before) == 0 ? LINK_GONE : before;
 }
 
 /* Applies a step to the records of a checked batch. Returns NULL, or an error message if the batch is invalid. */

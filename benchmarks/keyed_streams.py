@@ -1,0 +1,235 @@
+"""What the index of a keyed stream costs, each figure beside its counterpart from the same run.
+
+`scale` compares a partition of many keys with one of 100,000: the rates of `latest` and `append`, and the
+memory per key. It compares the restart after `kill -9` with that of an ordinary stream of the same messages,
+and `failover` does so for three servers. `publish` compares pipelined publishing with an ordinary stream, and
+`ingest` plain NATS messages into eight partitions with one. Requests are encoded beforehand, so that the
+servers are the limit. No server waits for the disk.
+
+    python benchmarks/keyed_streams.py [scale] [failover] [publish] [ingest] [--keys 10000000] [--repeat 3]
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import socket
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import anyio
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+
+from forwarding import cpu_seconds, resident_bytes
+from harness import Nats, Server
+
+from liftbridge import client as lc
+from liftbridge.client._connections.connection import open_connection
+from liftbridge.proto import api_pb2
+from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.keys import partition_of_key
+
+CONFIG = {"streams.sync.policy": "never"}
+VALUE = b"." * 100
+FEW_KEYS = 100_000
+MESSAGES = 1_000_000  # in one run of `publish` and `ingest`
+CHUNK = 10_000  # messages that are sent at once
+
+
+def key_of(number: int) -> bytes:
+    return b"%09d" % number
+
+
+def requests(stream: str, count: int) -> Iterator[bytes]:
+    """Yield chunks of framed requests, each message with a key of its own."""
+    request = api_pb2.PublishRequest(stream=stream, key=key_of(0), value=VALUE, ackPolicy=api_pb2.ALL)
+    head, tail = message_frame(request.SerializeToString()).split(key_of(0))
+    for first in range(0, count, CHUNK):
+        yield head + (tail + head).join(map(key_of, range(first, first + CHUNK))) + tail
+
+
+async def publish(server: Server, stream: str, chunks: Iterable[bytes], count: int) -> None:
+    connection = await open_connection(server.address, None, lc.Options())
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(connection.run)
+        await connection.ready()
+        call = await connection.call("PublishAsync")
+
+        async def send() -> None:
+            for chunk in chunks:
+                await call.send(chunk)
+            await call.send(b"", last=True)
+
+        tasks.start_soon(send)
+        while await call.receive_bytes():
+            pass
+        connection.close("done")
+    async with lc.connect(server.address) as client:
+        assert await stored(client, stream, 1) == count
+
+
+async def stored(client: lc.Client, stream: str, partitions: int) -> int:
+    return sum([(await client.partition(stream, each)).high_watermark + 1 for each in range(partitions)])
+
+
+async def fill(server: Server, stream: str, count: int, **settings: object) -> None:
+    async with lc.connect(server.address) as client:
+        await client.create_stream(stream, **settings)
+    await publish(server, stream, requests(stream, count), count)
+
+
+async def rate(server: Server, operation: Callable[[], Awaitable[object]]) -> tuple[float, float]:
+    """Return the operations per second of 16 tasks, and the server's CPU µs for each."""
+    done, began, before = 0, time.perf_counter(), cpu_seconds(server)
+
+    async def repeat() -> None:
+        nonlocal done
+        while time.perf_counter() < began + 2:
+            await operation()
+            done += 1
+
+    async with anyio.create_task_group() as tasks:
+        for _ in range(16):
+            tasks.start_soon(repeat)
+    return done / (time.perf_counter() - began), (cpu_seconds(server) - before) * 1e6 / done
+
+
+async def seconds_to_ack(addresses: list[str], stream: str, failure: Callable[[], object]) -> float:
+    began = time.perf_counter()
+    failure()
+    async with lc.connect(addresses) as client:
+        if stream == "keyed":
+            await client.append(
+                stream, key_of(7), [VALUE], after=(await client.latest(stream, key=key_of(7))).offset
+            )
+        else:
+            await client.publish(stream, VALUE, ack_policy=lc.AckPolicy.ALL)
+    return time.perf_counter() - began
+
+
+async def scale(directory: Path, options: argparse.Namespace) -> None:
+    with Server(directory / "keyed", CONFIG) as keyed, Server(directory / "ordinary", CONFIG) as ordinary:
+        await fill(keyed, "few", FEW_KEYS, keyed=True)
+        await fill(ordinary, "few", FEW_KEYS)
+        await fill(keyed, "keyed", options.keys, keyed=True)
+        await fill(ordinary, "ordinary", options.keys)
+        async with lc.connect(keyed.address) as client:
+            unused = {"few": list(range(FEW_KEYS)), "keyed": random.sample(range(options.keys), FEW_KEYS)}
+            unused["few"].remove(7)
+
+            async def latest(stream: str) -> None:
+                number = random.choice(unused[stream])
+                assert (await client.latest(stream, key=key_of(number))).offset == number
+
+            async def append(stream: str) -> None:
+                number = unused[stream].pop()
+                await client.append(stream, key_of(number), [VALUE], after=number)
+
+            for operation in (latest, append):
+                few, many = [await rate(keyed, partial(operation, stream)) for stream in ("few", "keyed")]
+                print(
+                    f"{operation.__name__}: {few[0] / many[0]:.2f} times as long with {options.keys:,} keys; "
+                    f"{many[0]:,.0f}/s and {many[1]:.0f} µs against {few[0]:,.0f}/s and {few[1]:.0f} µs"
+                )
+        per_key = (resident_bytes(keyed) - resident_bytes(ordinary)) / options.keys
+        print(f"memory: {per_key:.1f} bytes per key more than an ordinary stream")
+        for stream, server in (("keyed", keyed), ("ordinary", ordinary)):
+            began = time.perf_counter()
+            server.kill()
+            server.start()
+            await seconds_to_ack([server.address], stream, lambda: None)
+            print(f"restart of the {stream} stream, to the first ack: {time.perf_counter() - began:.1f} s")
+        per_key = (resident_bytes(keyed) - resident_bytes(ordinary)) / options.keys
+        print(f"memory after the restart: {per_key:.1f} bytes per key")
+
+
+async def failover(directory: Path, options: argparse.Namespace) -> None:
+    for stream in ("keyed", "ordinary"):
+        with ExitStack() as stack:
+            own = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
+            config = CONFIG | {"nats.servers": [stack.enter_context(Nats(own / "nats")).url]}
+            servers = {}
+            for name in ("a", "b", "c"):
+                config |= {"clustering.server.id": name, "clustering.raft.bootstrap.seed": name == "a"}
+                servers[name] = stack.enter_context(Server(own / name, config, embedded=False))
+            await fill(servers["a"], stream, options.keys, replication_factor=3, keyed=stream == "keyed")
+            async with lc.connect(servers["a"].address) as client:
+                leader = servers.pop((await client.partition(stream, 0)).leader)
+            seconds = await seconds_to_ack([each.address for each in servers.values()], stream, leader.kill)
+            print(f"leader of the {stream} stream killed, to the first ack: {seconds:.1f} s")
+
+
+async def compare(
+    what: str, server: Server, runs: dict[str, Callable[[str], Awaitable[None]]], repeat: int
+) -> None:
+    """Run two ways of storing `MESSAGES` in turns, and print the second beside the first."""
+    rates, cpu = {name: [] for name in runs}, dict.fromkeys(runs, 0.0)
+    for name, run in [*runs.items()] * repeat:
+        began, before = time.perf_counter(), cpu_seconds(server)
+        await run(name)
+        rates[name].append(MESSAGES / (time.perf_counter() - began))
+        cpu[name] += (cpu_seconds(server) - before) * 1e9 / MESSAGES / repeat
+        async with lc.connect(server.address) as client:
+            await client.delete_stream(name)
+    first, second = medians = [statistics.median(each) for each in rates.values()]
+    each = (f"{name} {median:,.0f}/s, {cpu[name]:.0f} ns" for name, median in zip(runs, medians, strict=True))
+    print(f"{what}: {'; '.join(each)}: {second / first:.0%}")
+
+
+async def pipelined(directory: Path, options: argparse.Namespace) -> None:
+    chunks = {name: list(requests(name, MESSAGES)) for name in ("ordinary", "keyed")}
+    with Server(directory / "publish", CONFIG) as server:
+
+        async def run(stream: str) -> None:
+            async with lc.connect(server.address) as client:
+                await client.create_stream(stream, keyed=stream == "keyed")
+            await publish(server, stream, chunks[stream], MESSAGES)
+
+        await compare("pipelined", server, dict.fromkeys(chunks, run), options.repeat)
+
+
+async def ingest(directory: Path, options: argparse.Namespace) -> None:
+    subjects = [b"devices.%d" % (each % 1000) for each in range(CHUNK)]
+    chunk = b"".join(b"PUB %s %d\r\n%s\r\n" % (subject, len(VALUE), VALUE) for subject in subjects)
+    with Server(directory / "ingest", CONFIG) as server:
+
+        async def run(stream: str) -> None:
+            partitions, url = {"one": 1, "eight": 8}[stream], urlsplit(server.nats_url)
+            share = statistics.mean(partition_of_key(subject, partitions) == 0 for subject in subjects)
+            async with lc.connect(server.address) as client:
+                await client.create_stream(stream, "devices.*", partitions=partitions, key_from_subject=2)
+                with socket.create_connection((url.hostname, url.port)) as nats:
+                    nats.sendall(b'CONNECT {"verbose":false}\r\n')
+                    for sent in range(CHUNK, MESSAGES + 1, CHUNK):
+                        nats.sendall(chunk)
+                        # Stay within NATS's buffer for a slow subscriber. Partition 0 shows the progress.
+                        while await stored(client, stream, 1) < (sent - 3 * CHUNK) * share:  # noqa: ASYNC110
+                            await anyio.sleep(0.002)
+                    while await stored(client, stream, partitions) < MESSAGES:  # noqa: ASYNC110
+                        await anyio.sleep(0.002)
+
+        await compare("ingest", server, {"one": run, "eight": run}, options.repeat)
+
+
+def main() -> None:
+    parts = {"scale": scale, "failover": failover, "publish": pipelined, "ingest": ingest}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("parts", nargs="*", help=", ".join(parts))
+    parser.add_argument("--keys", type=int, default=10_000_000)
+    parser.add_argument("--repeat", type=int, default=3)
+    options = parser.parse_args()
+    for name in options.parts or parts:
+        with tempfile.TemporaryDirectory() as directory:
+            anyio.run(parts[name], Path(directory), options)
+
+
+if __name__ == "__main__":
+    main()
