@@ -73,6 +73,7 @@ def example(language):
     if not (ROOT / sources).is_dir():
         pytest.skip("examples/ is not here")
     files = [each.relative_to(ROOT) for each in sorted((ROOT / sources).iterdir()) if each.is_file()]
+    files += [each.relative_to(ROOT) for each in (ROOT / sources).glob("liftbridge/consumers.go")]
     files += [Path("proto", "api.proto"), Path("proto", "queue.proto")]
 
     def build(target):

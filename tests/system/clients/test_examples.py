@@ -1,6 +1,7 @@
-"""The programs of examples/, behind one nginx address while a leader is killed."""
+"""The programs of examples/, behind one nginx address while a leader is killed and a member expires."""
 
 import contextlib
+import signal
 import subprocess
 import zlib
 
@@ -8,10 +9,12 @@ import client_builds
 import pytest
 from calls import TIMEOUT, read_all
 from deploy_tools import program
+from harness import freeze
 from ports import free_port
 from proxies import NGINX, documented, fix_ports, running
 from servers import Servers, metadata, until
 
+from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
 PARTITIONS = 3
@@ -29,6 +32,14 @@ class Example:
         self._process.stdin.write("".join(" ".join(each) + "\n" for each in orders))
         self._process.stdin.flush()
 
+    @contextlib.contextmanager
+    def suspended(self):
+        freeze(self._process.pid)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
+
     def items(self, verb):
         """The items of the lines that begin with a word."""
         text = self._output.read_text()
@@ -37,7 +48,12 @@ class Example:
 
     def wait_for(self, orders):
         items = {item for _, _, item in orders}
-        until(lambda: set(self.items("published")) == set(self.items("shipped")) == items)
+        until(
+            lambda: set(self.items("published"))
+            == set(self.items("billed"))
+            == set(self.items("shipped"))
+            == items
+        )
         until(lambda: set(self.items("read")) == {item for _, region, item in orders if region == "eu"})
 
 
@@ -59,7 +75,7 @@ def _cluster(tmp_path_factory):
     """Three servers, and the address of nginx in front of them."""
     program("nginx")
     directory = tmp_path_factory.mktemp("examples")
-    servers = Servers(directory, 3, {"cursors.stream.partitions": 1})
+    servers = Servers(directory, 3, {"cursors.stream.partitions": 1, "groups.consumer.timeout": "3s"})
     fix_ports(servers.all)
     with servers, running(documented(NGINX)[0], free_port(), servers.all, directory / "proxy") as address:
         yield servers, address
@@ -78,15 +94,52 @@ def _command(request):
     )
 
 
-@pytest.mark.timeout(client_builds.BUILD_SECONDS)
-def test_example_loses_nothing_when_a_leader_is_killed(command, cluster, tmp_path):
-    servers, address = cluster
-    stream = command[-1].name.replace(".", "-")
+@pytest.fixture(name="servers")
+def _servers(cluster):
+    servers, _ = cluster
     for server in servers.all:
-        if server.process is None:  # the example before has killed it
+        if server.process is None:  # an earlier test has killed it
             server.start()
     servers.wait_members(3)  # the example's stream needs them all
+    return servers
 
+
+@pytest.mark.timeout(client_builds.BUILD_SECONDS)
+def test_members_share_the_orders_and_rejoin_after_expiring(command, cluster, servers, tmp_path):
+    stream = command[-1].name.replace(".", "-") + "-shared"
+    command, group = [*command, cluster[1], stream], f"{stream}-billing"
+
+    def assigned():
+        """The numbers of partitions of the members."""
+        found = client.cluster.groups().groups.get(group)
+        return sorted(len(each.streams.get(stream, ())) for each in found.members) if found else []
+
+    def billed(orders):
+        return {item for _, _, item in orders} <= {*first.items("billed"), *second.items("billed")}
+
+    with (
+        sync.connect(cluster[1]) as client,
+        started(command, tmp_path / "first") as first,
+        started(command, tmp_path / "second") as second,
+    ):
+        until(lambda: assigned() == [1, 2])
+        with second.suspended():
+            until(lambda: assigned() == [3])
+            first.order(ORDERS[:20])
+            until(lambda: billed(ORDERS[:20]))
+        until(lambda: assigned() == [1, 2])
+        with first.suspended(), second.suspended():
+            until(lambda: assigned() == [])  # the group ends with its last member
+        until(lambda: assigned() == [1, 2])
+        first.order(ORDERS[20:])
+        until(lambda: billed(ORDERS))
+        assert second.items("billed")
+        assert "joining again" in (tmp_path / "second").read_text()
+
+
+@pytest.mark.timeout(client_builds.BUILD_SECONDS)
+def test_example_loses_nothing_when_a_leader_is_killed(command, cluster, servers, tmp_path):
+    address, stream = cluster[1], command[-1].name.replace(".", "-")
     with started([*command, address, stream], tmp_path / "first") as example:
         example.order(ORDERS[:20])
         example.wait_for(ORDERS[:20])
