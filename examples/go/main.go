@@ -1,6 +1,6 @@
 // Publishes each line of standard input, "CUSTOMER REGION ITEM", as an order. Meanwhile it reads the orders of the
-// region "eu" with a cursor, bills all orders as a member of a group, and ships them as a worker of a queue. It runs
-// until it is interrupted.
+// region "eu" with a cursor, bills all orders as a member of a group, and ships them as a worker of a queue. Both
+// number their steps in the customer's history with a conditional append. It runs until it is interrupted.
 //
 //	go generate && go run . ADDRESS STREAM
 package main
@@ -62,6 +62,32 @@ func read(ctx context.Context, client lb.APIClient, stream string, partition int
 	})
 }
 
+// record appends a numbered step to a customer's history, provided that nobody has appended since it was read.
+func record(ctx context.Context, client lb.APIClient, history string, customer []byte, id, step string) error {
+	for {
+		found, err := lb.Call(ctx, client.FetchKey, &lb.FetchKeyRequest{Stream: history, Key: customer, NewestOnly: true})
+		if err != nil {
+			return err
+		}
+		after, number := int64(-1), 0 // -1 means that the customer must have no history
+		for _, newest := range found.Messages {
+			after = newest.Offset
+			fmt.Sscan(string(newest.Value), &number)
+		}
+		_, err = lb.Call(ctx, client.Append, &lb.AppendRequest{
+			Stream: history, Key: customer, Condition: &lb.AppendRequest_After{After: after},
+			Events: []*lb.Event{{ // with its id, a step that is retried or delivered again is stored once
+				Value: fmt.Appendf(nil, "%d %s", number+1, step), Headers: map[string][]byte{"Nats-Msg-Id": []byte(id)}}},
+		})
+		if err == nil {
+			fmt.Println(step)
+		}
+		if !lb.HasReason(err, "KEY_CONFLICT") {
+			return err
+		}
+	}
+}
+
 func create(ctx context.Context, client lb.APIClient, request *lb.CreateStreamRequest) {
 	request.Subject, request.Partitions, request.ReplicationFactor = request.Name, partitions, -1
 	if _, err := lb.Call(ctx, client.CreateStream, request); !lb.HasReason(err, "ALREADY_EXISTS") {
@@ -83,16 +109,18 @@ func main() {
 	check(err)
 	ctx, client, stream := context.Background(), lb.NewAPIClient(conn), os.Args[2]
 	create(ctx, client, &lb.CreateStreamRequest{Name: stream})
+	history := stream + "-history"
+	create(ctx, client, &lb.CreateStreamRequest{Name: history, Keyed: &lb.NullableBool{Value: true}})
 	for partition := range int32(partitions) {
 		go func() { check(read(ctx, client, stream, partition)) }()
 	}
 	bill := func(order *lb.Message) error {
-		fmt.Printf("billed %s\n", order.Value)
-		return nil
+		id := fmt.Sprintf("billed %d/%d", order.Partition, order.Offset)
+		return record(ctx, client, history, order.Key, id, "billed "+string(order.Value))
 	}
 	ship := func(order *lb.Job) error {
-		fmt.Printf("shipped %s\n", order.Value)
-		return nil
+		id := fmt.Sprintf("shipped %d/%d", order.Partition, order.Offset)
+		return record(ctx, client, history, order.Key, id, "shipped "+string(order.Value))
 	}
 	go func() { check(lb.Consume(ctx, conn, stream+"-billing", []string{stream}, bill)) }()
 	go func() { check(lb.Work(ctx, conn, stream, "shipping", ship)) }()

@@ -1,6 +1,6 @@
 // Publishes each line of standard input, "CUSTOMER REGION ITEM", as an order. Meanwhile it reads the orders of the
-// region "eu" with a cursor, bills all orders as a member of a group, and ships them as a worker of a queue. It runs
-// until it is interrupted.
+// region "eu" with a cursor, bills all orders as a member of a group, and ships them as a worker of a queue. Both
+// number their steps in the customer's history with a conditional append. It runs until it is interrupted.
 //
 //     npm ci && npm run build && node dist/orders.js ADDRESS STREAM
 import { randomUUID } from "node:crypto";
@@ -8,12 +8,13 @@ import { createInterface } from "node:readline";
 import { credentials } from "@grpc/grpc-js";
 import { call, consume, hasReason, responses, retry, work } from "./consumers";
 import * as api from "./stubs/api";
-import { QueueClient } from "./stubs/queue";
+import { type Job, QueueClient } from "./stubs/queue";
 
 const PARTITIONS = 3;
 
 const [address, stream] = process.argv.slice(2);
 if (!stream) throw new Error("usage: node dist/orders.js ADDRESS STREAM");
+const history = `${stream}-history`;
 const client = new api.APIClient(address, credentials.createInsecure());
 const queues = new QueueClient(address, credentials.createInsecure());
 
@@ -41,6 +42,25 @@ async function read(partition: number) {
   }
 }
 
+/** Appends a numbered step to a customer's history, provided that nobody has appended since it was read. */
+async function record(verb: string, order: api.Message | Job) {
+  const customer = { stream: history, key: order.key };
+  // With its id, a step that is retried or delivered again is stored once.
+  const headers = { "Nats-Msg-Id": Buffer.from(`${verb} ${order.partition}/${order.offset}`) };
+  for (;;) {
+    const found = await call(client, client.fetchKey, api.FetchKeyRequest.create({ ...customer, newestOnly: true }));
+    const newest = found.messages.at(0);
+    const value = Buffer.from(`${parseInt(`${newest?.value ?? 0}`) + 1} ${verb} ${order.value}`);
+    const after = newest?.offset ?? -1n; // -1 means that the customer must have no history
+    try {
+      await call(client, client.append, api.AppendRequest.create({ ...customer, after, events: [{ value, headers }] }));
+      return console.log(`${verb} ${order.value}`);
+    } catch (error) {
+      if (!hasReason(error, "KEY_CONFLICT")) throw error;
+    }
+  }
+}
+
 async function create(name: string, settings: api.DeepPartial<api.CreateStreamRequest> = {}) {
   const request = api.CreateStreamRequest.create({
     name, subject: name, partitions: PARTITIONS, replicationFactor: -1, ...settings,
@@ -52,9 +72,10 @@ async function create(name: string, settings: api.DeepPartial<api.CreateStreamRe
 
 async function main() {
   await create(stream);
+  await create(history, { keyed: { value: true } });
   for (let partition = 0; partition < PARTITIONS; partition++) void retry(() => read(partition));
-  void consume(client, `${stream}-billing`, [stream], (order) => console.log(`billed ${order.value}`));
-  void work(client, queues, stream, "shipping", (order) => console.log(`shipped ${order.value}`));
+  void consume(client, `${stream}-billing`, [stream], (order) => record("billed", order));
+  void work(client, queues, stream, "shipping", (order) => record("shipped", order));
   for await (const line of createInterface({ input: process.stdin })) {
     const [customer, region, ...item] = line.split(" ");
     if (item.length) await publish(customer, region, item.join(" "));

@@ -160,6 +160,15 @@ def test_example_loses_nothing_when_a_leader_is_killed(command, cluster, servers
             request = api_pb2.FetchCursorRequest(stream=stream, partition=partition, cursorId="eu")
             until(lambda request=request, last=last: api.FetchCursor(request, timeout=TIMEOUT).offset == last)
 
+        steps = [each for number in range(PARTITIONS) for each in read_all(api, f"{stream}-history", number)]
+        for customer in {each[0] for each in ORDERS}:
+            history = [each.value.decode().split(" ", 1) for each in steps if each.key == customer.encode()]
+            items = [item for name, _, item in ORDERS[:-2] if name == customer]
+            assert [int(number) for number, _ in history] == list(range(1, 2 * len(items) + 1))
+            assert {step for _, step in history} == {
+                f"{verb} {item}" for verb in ("billed", "shipped") for item in items
+            }
+
     with started([*command, address, stream], tmp_path / "second") as example:
         example.order(ORDERS[-2:])
         assert until(lambda: example.items("read")) == [ORDERS[-1][2]]  # it continues after its cursors
