@@ -53,6 +53,7 @@ class RestoreOptions:
         until: restore no message that is newer than this time, in ns since the epoch.
         consumers: whether the state of consumers is restored.
         what: the word for the operation in messages to the user.
+        replaces_empty: whether a stream of the same name is replaced if it never had a message.
     """
 
     streams: Sequence[str] = ()
@@ -62,6 +63,7 @@ class RestoreOptions:
     until: int | None = None
     consumers: bool = True
     what: str = "restore"
+    replaces_empty: bool = False
 
 
 @dataclass
@@ -216,7 +218,7 @@ class RestorePlanner:
         existing = (await client.metadata()).streams
         for planned in self.streams.values():
             found = existing.get(planned.name)
-            if found is None or is_unfinished(found):
+            if found is None or is_unfinished(found) or (self.choices.replaces_empty and not planned.parent):
                 continue
             # Deleting a stream keeps its dead-letter stream. If the subjects match, the existing dead-letter
             # stream belongs to the stream that is being restored, and can be kept.

@@ -24,7 +24,7 @@ from liftbridge import client as lc
 from liftbridge.backup.export import Advance
 from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.plan import NextBlock, PlannedStream, RestoreOptions, RestorePlanner
-from liftbridge.backup.reporting import BackupError, BackupReporter
+from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.selection import RestoreMessageFilter
 from liftbridge.broker.stream_state.kinds import PAGE_BYTES, kind_of
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
@@ -192,6 +192,8 @@ class StreamRestorer(RestoreDryRun):
     async def _begin(self) -> None:
         self.streams = {name: each for name, each in self.streams.items() if not each.plan.existing}
         for stream in self.streams.values():
+            if self.plan.choices.replaces_empty and stream.plan.parent is None:
+                await self._delete_empty(stream.name)
             definition = stream.plan.definition
             with several_subjects(definition):
                 replicas = await self._client.cluster.begin_restore(
@@ -205,6 +207,25 @@ class StreamRestorer(RestoreDryRun):
             await self._import_state(
                 stream, [each for each in items if (kind := kind_of(each)) and kind.before_messages]
             )
+
+    async def _delete_empty(self, name: str) -> None:
+        """Delete a stream that never had a message. Raises BackupError for any other."""
+
+        async def is_empty() -> bool:
+            ends = [each.next_offset for each in (await self._client.cluster.contents([name])).values()]
+            return ends == [0] * len((await self._client.stream(name)).partitions)
+
+        if await is_empty():
+            await self._client.set_readonly(name)
+            if await is_empty():
+                return await self._client.delete_stream(name)
+            await self._client.set_readonly(name, readonly=False)
+        raise BackupError(
+            f"stream {name!r} is in use, and restored messages keep their offsets; choose a NEW name. To "
+            f"append them afterwards: liftbridge subscribe NEW --until-end --json | liftbridge publish "
+            f"--stream {name} --input json",
+            BackupFailureKind.EXISTS,
+        )
 
     async def _store(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
         await self._restore_messages(stream, number, messages)

@@ -107,7 +107,7 @@ class LogInspector:
         self.next_offset: int | None = None
         self.stream_id: uuid.UUID | None = None
         self.partition: int | None = None
-        self._first_offset = first_offset
+        self.first_offset = first_offset
         self._read = read
         self._chain = BatchContinuityChecker()
         self._take_identity_from_path()
@@ -140,7 +140,7 @@ class LogInspector:
         if in_place and self._is_incomplete_file(in_place[-1]):
             yield from self._report_incomplete_file(in_place.pop())
         for segment, after in zip(in_place, [*in_place[1:], None], strict=False):
-            if after is None or after.base_offset > self._first_offset:
+            if after is None or after.base_offset > self.first_offset:
                 yield from self._segment(segment, after)
         self.next_offset = self._chain.next_offset
         for segment in misplaced:

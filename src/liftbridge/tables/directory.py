@@ -7,8 +7,6 @@ Invariant: nothing in the data directory is modified or locked, so a server may 
 
 from __future__ import annotations
 
-import shutil
-import tempfile
 import time
 import uuid
 from collections.abc import Container, Generator, Iterator, Mapping
@@ -17,18 +15,14 @@ from pathlib import Path
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.metadata.journal_format import JournalError
-from liftbridge.broker.metadata.journal_recovery import JournalRecoveryReader
+from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.client.values import Gap
-from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.model import StreamRecord
-from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.raft import EntryKind
 from liftbridge.log.errors import LogError
 from liftbridge.native._table import PartitionScanCursor
-from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.tables.partition_files import PartitionSegmentReader
 
 
@@ -104,23 +98,7 @@ def _streams(path: Path) -> Mapping[str, StreamRecord]:
     advice = "name a data directory, or give the name of a directory in its `streams` as the stream argument"
     if not (path / METADATA_DIRECTORY).is_dir():
         raise TableError(f"{path} has no directory `{METADATA_DIRECTORY}`: {advice}")
-    state = ClusterState()
     try:
-        # Recovery writes to the journal to repair crash damage, so run it on a copy.
-        with tempfile.TemporaryDirectory() as copy:
-            for file in (path / METADATA_DIRECTORY).iterdir():
-                with suppress(FileNotFoundError, IsADirectoryError):  # a running server replaces files
-                    shutil.copyfile(file, Path(copy) / file.name)
-            journal = JournalRecoveryReader(Path(copy))
-            journal.run()
-        if journal.snapshot is not None:
-            state.restore(journal.snapshot.state)
-        for entry in journal.entries:
-            if entry.kind is EntryKind.COMMAND:
-                operation = operations.decode(entry.data)
-                with suppress(MetadataError):  # the server rejected this operation too
-                    state.apply(entry.index, operation)
-    except (JournalError, ValueError) as error:
-        reason = str(error).replace(copy, str(path / METADATA_DIRECTORY))
-        raise TableError(f"the metadata in {path} cannot be read: {reason}; {advice}") from error
-    return state.streams
+        return read_stored_state(path)[1].streams
+    except JournalError as error:
+        raise TableError(f"{error}; {advice}") from error

@@ -16,6 +16,7 @@ from liftbridge.log.accept_loss import RepairedSegment, repair
 from liftbridge.log.batch_codec import BatchCodec
 from liftbridge.log.encryption_keys import MasterKeyring, key_of, unwrap
 from liftbridge.log.errors import LogError
+from liftbridge.log.header import KEY_SLOTS
 from liftbridge.log.inspect import InspectionFinding, LogInspector, is_segment_name
 from liftbridge.log.inspection_results import InspectedBatch, InspectedSegment
 from liftbridge.log.layout import HEADER_BLOCK, ParsedLogRecord, parse_records
@@ -79,10 +80,9 @@ def has_server(partition: Path) -> bool:
 
 
 def read_records(
-    partition: Path, offset: int, damaged: Callable[[InspectionFinding], None]
+    inspector: LogInspector, damaged: Callable[[InspectionFinding], None]
 ) -> Iterator[ParsedLogRecord]:
-    """Yield a partition's records from `offset` on, skipping damage and reporting it to `damaged`."""
-    inspector = LogInspector(partition, live=True, first_offset=offset)
+    """Yield the records from the inspector's first offset on, skipping damage and reporting it."""
     codec: BatchCodec | None = None
     for item in inspector.items():
         if isinstance(item, InspectionFinding) and item.damage:
@@ -94,7 +94,22 @@ def read_records(
             if records is None:
                 codec = codec or _segment_codec(inspector, item.path)
                 records = _decrypt_records(item, codec)
-            yield from (record for record in records if record.offset >= offset)
+            yield from (record for record in records if record.offset >= inspector.first_offset)
+
+
+def segment_files(partition: Path) -> list[Path]:
+    """Return the segments of a log, the oldest first."""
+    return sorted(each for each in partition.glob("*.log") if is_segment_name(each.name))
+
+
+def is_encrypted(partition: Path) -> bool:
+    """Whether any segment of a log is encrypted."""
+    return any(map(_has_key, segment_files(partition)))
+
+
+def _has_key(segment: Path) -> bool:
+    with segment.open("rb") as file:
+        return any(file.read(HEADER_BLOCK)[KEY_SLOTS:])
 
 
 def _segment_codec(inspector: LogInspector, segment: Path) -> BatchCodec:

@@ -1,81 +1,171 @@
-"""Publishes the messages in log files to a stream of a running server (`liftbridge log restore`).
+"""Restores a stream from its log files (`liftbridge log restore`), through the import that backups use.
 
-This recovers messages from log files that no cluster has metadata for. Examples are a file-level backup, and
-the leftover directory of a stream that the cluster does not know. The messages are published as new ones, so
-any cluster can receive them. They get new offsets and timestamps, and keep their order, partition, key, value
-and headers. The files are only read.
+The files are turned into the blocks of a backup. If the data directory around them has metadata, those are
+all that a stream consists of (`broker/stream_state`). Otherwise they are the messages, and what these show of
+the stream: its subject, its partitions and its encryption.
 
-An error names the first message that was not stored, so that the restore can continue from there. Up to a
-thousand later messages may already be stored, and will then be duplicated.
+Invariants: the files are only read, and a stream that has messages is never changed.
+
+Tests: tests/cli/logs/test_cli_log_restore.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import islice
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
+import trio
+
 from liftbridge import client as lc
-from liftbridge.admin.errors import CommandError, ExitStatus, explain
-from liftbridge.admin.formatting import plain
-from liftbridge.admin.logs.files import read_records
-from liftbridge.client import Outgoing, PublishFuture
-from liftbridge.log.inspection_results import InspectionFinding
-from liftbridge.log.layout import ParsedLogRecord
-
-# The number of messages to publish before waiting for their acks.
-_MAX_IN_FLIGHT = 1000
-
-
-async def restore_logs(
-    client: lc.Client, partitions: Sequence[Path], stream: str, offset: int, warn: Callable[[str], None]
-) -> int:
-    """Publish each log from `offset` on, creating the stream if needed. Return the number of messages."""
-
-    def on_damage(finding: InspectionFinding) -> None:
-        warn(f"{finding.path}: {finding.text}; the damaged messages are skipped")
-
-    if stream not in (await client.metadata()).streams:
-        # The new stream records the subject on which the first message was received.
-        for partition in partitions:
-            if first := next(read_records(partition, 0, on_damage), None):
-                number = _partition_number(partition)
-                subject = first.subject.decode().removesuffix(f".{number}" if number else "")
-                await client.create_stream(
-                    stream, subject, partitions=max(map(_partition_number, partitions)) + 1
-                )
-                warn(f"stream {plain(stream)} was created and records {plain(subject)}")
-                break
-    stored = 0
-    for partition in partitions:
-        records = read_records(partition, offset, on_damage)
-        while batch := list(islice(records, _MAX_IN_FLIGHT)):
-            async with client.publisher(stream) as publisher:
-                futures = await publisher.send_batch(
-                    [_outgoing(each, _partition_number(partition)) for each in batch]
-                )
-                for record, future in zip(batch, futures, strict=True):
-                    await _wait_for_ack(record, future, partition, stream)
-            stored += len(batch)
-    return stored
+from liftbridge.admin.logs.files import is_encrypted, read_records
+from liftbridge.admin.logs.stored_consumers import StoredConsumerState
+from liftbridge.backup.export import BLOCK_BYTES, is_unfinished
+from liftbridge.backup.plan import RestoreOptions
+from liftbridge.backup.reporting import BackupReporter
+from liftbridge.backup.restore import StreamRestorer
+from liftbridge.broker.datadir.revision import server_id_in
+from liftbridge.broker.metadata.journal import JournalError
+from liftbridge.broker.metadata.stored_state import read_stored_state
+from liftbridge.broker.stream_state.description import definition_of, describe, subjects_of
+from liftbridge.broker.stream_state.messages import stored_form
+from liftbridge.broker.stream_state.state import export_stream, read_page, state_blocks
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord, StreamSettings
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.log.inspect import InspectionFinding, LogInspector
+from liftbridge.proto import api_pb2
+from liftbridge.proto.backup_pb2 import Block, Gap, Stream
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 
 
-async def _wait_for_ack(record: ParsedLogRecord, future: PublishFuture, partition: Path, stream: str) -> None:
-    """Wait until a message is stored. Raises CommandError."""
-    try:
-        await future
-    except lc.LiftbridgeError as error:
-        status, text = explain(error) or (ExitStatus.FAILED, str(error))
-        raise CommandError(
-            f"offset {record.offset} of {partition} was not stored: {text}. Continue with "
-            f"`liftbridge log restore {partition} {stream} --offset {record.offset}`",
-            status,
-        ) from error
+class LogRestorer:
+    """A restore of partition directories of one stream, from `offset` on."""
+
+    def __init__(self, partitions: Sequence[Path], offset: int, reporter: BackupReporter) -> None:
+        self._logs = {int(each.absolute().name): each.absolute() for each in partitions}
+        self._directory = partitions[0].absolute().parent
+        self._data_dir = self._directory.parent.parent
+        self._offset, self._reporter = offset, reporter
+        self._read: Mapping[PartitionKey, int] = {}
+
+    async def run(
+        self, client: lc.Client, choices: RestoreOptions, call_timeout: float | None
+    ) -> StreamRestorer:
+        """Create the stream `choices.name`. Raises CommandError, BackupError and LiftbridgeError."""
+        assert choices.name is not None
+        inferred = self._infer_stream(choices.name)  # this also fails early without the master key
+        metadata, stream = self._find_stream()
+        stream = stream or inferred
+        description, blocks = _description_of(stream, self._logs), list[Block]()
+        others = dict((await client.metadata()).streams)
+        existing = others.pop(choices.name, None)
+        sources = [(stream, self._logs, self._offset)]
+        if (dead := metadata.streams.get(stream.name + DEAD_LETTER_SUFFIX)) is not None:
+            letters = self._directory.with_name(str(dead.stream_id)) / "0"
+            sources.append((dead, {0: letters} if letters.is_dir() else {}, 0))
+            blocks.append(Block(stream=_description_of(dead, sources[-1][1])))
+        consumers = StoredConsumerState(self._data_dir, metadata, self._reporter.note)
+        self._read = consumers.read_offsets(self._note_incomplete(stream))
+        for source, _, _ in sources:
+            page = None
+            while page is None or page.after:
+                page = await read_page(consumers, source, b"" if page is None else page.after)
+                blocks += state_blocks(source.name, page.items)
+        if replaces := existing is not None and not is_unfinished(existing):
+            # The stream was created for this restore, to choose its subjects and settings.
+            definition = definition_of((await export_stream(client, choices.name)).description)
+            definition.partitions = max(definition.partitions, len(stream.partitions))
+            description.definition = definition.SerializeToString()
+        # While it is being restored, a stream would refuse the messages of others that record its subject.
+        is_free = not any(each.subject in subjects_of(description) for each in others.values())
+        subjects = choices.subjects or (subjects_of(description) if is_free or replaces else None)
+        choices = replace(choices, streams=[stream.name], subjects=subjects, replaces_empty=replaces)
+        all_blocks = self._blocks([Block(stream=description), *blocks], sources)
+        restore = StreamRestorer(choices, self._reporter, client, call_timeout)
+        await restore.run(lambda: trio.to_thread.run_sync(next, all_blocks, abandon_on_cancel=True))
+        return restore
+
+    def _find_stream(self) -> tuple[ClusterState, StreamRecord | None]:
+        """Return the metadata of the data directory, and the stream if that knows it."""
+        try:
+            _, metadata = read_stored_state(self._data_dir)
+            if (stream := metadata.stream_by_id(uuid.UUID(self._directory.name))) is not None:
+                return metadata, stream
+        except (FileNotFoundError, ValueError):
+            pass  # the files are not in a data directory
+        except JournalError as error:
+            self._reporter.note(str(error))
+        self._reporter.note(
+            f"no metadata describes {self._directory}, so its settings, cursors, groups and queues are left "
+            "out, and messages that were purged or erased only recently may return"
+        )
+        return ClusterState(), None
+
+    def _note_incomplete(self, stream: StreamRecord) -> list[PartitionKey]:
+        """Report and return the partitions in which the server of these files was not in sync."""
+        server = server_id_in(self._data_dir)
+        given = (each for each in stream.partitions if each.id in self._logs and each.epoch)
+        behind = [each.id for each in given if server and server not in (*each.isr, *each.elr)]
+        for number in behind:
+            self._reporter.note(f"{self._logs[number]} was not in sync, and may lack the newest messages")
+        return [(stream.stream_id, number) for number in behind]
+
+    def _infer_stream(self, name: str) -> StreamRecord:
+        """Return a stream with one replica, on the subject on which the first message was received."""
+        subjects = (
+            record.subject.decode().removesuffix(f".{number}" if number else "")
+            for number, log in self._logs.items()
+            for record in read_records(LogInspector(log, live=True), lambda _: None)
+        )
+        partitions = tuple(PartitionRecord(each, ("",), (), "", 0, 0) for each in range(max(self._logs) + 1))
+        return StreamRecord(name, next(subjects, name), "", uuid.UUID(int=0), 0, StreamSettings(), partitions)
+
+    def _blocks(
+        self, first: Sequence[Block], sources: Sequence[tuple[StreamRecord, Mapping[int, Path], int]]
+    ) -> Iterator[Block]:
+        yield from first
+        gaps = []
+        for stream, logs, offset in sources:
+            for partition in stream.partitions:
+                if partition.id in logs:
+                    yield from self._messages(stream, partition, logs[partition.id], offset)
+            if missing := [each.id for each in stream.partitions if each.id not in logs]:
+                gaps.append(Gap(stream=stream.name, partitions=missing, reason="their files are not here"))
+        yield Block(end={"gaps": gaps})
+
+    def _messages(
+        self, stream: StreamRecord, partition: PartitionRecord, log: Path, offset: int
+    ) -> Iterator[Block]:
+        def on_damage(finding: InspectionFinding) -> None:
+            self._reporter.note(f"{finding.path}: {finding.text}; the damaged messages are skipped")
+
+        inspector = LogInspector(log, live=True, first_offset=max(offset, partition.purged))
+        where, erased = {"stream": stream.name, "partition": partition.id}, set(partition.erasures.offsets)
+        pending, size = list[bytes](), 0
+        for record in read_records(inspector, on_damage):
+            if record.offset in erased:
+                continue
+            message = api_pb2.Message(
+                offset=record.offset,
+                key=record.key,
+                value=record.value,
+                timestamp=record.timestamp,
+                subject=record.subject.decode(errors="replace"),
+                replySubject=record.reply.decode(errors="replace"),
+                headers=dict(record.headers),
+            )
+            pending.append(stored_form(message.SerializeToString()))
+            size += len(pending[-1])
+            if size >= BLOCK_BYTES:
+                yield Block(messages={**where, "messages": pending})
+                pending, size = [], 0
+        yield Block(messages={**where, "messages": pending})
+        read = self._read.get((stream.stream_id, partition.id), 0)
+        end = max(inspector.next_offset or 0, partition.purged, partition.erasures.end, read)
+        yield Block(partition_end={**where, "next_offset": end})
 
 
-def _outgoing(record: ParsedLogRecord, partition: int) -> Outgoing:
-    return Outgoing(record.value or b"", record.key or b"", dict(record.headers), partition)
-
-
-def _partition_number(partition: Path) -> int:
-    return int(partition.absolute().name)
+def _description_of(stream: StreamRecord, logs: Mapping[int, Path]) -> Stream:
+    """Describe a stream. Of the settings that it took from its server, the files show only encryption."""
+    return describe(stream, StreamSettings(encryption=any(map(is_encrypted, logs.values()))))

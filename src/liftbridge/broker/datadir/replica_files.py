@@ -84,7 +84,7 @@ class ReplicaDirectoryManager:
         if taken := _disk_space(directory):
             logger.warning(
                 "%s has %s, maybe the only copy: it is kept, and takes %d KiB. `liftbridge log restore %s "
-                "STREAM` publishes its messages to a stream",
+                "STREAM` copies it to a new stream",
                 directory,
                 what,
                 taken // 1024,

@@ -1,6 +1,7 @@
 """Defines what a stream consists of, and how it is transferred to another stream.
 
-Backups, restores, `liftbridge stream copy` and mirrors all use this definition. A stream consists of:
+Backups, restores, `liftbridge stream copy`, `liftbridge log restore` and mirrors all use this definition. A
+stream consists of:
 
 - its description: subjects, partitions and the settings in effect (`description.py`);
 - its messages, with offsets, timestamps, keys, headers and ids (`messages.py`);

@@ -1,8 +1,8 @@
 """The kinds of state that a stream has besides its messages, and how each is read, rewound and written.
 
 The state of a stream is a set of `State` items (proto/backup.proto). Files, manifests, restores and
-mirrors treat all items alike, and leave the differences between kinds to this module. `read` and `write`
-run in a server.
+mirrors treat all items alike, and leave the differences between kinds to this module. `write`
+runs in a server, and `read` also on the files of one.
 
 Invariants:
 - State is read before the end offsets of the partitions, so it never refers to a message that
@@ -45,24 +45,28 @@ class UnreadableStateError(Exception):
     """The state of the queues cannot be read. An export continues without it and reports the problem."""
 
 
-class ConsumerStateStoreSet(Protocol):
-    """Access to the state of streams in a cluster. Methods raise RpcFailedError and MetadataError."""
+class ConsumerStateSource(Protocol):
+    """Read access to the state of streams. Methods raise RpcFailedError and MetadataError."""
 
     @property
     def metadata(self) -> ClusterState:
-        """This server's copy of the cluster metadata."""
+        """The cluster's metadata."""
 
     async def cursor_page(self, stream: str, partition: int, after: bytes) -> internal_pb2.CursorPage:
         """Return a page of a stream's cursors from one partition of `__cursors`, starting after a key."""
-
-    async def put_cursors(self, stream: StreamRecord, cursor_id: str, offsets: Mapping[int, int]) -> None:
-        """Store the positions of one cursor id, by partition."""
 
     async def queue_names(self, stream: str) -> Sequence[queue_state_pb2.Name]:
         """Return the queues of a stream. Raises UnreadableStateError."""
 
     async def ask_queues(self, request: queue_state_pb2.StoreRequest) -> queue_state_pb2.StoreAnswer:
         """Send a request to the queue state store in `__cursors`."""
+
+
+class ConsumerStateStoreSet(ConsumerStateSource, Protocol):
+    """Read and write access to the state of streams in a cluster."""
+
+    async def put_cursors(self, stream: StreamRecord, cursor_id: str, offsets: Mapping[int, int]) -> None:
+        """Store the positions of one cursor id, by partition."""
 
     async def erase(
         self,
@@ -107,7 +111,7 @@ class StreamStateHandler(ABC):
 
     @abstractmethod
     async def read(
-        self, stores: ConsumerStateStoreSet, stream: StreamRecord, after: bytes
+        self, stores: ConsumerStateSource, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
         """Return one page of items. `after` is the previous page's token, or empty for the first page."""
 
@@ -133,7 +137,7 @@ class CursorStateHandler(StreamStateHandler):
     before_messages = True  # otherwise a group that joins during the restore would start from scratch
 
     async def read(
-        self, stores: ConsumerStateStoreSet, stream: StreamRecord, after: bytes
+        self, stores: ConsumerStateSource, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
         # The page token is a 4-byte partition number of `__cursors`, followed by the last key that was read.
         # Older versions use the same format.
@@ -171,7 +175,7 @@ class QueueStateHandler(StreamStateHandler):
     name = "queue"
 
     async def read(
-        self, stores: ConsumerStateStoreSet, stream: StreamRecord, after: bytes
+        self, stores: ConsumerStateSource, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
         def key(name: queue_state_pb2.Name) -> bytes:
             return name.partition.to_bytes(4, "big") + name.group.encode()
@@ -212,7 +216,7 @@ class QueueStateHandler(StreamStateHandler):
             await stores.ask_queues(transfer.copy_request(fence, item.queue, _dead_stream_id(stores, stream)))
 
 
-def _dead_stream_id(stores: ConsumerStateStoreSet, stream: StreamRecord) -> bytes:
+def _dead_stream_id(stores: ConsumerStateSource, stream: StreamRecord) -> bytes:
     dead = stores.metadata.streams.get(stream.name + DEAD_LETTER_SUFFIX)
     return b"" if dead is None else dead.stream_id.bytes
 
@@ -229,7 +233,7 @@ class ErasureStateHandler(StreamStateHandler):
     of_consumers = False
 
     async def read(
-        self, stores: ConsumerStateStoreSet, stream: StreamRecord, after: bytes
+        self, stores: ConsumerStateSource, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
         items, size = list[State](), 0
         for partition in stream.partitions[int(after or 0) :]:

@@ -22,6 +22,7 @@ from liftbridge import client as lc
 from liftbridge.broker.stream_state.kinds import (
     KINDS,
     PAGE_BYTES,
+    ConsumerStateSource,
     ConsumerStateStoreSet,
     StreamStateExportPage,
     StreamStateHandler,
@@ -66,9 +67,7 @@ class ExportedStream:
 # -- in a server -----------------------------------------------------------------------------------------
 
 
-async def read_page(
-    stores: ConsumerStateStoreSet, stream: StreamRecord, after: bytes
-) -> StreamStateExportPage:
+async def read_page(stores: ConsumerStateSource, stream: StreamRecord, after: bytes) -> StreamStateExportPage:
     """Return a page of items of all kinds. The first byte of the token `after` is an index into `KINDS`."""
     kinds, items, size, problem = list(KINDS.values()), list[State](), 0, ""
     position, after = (after[0], after[1:]) if after else (0, b"")

@@ -38,6 +38,11 @@ class CommandParser(argparse.ArgumentParser):
         formatter = options.get("formatter_class", argparse.HelpFormatter)
         options["formatter_class"] = partial(formatter, width=_help_width())
         super().__init__(*args, **options)
+        self._abbreviated: list[str] = []
+
+    def freeze_abbreviations(self) -> None:
+        """Accept abbreviations only of the flags added so far, so that later flags make none ambiguous."""
+        self._abbreviated, self.allow_abbrev = list(self._option_string_actions), False
 
     def add_subparsers(self, **options: Any) -> Any:
         """Add subcommands, with the aliases in `SHORT_ACTIONS`."""
@@ -63,7 +68,7 @@ class CommandParser(argparse.ArgumentParser):
         flags: list[str] = []
         others: list[str] = []
         words = iter(given)
-        for word in words:
+        for word in map(self._expanded, words):
             if word == "--":
                 others += words
             elif not self._is_flag(word):
@@ -77,6 +82,11 @@ class CommandParser(argparse.ArgumentParser):
                 else:
                     flags += [word] if value is None else [word, value]
         return [*flags, "--", *others] if others else flags
+
+    def _expanded(self, token: str) -> str:
+        name = token.partition("=")[0]
+        matches = [flag for flag in self._abbreviated if name.startswith("--") and flag.startswith(name)]
+        return token.replace(name, matches[0], 1) if len(matches) == 1 else token
 
     def _is_flag(self, token: str) -> bool:
         """Return whether `token` is a known flag. Exits with a usage error if it is an unknown flag."""

@@ -18,10 +18,11 @@ from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.logs import LOG_DIRECTORIES
 from liftbridge.admin.values import MAX_OFFSET, check_text
-from liftbridge.cli.common.output import CommandOutput, note
+from liftbridge.cli.common.output import CommandOutput, TerminalReporter, note
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import add_connection, add_connection_settings, add_json, completes, run
 from liftbridge.cli.logs import INTACT, UNUSABLE
+from liftbridge.cli.transfer.restore import add_overrides, restore_choices
 
 _VERIFY_HELP = """Check every file of the logs under DIR. For each problem, report its location, the affected
 offsets, its meaning and the next step. Nothing is modified, and a server may be running."""
@@ -40,16 +41,17 @@ _REPAIR_EXITS = """exit status:
   1  damage was found, and --accept-loss was not given
   2  the command line is invalid, a server is running, or a log could not be repaired
 """
-_RESTORE_HELP = """Publish all messages in the logs under DIR to STREAM, each to its original partition. The
-stream is created if it does not exist, and the files are not modified. Encrypted messages need
-LIFTBRIDGE_ENCRYPTION_KEY."""
+_RESTORE_HELP = """Create STREAM from the logs under DIR, with the same offsets and timestamps. If their data
+directory has its metadata, the settings, cursors, groups, queues and dead letters are restored too. STREAM
+may exist if it never had a message. The files are not modified. Encrypted messages need
+LIFTBRIDGE_ENCRYPTION_KEY, and stay encrypted."""
 
 
 def parser() -> argparse.ArgumentParser:
     # Version 0.1 accepted abbreviated flags for this command, so they must keep working.
     top = CommandParser(
         prog="liftbridge log",
-        description="Verify, dump and repair log files, or republish their messages.",
+        description="Verify, dump and repair log files, or restore a stream from them.",
         allow_abbrev=True,
     )
     actions = top.add_subparsers(metavar="verify | dump | repair | restore", required=True)
@@ -83,14 +85,12 @@ def parser() -> argparse.ArgumentParser:
     )
     restore = actions.add_parser(
         "restore",
-        help="publish the messages in log files to a stream",
+        help="restore a stream from its log files",
         description=_RESTORE_HELP,
         allow_abbrev=True,
     )
     completes(restore.add_argument("directory", metavar="DIR", type=Path, help=LOG_DIRECTORIES), "file")
-    restore.add_argument(
-        "stream", metavar="STREAM", type=argument(check_text), help="the stream to publish to"
-    )
+    restore.add_argument("stream", metavar="STREAM", type=argument(check_text), help="the stream to create")
     restore.add_argument(
         "--offset",
         type=integer(0, MAX_OFFSET),
@@ -99,6 +99,8 @@ def parser() -> argparse.ArgumentParser:
         help="start at this offset in each partition",
     )
     add_connection(restore)
+    restore.freeze_abbreviations()
+    add_overrides(restore, "the original's, or STREAM if another stream records that")
     restore.set_defaults(run=partial(_run, "restore"))
     return top
 
@@ -151,13 +153,18 @@ def _run(action: str, options: argparse.Namespace) -> int:
 
 
 def _restore(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
-    from liftbridge.admin.logs.restore import restore_logs
+    from liftbridge.admin.logs.restore import LogRestorer
 
     async def restore(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
         if len({path.absolute().parent for path in partitions}) > 1:
             text = f"{options.directory} has several streams; name the directory of one of them"
             raise CommandError(text, ExitStatus.USAGE)
-        total = await restore_logs(client, partitions, options.stream, options.offset, note)
+        restorer = LogRestorer(partitions, options.offset, TerminalReporter())
+        choices = restore_choices(options, name=options.stream, what="copy")
+        restored = await restorer.run(client, choices, options.timeout)
+        (stream, *_) = restored.streams.values()
+        total = sum(each.messages for each in stream.partitions.values())
+        note(f"stream {stream.name} was created and records {', '.join(stream.plan.subjects)}")
         output.result(
             f"{total} messages of {options.directory} are in stream {plain(options.stream)}",
             {"stream": options.stream, "messages": total},

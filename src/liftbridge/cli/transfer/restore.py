@@ -10,7 +10,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from liftbridge.admin.backup_files import open_backup_file
 from liftbridge.admin.deferred import backup_pb2, lc, trio
@@ -56,17 +56,6 @@ def parser() -> argparse.ArgumentParser:
         help="restore under this name, which also becomes the stream's NATS subject",
     )
     top.add_argument(
-        "--subject",
-        action="extend",
-        type=argument(subject_list),
-        metavar="SUBJECT",
-        help="record this NATS subject; may be repeated (default: as in the backup, or the name given with "
-        "--as)",
-    )
-    top.add_argument(
-        "--without-positions", action="store_true", help="do not restore cursors, groups and work queues"
-    )
-    top.add_argument(
         "--until",
         type=argument(_nanoseconds),
         metavar="TIME",
@@ -80,14 +69,25 @@ def parser() -> argparse.ArgumentParser:
         action="store_true",
         help="verify the backup and show its contents without restoring it; no server is needed",
     )
-    add_settings(
-        top,
-        text="Settings that are not given keep the values that were in effect at the time of the backup.",
-        create=True,
-    )
+    add_overrides(top, "as in the backup, or the name given with --as")
     add_connection(top)
     top.set_defaults(run=_run)
     return top
+
+
+def add_overrides(parser: argparse.ArgumentParser, default_subject: str) -> None:
+    """Add the flags that make a restored stream differ from its original."""
+    parser.add_argument(
+        "--subject",
+        action="extend",
+        type=argument(subject_list),
+        metavar="SUBJECT",
+        help=f"record this NATS subject; may be repeated (default: {default_subject})",
+    )
+    parser.add_argument(
+        "--without-positions", action="store_true", help="do not restore cursors, groups and work queues"
+    )
+    add_settings(parser, text="Settings that are not given keep the values of the original.", create=True)
 
 
 def _nanoseconds(text: str) -> int:
@@ -147,12 +147,17 @@ def _stored_blocks(options: argparse.Namespace) -> Iterator[Iterator[backup_pb2.
         yield reader.blocks(options.stream, options.until)
 
 
-def _choices(options: argparse.Namespace) -> RestoreOptions:
+def restore_choices(options: argparse.Namespace, **others: Any) -> RestoreOptions:
+    """Return the options of a restore, from the flags of `add_overrides` and further attributes."""
     from liftbridge.backup.plan import RestoreOptions
     from liftbridge.broker.stream_state.state import stream_settings
 
     settings, consumers = stream_settings(vars(options)), not options.without_positions
-    return RestoreOptions(options.stream, options.name, options.subject, settings, options.until, consumers)
+    return RestoreOptions(subjects=options.subject, settings=settings, consumers=consumers, **others)
+
+
+def _choices(options: argparse.Namespace) -> RestoreOptions:
+    return restore_choices(options, streams=options.stream, name=options.name, until=options.until)
 
 
 async def _dry_run(options: argparse.Namespace, output: CommandOutput) -> None:
