@@ -32,6 +32,7 @@ COMMANDS = {
     "token": ("access.token", "create, list and revoke client tokens; no server is needed"),
     "nats-permissions": ("access.nats_permissions", "print the users and permissions that NATS needs"),
     "import": ("transfer.importing", "import the data of the original Liftbridge server"),
+    "recover": ("servers.recover", "make a cluster of one from a surviving data directory"),
     "log": ("logs.log", "verify, dump and repair log files; no server is needed"),
     "sim": ("servers.sim", "run the consensus core under simulated faults; no server is needed"),
     "cheat": ("shell.cheat", "print examples of the most common commands"),

@@ -29,7 +29,7 @@ from liftbridge.broker.datadir.identity import (
 )
 from liftbridge.broker.internal_streams.activity import POSITION_FILE
 from liftbridge.broker.internal_streams.creation import ACTIVITY_SETTINGS, CURSORS_SETTINGS
-from liftbridge.broker.metadata.journal import MetadataJournal
+from liftbridge.broker.metadata.initial_journal import create_journal_from
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
@@ -43,14 +43,6 @@ from liftbridge.core.metadata.operations import (
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
-from liftbridge.core.raft import (
-    EntryKind,
-    RaftLogEntry,
-    RaftMembership,
-    RaftStateSnapshot,
-    SnapshotMeta,
-    encode_members,
-)
 from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.streams import GoServerStreamCatalog
 from liftbridge.proto import original_pb2 as original
@@ -163,16 +155,7 @@ def write_metadata(data: DataDirectory, state: ClusterState, cluster_id: uuid.UU
     Raises JournalError, DataDirectoryError or OSError.
     """
     directory = data.path / METADATA_DIRECTORY
-    members = RaftMembership(voters=frozenset({node_id}))
-    first = RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(members))
-    journal = MetadataJournal.create(directory, cluster_id, node_id, entries=[first])
-    try:
-        if state.applied_index:
-            journal.install(
-                RaftStateSnapshot(SnapshotMeta(state.applied_index, 1, members), state.snapshot())
-            )
-    finally:
-        journal.close()
+    create_journal_from(directory, state, cluster_id, node_id)
     # The imported operations exist only in the snapshot. Mark them as already published to the activity
     # stream.
     replace_file(directory / POSITION_FILE, b"%d\n" % state.applied_index)

@@ -639,7 +639,7 @@ class PartitionState(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class StreamState(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -654,6 +654,7 @@ class StreamState(_message.Message):
     GUARANTEES_FIELD_NUMBER: _ClassVar[int]
     AFTER_DELETION_FIELD_NUMBER: _ClassVar[int]
     MORE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    WANTED_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     group: str
@@ -668,7 +669,8 @@ class StreamState(_message.Message):
     guarantees: Guarantees
     after_deletion: int
     more_subjects: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
+    wanted_replicas: int
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ..., wanted_replicas: _Optional[int] = ...) -> None: ...
 
 class Mirror(_message.Message):
     __slots__ = ("source", "stream", "creation_ns", "stopped", "checks", "followed")

@@ -64,7 +64,7 @@ def test_a_directory_without_revision_is_older_than_any(directory):
 def test_new_directory_starts_above_all_known_revisions(directory):
     revisions = DataDirRevisionStore(directory, "a")
     revisions.compare(77 << 20)
-    revisions.begin_anew(now_ms=0)
+    revisions.skip_past(now_ms=0)
     revisions.rise()
     revisions.compare(78 << 20)
     assert not revisions.newer

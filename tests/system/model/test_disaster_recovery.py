@@ -20,7 +20,7 @@ from starter import AVAILABLE
 PAGE = (Path(__file__).parents[3] / "docs" / "operations" / "disaster-recovery.md").read_text(
     encoding="utf-8"
 )
-WAYS = ("From a mirror", "From S3")
+WAYS = ("From a mirror", "From S3", "From one server")
 RESULT = re.compile(
     r"(?m)^(bill|ship): (\d+) skipped, (\d+) repeated after the point, (\d+) of (\d+) before it$"
 )
@@ -37,10 +37,10 @@ kill() {
 
 
 def script_of(way):
-    """The commands of the page, without the section of the other way."""
-    (other,) = set(WAYS) - {way}
-    text, sections = re.subn(rf"(?s)\n## {other}\n.*?(?=\n## )", "", PAGE)
-    assert sections == 1
+    """The commands of the page, without the sections of the other ways."""
+    others = "|".join(set(WAYS) - {way})
+    text, sections = re.subn(rf"(?s)\n## ({others})\n.*?(?=\n## )", "", PAGE)
+    assert sections == len(WAYS) - 1
     blocks = "".join(re.findall(r"(?ms)^```console\n(.*?)^```", text))
     script = "\n".join(re.findall(r"(?m)^[$>] (.*)", blocks)).replace("acme-backups", BUCKET)
     return script.replace("9301", "$first_port").replace("9302", "$second_port")
@@ -70,10 +70,20 @@ def forked_programs(folder):
             process.wait()
 
 
+def three_ports():
+    """Return the first of three consecutive free ports."""
+    while True:
+        first = free_port()
+        with contextlib.suppress(AssertionError):
+            free_port(range(first + 1, first + 2))
+            free_port(range(first + 2, first + 3))
+            return first
+
+
 def run_session(script, folder, variables, directory):
     """Run a script with the programs of `directory`. Returns what they print, and leaves nothing running."""
     for port in ("$first_port", "$second_port"):
-        script = script.replace(port, str(free_port()))
+        script = script.replace(port, str(three_ports()))
     path = os.pathsep.join([directory, os.environ["PATH"]])
     output = folder / "session.out"
     with output.open("w") as file:
@@ -123,3 +133,6 @@ def test_application_continues_after_the_loss_of_its_cluster(tmp_path, monkeypat
     letters = [int(line) for line in printed.splitlines() if line.isdigit()]
     assert set(range(7, 2 * ORDERS, 20)) <= set(letters)
     assert {letters.count(order) for order in range(7, ORDERS - 20, 20)} == {1}
+    segments = list(tmp_path.glob("standby/**/streams/*/*/*.log"))
+    assert segments
+    assert not any(b"Nats-Msg-Id" in each.read_bytes() for each in segments), "the stream is encrypted"

@@ -4,6 +4,7 @@
 - `bootstrap.py` decides whether a new server creates a cluster or joins one.
 - `discovery.py` finds the other servers through NATS. `duplicate_ids.py` refuses a second server with the
   same id.
+- `former_members.py` stops the servers of a cluster that `liftbridge recover` has replaced.
 - `registration.py` writes this server's record to the metadata.
 - `sessions.py` exchanges heartbeats with the controller, which fences brokers that are silent.
 - `membership.py` decides which brokers are Raft voters.

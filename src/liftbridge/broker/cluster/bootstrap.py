@@ -35,6 +35,7 @@ from liftbridge.broker.metadata.initial_journal import (
     JoinClusterDecision,
     NewClusterDecision,
 )
+from liftbridge.core.metadata.recovery import replaces
 
 # How long a new server looks for a cluster that it can join before it reports that the only cluster it has
 # found uses a different secret.
@@ -46,7 +47,7 @@ _LOOKING = "looking for an existing cluster"
 
 
 class MembershipRefusedError(BootstrapError):
-    """The cluster does not accept this former member: it was removed, or its version is too old."""
+    """The cluster does not accept this former member: it was removed or replaced, or is too old."""
 
 
 @dataclass(frozen=True)
@@ -90,6 +91,8 @@ def decide(
     for server_id, announcement in announced.items():
         if announcement.cluster_id is not None:
             clusters.setdefault(announcement.cluster_id, []).append(server_id)
+    # Former members of a recovered cluster may have announced themselves before they were stopped.
+    clusters = {old: ids for old, ids in clusters.items() if not any(replaces(new, old) for new in clusters)}
     if len(clusters) > 1:
         listed = "; ".join(
             f"{cluster_id} with {', '.join(sorted(servers))}" for cluster_id, servers in clusters.items()

@@ -27,6 +27,7 @@ from liftbridge.broker.cluster.bootstrap import (
 )
 from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, ServerAnnouncement, ServerDiscovery
 from liftbridge.broker.cluster.duplicate_ids import DuplicateIdDetector, DuplicateIdError, duplicate_text
+from liftbridge.broker.cluster.former_members import FormerMemberGuard
 from liftbridge.broker.cluster.known_servers import ServerAddressBook
 from liftbridge.broker.cluster.membership import (
     MEMBERSHIP_POLL_INTERVAL,
@@ -55,7 +56,6 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.boot_marker import boot_id
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
-from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.broker.metadata.controller import ControllerStartError, MetadataController
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER
 from liftbridge.broker.metadata.initial_journal import (
@@ -75,6 +75,7 @@ from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, 
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionKey, StreamRecord, StreamSettings
+from liftbridge.core.metadata.recovery import recoveries_of, replaces
 from liftbridge.core.raft import RaftMessageBase, RaftNodeOptions
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.net.nats.connection import NatsPermissionError
@@ -122,7 +123,6 @@ class ClusterMembershipManager:
         connections = services[ConnectionService]
         self._addresses = connections.addresses
         self._incarnation = uuid.uuid4()
-        self._revisions = DataDirRevisionStore(data.path, data.server_id)
         self._rejoining = RejoinState(data, config.clustering.rejoin or "")
         self.refill = ""
         self.internal_factors = replication_factors(config)
@@ -138,6 +138,8 @@ class ClusterMembershipManager:
         namespace = config.clustering.namespace
         self._discovery = ServerDiscovery(connection, namespace, self._announcement, secret)
         self._known = ServerAddressBook(data, self._discovery)
+        self._former = FormerMemberGuard(data, self._discovery, lambda *where: self.peers.identity_at(*where))
+        self._revisions = self._former.revisions
         self._duplicates = DuplicateIdDetector(
             connection,
             namespace,
@@ -146,6 +148,7 @@ class ClusterMembershipManager:
             connections.addresses.servers[0],
             secret,
             self._incarnation_at,
+            lambda: recoveries_of(data.cluster_id) > 0,
         )
         self._asked = 0.0  # when the initial discovery request was sent
         self.requests = RequestRouter(
@@ -221,13 +224,19 @@ class ClusterMembershipManager:
                 "any server that reaches NATS and this port can join this cluster: set clustering.secret, "
                 "also for a single server"
             )
+        await self._former.refuse_if_dismissed()
         await self._duplicates.claim()
         await trio.to_thread.run_sync(finish_replacement, self._data)
         if MetadataJournal.exists(self._data.path / METADATA_DIRECTORY):
             if await trio.to_thread.run_sync(self._rejoining.begin_anew):
-                self._revisions.begin_anew(time.time_ns() // 10**6)
+                self._revisions.begin_anew()
             await self._start_discovery()
-            await replace_old_copy(self._data, self._revisions, self._discovery, self._identify, self._search)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._former.wait_dismissal)
+                await replace_old_copy(
+                    self._data, self._revisions, self._discovery, self._identify, self._search
+                )
+                nursery.cancel_scope.cancel()
         elif clustering.raft_bootstrap_seed:
             async with self._presence() as presence:
                 self._seeding = SeedElectionRunner(self._data.server_id, presence, self._discovery)
@@ -256,7 +265,7 @@ class ClusterMembershipManager:
                 raise
             self._fresh = True
             self._controller = await self._start_controller()
-        self._known.state = self._controller.state
+        self._known.state = self._former.state = self._controller.state
         self.refill = await trio.to_thread.run_sync(expected_refill, self._data)
         await self._exchange.renew()
         self._inventory = await trio.to_thread.run_sync(self._take_inventory)
@@ -292,7 +301,7 @@ class ClusterMembershipManager:
             peers=self._config.clustering.raft_bootstrap_peers,
         )
         await trio.to_thread.run_sync(create_initial_journal, self._data, decision)
-        self._revisions.begin_anew(time.time_ns() // 10**6)
+        self._revisions.begin_anew()
         self._fresh = True
 
     async def _start_controller(self) -> MetadataController:
@@ -350,6 +359,7 @@ class ClusterMembershipManager:
         await self._refuse_duplicate()
         if not self._fresh:
             await self._refuse_second_cluster()
+            await self._former.check_start()
         ended = (
             ShutdownKind.LOST if self.refill else ShutdownKind.UNCLEAN if power_lost else ShutdownKind.CLEAN
         )
@@ -401,7 +411,7 @@ class ClusterMembershipManager:
                 self._exchange.run, lambda: (roles.stored(), raft.core.term, raft.core.log.persisted)
             )
             nursery.start_soon(self._note_refill)
-            for role in (self._duplicates, registration, sessions, membership, moving):
+            for role in (self._duplicates, self._former, registration, sessions, membership, moving):
                 nursery.start_soon(role.run)
 
     async def _refuse_duplicate(self) -> None:
@@ -434,11 +444,17 @@ class ClusterMembershipManager:
                 await discovery.wait_for_announcement()
             return
         for each in foreign(discovery.announced.values()):
-            raise self._other_cluster(each)
+            if self._is_unrelated(each.cluster_id):
+                raise self._other_cluster(each)
         for each in foreign(discovery.strangers.values()):
             # Any NATS client can forge an announcement, so verify it by connecting to the address.
             if await self.peers.claimed_cluster(each.server_id, each.addresses) == each.cluster_id:
                 raise self._other_cluster(each)
+
+    def _is_unrelated(self, other: uuid.UUID | None) -> bool:
+        """Whether `other` is another cluster, and no recovery links the two (`former_members.py`)."""
+        own = self._data.cluster_id
+        return other not in (None, own) and not replaces(own, other) and not replaces(other, own)
 
     def _other_cluster(self, other: ServerAnnouncement) -> BootstrapError:
         return BootstrapError(
@@ -551,7 +567,7 @@ class ClusterMembershipManager:
         if controller is None or registration is None:
             return ""
         if self._revisions.newer:
-            return (
+            return self._former.dismissal or (
                 f"another server knows a newer revision of {self._data.path}, so this directory is an "
                 "outdated copy. Restart this server, and it will copy the current data from the other "
                 "servers"
@@ -580,6 +596,7 @@ class ClusterMembershipManager:
         await _poll_until(lambda: bool(self.removal))
         with trio.move_on_after(REMOVAL_NOTICE_SECONDS):
             await _poll_until(lambda: bool(self._revisions.newer) or self._is_removed(controller))
+        await self._former.remember_dismissal()
         if self._is_removed(controller):
             await self._remember(self._rejoining.note_removal)
         return self.removal
@@ -613,7 +630,7 @@ class ClusterMembershipManager:
                 continue
             for each in tuple(announced):
                 other = await self.peers.cluster_of(each.server_id)
-                if other not in (None, own):
+                if self._is_unrelated(other):
                     raise self._other_cluster(replace(each, cluster_id=other))
 
     # -- shutdown
@@ -715,7 +732,9 @@ class ClusterMembershipManager:
 
     async def _incarnation_at(self, server_id: str, address: Address) -> uuid.UUID | None:
         found = await self.peers.identity_at(server_id, [address])
-        return None if found is None else found.incarnation
+        return (
+            None if found is None or replaces(self._data.cluster_id, found.cluster_id) else found.incarnation
+        )
 
     def _deliver(self, message: RaftMessageBase) -> None:
         if self._controller is not None and not self._revisions.newer:

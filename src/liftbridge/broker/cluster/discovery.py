@@ -27,6 +27,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.datadir.identity import DataDirectoryError, check_server_id
+from liftbridge.core.metadata.recovery import replaces
 from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.nats.presence import SubscriberPresenceProbe
@@ -168,6 +169,8 @@ class ServerDiscovery:
         unheard: whether `announce_and_check_alone` has found that no other server of any version is running.
         duplicate: the announcement of a server of an earlier version with the same id, or None. Later
             versions detect each other (`duplicate_ids.py`).
+        former: the announcements of former members of this recovered cluster, by id, until they are taken.
+            In `announced`, that of a new server with the same id may replace them.
     """
 
     def __init__(
@@ -181,6 +184,7 @@ class ServerDiscovery:
         self.ignored = 0
         self.nobody = self.unheard = False
         self.duplicate: ServerAnnouncement | None = None
+        self.former: dict[str, ServerAnnouncement] = {}
         self._connection = connection
         self._subject = f"{namespace}.servers"
         self._request_subject = f"{namespace}.servers.ask"
@@ -290,6 +294,8 @@ class ServerDiscovery:
             self._ignore(AnnouncementError(f"more than {MAX_SERVERS} servers announce themselves"))
             return
         self._heard[server_id] = trio.current_time()
+        if replaces(self._own().cluster_id, announcement.cluster_id):
+            self.former[server_id] = announcement
         if self._announced.get(server_id) == announcement:
             return
         self._announced[server_id] = announcement
@@ -306,7 +312,12 @@ class ServerDiscovery:
     def _warn_foreign(self, other: ServerAnnouncement) -> None:
         """Warn about a server of another cluster in the namespace."""
         own = self._own().cluster_id
-        if own is not None and other.cluster_id not in (None, own) and not other.seeds:
+        if replaces(own, other.cluster_id):
+            self._warn(
+                f"server {other.server_id} at {other.host}:{other.port} is a former member of this recovered "
+                "cluster. Stop it, and start it with an empty data directory"
+            )
+        elif own is not None and other.cluster_id not in (None, own) and not other.seeds:
             self._warn(
                 f"server {other.server_id} at {other.host}:{other.port} belongs to cluster "
                 f"{other.cluster_id} and this one to {own}. If both should be in the same cluster, one of "

@@ -14,7 +14,8 @@ listens on a subject that contains its id.
   lower incarnation id compares the uptimes, and the other accepts its decision.
 
 With a cluster secret, only messages with a valid HMAC are trusted. Without a secret, any NATS client could
-forge them, so a running server then stops only if the other one responds at the address that it gives.
+forge them, so a running server then stops only if the other one responds at the address that it gives. The
+same holds in a recovered cluster, where the other one may be a former member, which has to stop instead.
 
 Invariant: a running server never stops because another one starts.
 """
@@ -65,6 +66,7 @@ class DuplicateIdDetector:
             servers.
         secret: the cluster secret, or empty.
         who_is: verifies a duplicate by connecting to it.
+        is_recovered: returns whether this server's cluster may have former members.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class DuplicateIdDetector:
         address: tuple[str, int],
         secret: bytes,
         who_is: WhoIs,
+        is_recovered: Callable[[], bool] = lambda: False,
     ) -> None:
         self._connection = connection
         self._server_id = server_id
@@ -83,6 +86,7 @@ class DuplicateIdDetector:
         self._address = address
         self._secret = secret
         self._who_is = who_is
+        self._is_recovered = is_recovered
         self._began = trio.current_time()
         self._since = time.time_ns()
         self._subject = f"{namespace}.servers.id.{server_id}"
@@ -137,7 +141,7 @@ class DuplicateIdDetector:
             self._wakeup = trio.Event()
             other, self._other = self._other, None
             if other is not None:
-                if self._secret or await self._is_there(other):
+                if (self._secret and not self._is_recovered()) or await self._is_there(other):
                     raise self._error(other)
                 self._warn(
                     "%s. It does not answer there, so the duplicate is unconfirmed and both keep running",

@@ -12,7 +12,6 @@ Tests: tests/broker/cluster/test_replacement.py, tests/virtual/test_virtual_lost
 from __future__ import annotations
 
 import logging
-import time
 import uuid
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
@@ -81,7 +80,7 @@ async def replace_old_copy(
         reason,
         old,
     )
-    revisions.begin_anew(time.time_ns() // 10**6)
+    revisions.begin_anew()
 
 
 async def _wait_controller(

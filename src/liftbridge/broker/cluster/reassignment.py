@@ -1,5 +1,5 @@
 """Moves replicas between brokers: away from brokers that are being removed, towards an even distribution, and
-to the configured replication factor of the internal streams.
+to the replication factor of the internal streams, and of all streams after a recovery of the cluster.
 
 Only a few replicas move at a time. The metadata alone determines the next moves (`core/metadata/moves.py`),
 so a new controller continues where the last one stopped. The controller computes them in a thread after each
@@ -83,11 +83,13 @@ class ReplicaReassigner:
 
     async def _next(self) -> Operation | None:
         state = self._controller.state
-        if not is_anything_wanted(state, self._own):
+        factors = {name: each.wanted_replicas for name, each in state.streams.items() if each.wanted_replicas}
+        factors.update(self._own)
+        if not is_anything_wanted(state, factors):
             return None
         streams, brokers = list(state.streams.values()), list(state.brokers.values())
         found = await trio.to_thread.run_sync(
-            partial(next_moves, streams, brokers, balancing=state.balancing, own=self._own)
+            partial(next_moves, streams, brokers, balancing=state.balancing, own=factors)
         )
         return (
             None if isinstance(found, UnregisterBrokerOperation) and self._is_needed(found.broker) else found

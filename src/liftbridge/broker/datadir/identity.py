@@ -109,18 +109,23 @@ class DataDirectory:
         return cls(path, lock, server_id, cluster_id, format_version, hook)
 
     def join_cluster(self, cluster_id: uuid.UUID) -> None:
-        """Store the cluster of this server durably. It cannot be changed later.
+        """Store the cluster of this server durably, unless it has one.
 
         Raises DataDirectoryError when the server belongs to another cluster or the write fails.
         """
         if self.cluster_id not in (None, cluster_id):
             raise DataDirectoryError(
                 f"data directory {self.path} belongs to cluster {self.cluster_id}, not to {cluster_id}; "
-                "restore the directory that belongs to this server"
+                "restore the directory that belongs to this server, or repeat `liftbridge recover` if that "
+                "was interrupted"
             )
         if self.cluster_id is None:
-            _store(self.path, self.server_id, cluster_id, self._hook)
-            self.cluster_id = cluster_id
+            self.change_cluster(cluster_id)
+
+    def change_cluster(self, cluster_id: uuid.UUID) -> None:
+        """Store the cluster of this server durably, in place of any other. Raises DataDirectoryError."""
+        _store(self.path, self.server_id, cluster_id, self._hook)
+        self.cluster_id = cluster_id
 
     def close(self) -> None:
         """Release the lock. Calling this more than once is harmless."""

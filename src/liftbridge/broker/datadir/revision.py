@@ -14,6 +14,7 @@ Invariant: a revision is on disk before it is sent to another server.
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -52,6 +53,10 @@ class DataDirRevisionStore(DataDirectoryRevision):
     def keep(self, server_ids: Collection[str]) -> None:
         """Forget the revisions of all servers except `server_ids`."""
         self._known = {each: revision for each, revision in self._known.items() if each in server_ids}
+
+    def begin_anew(self) -> None:
+        """Jump past every revision that other servers may remember of this server."""
+        self.skip_past(time.time_ns() // 10**6)
 
     def rise(self) -> None:
         """Store a new revision. Raises OSError."""

@@ -150,6 +150,9 @@ class ActivityPublisher:
             except (OSError, OperationError) as error:
                 _logger.error("the activity stream is stalled by an unreadable journal: %s", error)  # noqa: TRY400
             else:
+                if not found and last < (applied := self._controller.state.applied_index):
+                    last = applied  # a recovery of the cluster skips billions of indices
+                    continue
                 if not found:
                     self._note_gap(last)
                     self._position = last

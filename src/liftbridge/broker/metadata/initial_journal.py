@@ -17,15 +17,26 @@ import logging
 import secrets
 import shutil
 import uuid
+from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory, DataDirectoryError
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
+from liftbridge.broker.metadata.journal_format import journal_path
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
-from liftbridge.core.raft import EntryKind, RaftLogEntry, RaftMembership, encode_members
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.raft import (
+    EntryKind,
+    RaftLogEntry,
+    RaftMembership,
+    RaftStateSnapshot,
+    SnapshotMeta,
+    encode_members,
+)
 from liftbridge.util.durable_files import replace_file, sync_directory
 
 REFILL_FILE = "refill"
@@ -54,6 +65,10 @@ class JoinClusterDecision:
     servers: tuple[str, ...]
 
 
+def new_node_id() -> int:
+    return secrets.randbelow(2**64 - 1) + 1
+
+
 def create_initial_journal(data: DataDirectory, decision: NewClusterDecision | JoinClusterDecision) -> None:
     """Create the journal of a server that creates or joins a cluster. This blocks.
 
@@ -64,10 +79,10 @@ def create_initial_journal(data: DataDirectory, decision: NewClusterDecision | J
         raise BootstrapError(
             f"{data.path / METADATA_DIRECTORY} holds no metadata, but this server belongs to cluster "
             f"{data.cluster_id}; restore the directory from a copy. If there is no copy, keep the "
-            "directory, start this server with another --data-dir, and republish the old messages with "
+            "directory, start this server with another --data-dir, and copy the old streams with "
             "`liftbridge log restore`"
         )
-    node_id = secrets.randbelow(2**64 - 1) + 1
+    node_id = new_node_id()
     entries = []
     if isinstance(decision, NewClusterDecision):
         cluster_id = decision.cluster_id or uuid.uuid4()
@@ -88,24 +103,42 @@ def create_initial_journal(data: DataDirectory, decision: NewClusterDecision | J
         raise BootstrapError(str(error)) from error
 
 
+def create_journal_from(directory: Path, state: ClusterState, cluster_id: uuid.UUID, node_id: int) -> None:
+    """Create the journal of a cluster of one that begins with `state`. Raises JournalError, OSError."""
+    members = RaftMembership(voters=frozenset({node_id}))
+    first = RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(members))
+    with closing(MetadataJournal.create(directory, cluster_id, node_id, entries=[first])) as journal:
+        journal.install(RaftStateSnapshot(SnapshotMeta(state.applied_index, 1, members), state.snapshot()))
+    # If the snapshot were damaged, a server would fall back to this file and start with an empty state.
+    journal_path(directory, 0).unlink()
+    sync_directory(directory)
+
+
 def replace_journal(data: DataDirectory, reason: str) -> Path:
     """Replace the journal with an empty one for a new Raft node of the same cluster. This blocks.
 
     `reason` is shown in later log messages. Returns the directory of the old files. Raises BootstrapError.
     """
-    assert data.cluster_id is not None, "only a member has a journal to replace"
+    cluster_id = data.cluster_id
+    assert cluster_id is not None, "only a member has a journal to replace"
+    try:
+        _expect_refill(data, reason)
+        return swap_metadata(data, lambda new: MetadataJournal.create(new, cluster_id, new_node_id()).close())
+    except (JournalError, OSError) as error:
+        text = f"the metadata in {data.path / METADATA_DIRECTORY} cannot be replaced: {error}"
+        raise BootstrapError(text) from error
+
+
+def swap_metadata(data: DataDirectory, create: Callable[[Path], None]) -> Path:
+    """Replace the metadata directory with one that `create` makes. Returns the directory of the old files."""
     present, new = data.path / METADATA_DIRECTORY, data.path / _NEW_DIRECTORY
     names = (f"{_OLD_DIRECTORY}-{number}" for number in count(1))
     old = next(data.path / name for name in names if not (data.path / name).exists())
-    try:
-        _expect_refill(data, reason)
-        shutil.rmtree(new, ignore_errors=True)
-        MetadataJournal.create(new, data.cluster_id, secrets.randbelow(2**64 - 1) + 1).close()
-        present.rename(old)
-        new.rename(present)
-        sync_directory(data.path)
-    except (JournalError, OSError) as error:
-        raise BootstrapError(f"the metadata in {present} cannot be replaced: {error}") from error
+    shutil.rmtree(new, ignore_errors=True)
+    create(new)
+    present.rename(old)
+    new.rename(present)
+    sync_directory(data.path)
     return old
 
 

@@ -164,7 +164,7 @@ class DeadLetterStore:
     async def create_stream(self, of: StreamRecord) -> StreamRecord:
         """Return the dead-letter stream of a stream, creating it with the same durability if necessary."""
         controller, name = self._leaders.controller, of.name + DEAD_LETTER_SUFFIX
-        wanted = len(of.partitions[0].target)
+        wanted = max(len(of.partitions[0].target), of.wanted_replicas)
 
         def creation(state: ClusterState) -> CreateStreamOperation:
             inheriting = replace(of, settings=StreamSettings())

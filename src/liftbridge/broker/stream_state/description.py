@@ -43,7 +43,7 @@ def describe(stream: StreamRecord, in_effect: StreamSettings) -> backup_pb2.Stre
     definition.name, definition.subject, definition.group = stream.name, stream.subject, stream.group
     definition.moreSubjects.extend(stream.more_subjects)
     definition.partitions = len(stream.partitions)
-    definition.replicationFactor = max(len(partition.target) for partition in stream.partitions)
+    definition.replicationFactor = stream.replication_factor
     description = backup_pb2.Stream(
         name=stream.name,
         definition=definition.SerializeToString(deterministic=True),

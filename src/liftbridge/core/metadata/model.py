@@ -65,7 +65,8 @@ class ErasedOffsetList:
     Attributes:
         offsets: the offsets of the latest erasures, the oldest erasure first.
         forgotten: the number of earlier erasures. Every replica has completed them.
-        end: one more than the highest offset that was ever erased.
+        end: one more than the highest offset that was ever erased, or read before a recovery of the cluster.
+            A log that has lost messages continues there.
         ids: an `ERASED_ID` for each message in `offsets` whose id was known for deduplication.
     """
 
@@ -242,6 +243,8 @@ class StreamRecord:
         promoted_state_ns: if it was a mirror, when its consumer state was last copied; 0 for never.
         after_deletion: index of the operation that deleted the previous stream of this name; 0 for none.
         more_subjects: further recorded subjects, which get the same partition suffixes.
+        wanted_replicas: after a recovery of the cluster, the replica count to which it grows back as servers
+            join; otherwise 0. It only guides the controller, so older releases may ignore it.
     """
 
     name: str
@@ -258,6 +261,11 @@ class StreamRecord:
     mirror: MirrorRecord | None = None
     promoted_at: tuple[int, ...] = ()
     promoted_state_ns: int = 0
+    wanted_replicas: int = 0
+
+    @property
+    def replication_factor(self) -> int:
+        return max(self.wanted_replicas, *(len(partition.target) for partition in self.partitions))
 
     @property
     def subjects(self) -> tuple[str, ...]:

@@ -139,10 +139,13 @@ class PartitionChangeSet:
     def streams(self) -> Iterator[StreamRecord]:
         for stream_id, partitions in self._changed.items():
             stream = self._streams[stream_id]
-            yield replace(
-                stream,
-                partitions=tuple(partitions.get(partition.id, partition) for partition in stream.partitions),
-            )
+            after = tuple(partitions.get(partition.id, partition) for partition in stream.partitions)
+            # A stream stops growing back when it is complete, or when an operator takes replicas away.
+            grows = stream.wanted_replicas and any(len(new.target) < stream.wanted_replicas for new in after)
+            if grows and all(len(new.target) >= len(stream.partitions[new.id].target) for new in after):
+                yield replace(stream, partitions=after)
+            else:
+                yield replace(stream, partitions=after, wanted_replicas=0)
 
     # -- operations on brokers
 

@@ -1,6 +1,6 @@
 """Detects that a data directory has been replaced by an older copy of itself.
 
-A data directory has a revision, a number that increases at each start and periodically while data is written.
+A data directory has a revision, a number that increases at each start and every second while data is written.
 The other servers remember the newest revision that they have seen. A directory that never had that revision
 is an older copy, so its server has forgotten votes, metadata and messages that it had confirmed.
 
@@ -38,7 +38,7 @@ class DataDirectoryRevision:
         if revision > self._inherited and not is_issued:
             self.newer = max(self.newer, revision)
 
-    def begin_anew(self, now_ms: int) -> None:
+    def skip_past(self, now_ms: int) -> None:
         """Jump past every revision that other servers may remember, for an empty or a repaired directory.
 
         An empty one knows nothing of the directory that it replaces, except that it began at an earlier time.

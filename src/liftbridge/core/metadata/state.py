@@ -610,6 +610,7 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
         promoted_state_ns=stream.promoted_state_ns,
         guarantees=encode_guarantees(stream.guarantees),
         after_deletion=stream.after_deletion,
+        wanted_replicas=stream.wanted_replicas,
     )
 
 
@@ -652,11 +653,12 @@ def _decode_stream(message: internal_pb2.StreamState) -> StreamRecord:
         promoted_state_ns=message.promoted_state_ns,
         guarantees=decode_guarantees(message.guarantees),
         after_deletion=message.after_deletion,
+        wanted_replicas=message.wanted_replicas,
     )
 
 
 def _erasures(partition: internal_pb2.PartitionState) -> ErasedOffsetList:
-    if not partition.erased:
+    if not partition.erased_end:
         return NO_ERASURES
     return ErasedOffsetList(
         tuple(partition.erased), partition.erased_forgotten, partition.erased_end, tuple(partition.erased_ids)
