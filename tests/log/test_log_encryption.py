@@ -308,6 +308,27 @@ def test_nothing_is_appended_to_a_segment_whose_key_is_damaged(tmp_path):
     assert numbers(read_all(log, 30)) == list(range(30, 60))
 
 
+@pytest.mark.parametrize("later", [0, 100], ids=["last segment", "sealed segment"])
+def test_unsynced_segment_whose_key_was_lost_with_the_power_is_removed(tmp_path, later):
+    options = LogOptions(encryption=True, **LIMITS)
+    log = open_log(tmp_path / "log", MasterKeyring(NEW), encryption=True)
+    while len(segments(log.directory)) < 2:
+        synced = log.writer.sync()
+        fill(log, BATCH)
+    fill(log, later)
+    left = shutil.copytree(log.directory, tmp_path / "left")
+    log.close()
+    with segments(left)[1].open("r+b") as file:
+        file.seek(1024)
+        file.write(bytes(512))
+    log = Log.open(
+        left, stream_id=STREAM, partition=3, options=options, keyring=MasterKeyring(NEW), power_lost=True
+    )
+    assert (log.next_offset, log.damage) == (synced, ())
+    fill(log, BATCH)
+    check(log, synced + BATCH)
+
+
 def test_garbage_in_key_slots_of_an_unencrypted_segment_is_harmless(tmp_path):
     log = open_log(tmp_path, compression="lz4")
     fill(log, 100)

@@ -36,6 +36,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment
+from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError
 from liftbridge.log.files import (
     DERIVED_SUFFIXES,
@@ -374,12 +375,22 @@ class _LogRecovery:
         if header is not None and header.base_offset != segment.base_offset:
             raise LogDamagedError(path, 0, f"its header says that it begins at offset {header.base_offset}")
         if not good:
-            self.damage.append(
-                DamagedLogRange(
-                    path, 0, segment.base_offset, segment.base_offset, "the header block is damaged"
-                )
-            )
+            self._note_bad_header(segment)
         return segment, segment.size, good
+
+    def _note_bad_header(self, segment: LogSegment) -> None:
+        first = segment.base_offset
+        self.damage.append(DamagedLogRange(segment.path, 0, first, first, "the header block is damaged"))
+
+    def _check_data_key(self, segment: LogSegment) -> bool:
+        """Return False, and note the damage, if a scanned segment has encrypted batches but no data key.
+
+        The key has its own sector, so a power failure can lose it and leave the rest of the header intact.
+        """
+        if segment.attributes & ENCRYPTED and not (segment.codec is not None and segment.codec.encrypted):
+            self._note_bad_header(segment)
+            return False
+        return True
 
     # ---- content ----
 
@@ -446,6 +457,7 @@ class _LogRecovery:
         if summary is not None and size < summary.end:
             size = mark_truncated(segment, size, summary.end)
         reason = self._scan_through(segment, size)
+        good = good and self._check_data_key(segment)
         beyond = segment.next_offset > following or (segment.next_offset == following and reason)
         if beyond and self._truncation_was_interrupted(path, following):
             segment = self._finish_truncation(segment, size, following)
@@ -513,6 +525,7 @@ class _LogRecovery:
         begin = segment.end
         reason = segment.scan(size)
         self.scanned_bytes += segment.end - begin
+        good = good and self._check_data_key(segment)
         synced = (summary.end, summary.next_offset) if summary is not None else (0, 0)
         must_seal = (
             not good or segment.end < synced[0] or segment.end_offset >= 0 or self.lost_segment_indexes
