@@ -292,6 +292,7 @@ class MirrorMessageCopier:
                 reading.gap_follows = False
                 await self._skip_to(reading, messages.pop(0).offset, removed=True)
             reading.history.check_messages(messages)
+            self._check_keyed(messages)
             await self._keep_confirmation(reading)
             messages = reading.held + messages
             whole = len(messages)
@@ -300,6 +301,18 @@ class MirrorMessageCopier:
             reading.held = messages[whole:]
             await self._target.store(messages[:whole], sum(map(len, encoded)))
         await trio.lowlevel.checkpoint()  # let other tasks run even if more messages are already waiting
+
+    def _check_keyed(self, messages: Sequence[api_pb2.Message]) -> None:
+        """Raise MirrorError if appends arrive before the mirror has become keyed like its source."""
+        followed = self._target.mirror().followed
+        if self._target.partition.data.log.options.keyed or followed is None or "keyed" in followed.own:
+            return
+        if any(message.continued for message in messages):
+            raise MirrorError(
+                PartitionProblemCause.MIRROR_STOPPED,
+                "the source has become keyed, and the mirror has not adopted that setting yet",
+                "if `liftbridge cluster status` shows an upgrade of this cluster, finish it",
+            )
 
     async def _skip_to(self, reading: _SourceSubscription, offset: int, *, removed: bool) -> None:
         reading.history.check_gap(offset)
