@@ -11,9 +11,9 @@ from datetime import timedelta
 from waiting import until
 
 from model import consumers
-from model.consumers import place_of
+from model.consumers import message_of, place_of
 from model.sites import TIMEOUT
-from model.stream_model import Job, Queue, State
+from model.stream_model import KEYS, Job, Queue, State
 
 CURSOR = "report"
 
@@ -46,6 +46,8 @@ def check_stream(client, stream):
     running = [number for number in stream.partitions if number not in stream.paused]
     expected = {place: each for place, each in stream.messages.items() if place.partition in running}
     same_messages("messages", consumers.read_messages(client, stream.name, running), expected)
+    if stream.keyed:
+        check_keys(client, stream, expected, running)
     eventually(check_letters, client, stream)
     described = client.cluster.streams([stream.name, f"{stream.name}.dead"])
     _check_settings(described, stream)
@@ -53,6 +55,23 @@ def check_stream(client, stream):
         same("next offset", described[stream.name].partitions[number].next_offset, stream.ends[number])
     _check_positions(client, stream)
     eventually(_check_queues, client, stream)
+
+
+def check_keys(client, stream, messages, partitions):
+    """The index of a keyed stream agrees with these messages, which are all that the partitions have."""
+    newest = {}
+    for key in (each.encode() for each in KEYS if stream.partition_of(each.encode()) in partitions):
+        expected = [(place, each) for place, each in sorted(messages.items()) if each.key == key]
+        history = [(place_of(each), message_of(each)) for each in client.history(stream.name, key)]
+        same(f"history of {key}", history, expected)
+        latest = client.latest(stream.name, key=key)
+        same(f"latest of {key}", [(place_of(latest), message_of(latest))] if latest else [], expected[-1:])
+        newest.update(expected[-1:])
+    for number in partitions:
+        table = {
+            at: each for at, each in consumers.read_table(client, stream.name, number).items() if each.key
+        }
+        same_messages("current values", table, {at: newest[at] for at in newest if at.partition == number})
 
 
 def paused_partitions(client, name):
@@ -145,6 +164,14 @@ def check_recovery(client, states, complete_until):
     published = {place: message for place, message in latest.published.items() if place in stored}
     same_messages("messages", stored, published)
     ends = dict(last)
+    cut = {
+        place
+        for place, each in latest.published.items()
+        if each.continued and (place[0], place[1] + 1) in last
+    }
+    same("appends that are cut off", cut, set())
+    if client.stream(name).keyed:
+        check_keys(client, latest, stored, partitions)
     copied = {
         place
         for place, message in latest.messages.items()

@@ -19,7 +19,7 @@ def place_of(message):
 
 def message_of(received):
     headers = {name: value for name, value in received.headers.items() if name not in ("subject", "reply")}
-    return Message(received.key, received.value, headers, received.timestamp)
+    return Message(received.key, received.value, headers, received.timestamp, received.continued)
 
 
 def _read(client, stream, partition):
@@ -31,6 +31,11 @@ def read_messages(client, stream, partitions):
     return {
         place_of(each): message_of(each) for number in partitions for each in _read(client, stream, number)
     }
+
+
+def read_table(client, stream, partition):
+    with client.subscribe(stream, partition, start="latest_per_key", stop="latest") as messages:
+        return {place_of(each): message_of(each) for each in messages}
 
 
 def read_letters(client, stream):

@@ -71,6 +71,7 @@ class Site:
         self.name = name
         self.defaults = DEFAULTS[name]
         config = {"listen": f"127.0.0.1:{port}", "cursors.stream.partitions": 1, **sources}
+        config["streams.compact.min.dirty.percent"] = 0
         for setting, value in self.defaults.items():
             text = f"{value.total_seconds():.0f}s" if isinstance(value, timedelta) else value
             config[f"streams.{setting.replace('_', '.')}"] = text

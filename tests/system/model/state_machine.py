@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 from model.steps import Scenario
+from model.stream_model import KEYS
 
 STEPS = 30
 
@@ -19,11 +20,12 @@ numbers = st.integers(0, 20)
 flags = st.booleans()
 queues = st.sampled_from(["mail", "mail", "audit"])
 groups = st.sampled_from(["billing", "billing", "search"])
+keys = st.sampled_from(KEYS)
 messages = st.lists(
     st.fixed_dictionaries(
         {"partition": st.integers(0, 2)},
         optional={
-            "key": st.sampled_from(["ann", "bob"]),
+            "key": keys,
             "message_id": st.sampled_from(["a", "b", "c", "d"]),
             "delay": st.sampled_from([None, "short", "long"]),
         },
@@ -84,13 +86,16 @@ class StreamMachine(RuleBasedStateMachine):
         site=st.sampled_from(["east", "west"]),
         partitions=st.integers(1, 2),
         encryption=st.sampled_from([None, None, True, False]),
+        keyed=flags,
         first=messages,
         outcomes=outcomes,
     )
-    def create(self, site, partitions, encryption, first, outcomes):
+    def create(self, site, partitions, encryption, keyed, first, outcomes):
         """Hypothesis leaves out many rules in each example, so all begin with something to lose."""
         run = self.scenario.run
-        self.attempt(run, "create", {"site": site, "partitions": partitions, "encryption": encryption})
+        settings = {"site": site, "partitions": partitions, "encryption": encryption, "keyed": keyed}
+        self.attempt(run, "create", settings)
+        self.attempt(run, "append", {"count": 3})
         self.attempt(run, "publish", {"messages": first})
         self.attempt(run, "work", {"outcomes": outcomes})
         self.attempt(run, "read_group", {})
@@ -102,6 +107,10 @@ class StreamMachine(RuleBasedStateMachine):
     # Applications have two rules each, because the other steps need their work.
     publish = step("publish", messages=messages)
     publish_more = step("publish", messages=messages)
+    append = step("append", key=keys, count=st.integers(1, 4))
+    compete = step(
+        "append", key=keys, count=st.integers(1, 2), after=st.sampled_from(["older", "none", "any"])
+    )
     work = step("work", group=queues, outcomes=outcomes)
     fail = step("work", group=queues, outcomes=st.sampled_from([["retry"], ["reject", "retry"]]))
     read_group = step("read_group", group=groups, count=st.integers(1, 6))
@@ -116,6 +125,7 @@ class StreamMachine(RuleBasedStateMachine):
 
     edit = step("edit", edits(EDITS + RESETS))
     edit_subjects = step("edit_subjects")
+    make_keyed = step("make_keyed")
     add_partition = step("add_partition")
     pause = step("pause")
     restart = step("restart", kill=flags, other=flags)
@@ -125,6 +135,7 @@ class StreamMachine(RuleBasedStateMachine):
     expire = step("expire", partition=numbers)
     purge = step("purge", message=numbers)
     retention = step("retention", keep=st.integers(1, 3))
+    compact = step("compact")
 
     backup = step("backup", s3=flags, everything=flags)
     restore = step("restore", backup=st.none() | numbers, s3=flags, elsewhere=flags, rename=flags)

@@ -22,7 +22,7 @@ from liftbridge.client import sync
 from model import comparisons, consumers
 from model.comparisons import CURSOR, eventually, same, same_messages
 from model.consumers import message_of, place_of
-from model.stream_model import Message, State, Stream
+from model.stream_model import Message, Place, State, Stream
 
 SKIPPED = "skipped"
 SECOND = 1_000_000_000
@@ -91,17 +91,19 @@ class Scenario:
             self.resume()
             comparisons.check_recovery(self.client, [self.stream], time.time_ns())
 
-    def create(self, site="east", partitions=1, encryption=None):
+    def create(self, site="east", partitions=1, encryption=None, keyed=False):
         for each in self.sites.values():
             each.delete_streams()
         self.site, self.mirror, self.newest_in_s3, self.backups = self.sites[site], None, None, []
         name = f"orders{next(_numbers)}"
         own = {} if encryption is None else {"encryption": encryption}
-        self.client.create_stream(name, partitions=partitions, **own)
-        self.stream = Stream(
-            name, [name], self.site.defaults | own, [0] * partitions, [0] * partitions, bool(own)
-        )
+        self.client.create_stream(name, partitions=partitions, keyed=keyed or None, **own)
+        settings = self._defaults(keyed) | own | {"keyed": keyed}
+        self.stream = Stream(name, [name], settings, [0] * partitions, [0] * partitions, bool(own))
         self.history = [(0, deepcopy(self.stream))]
+
+    def _defaults(self, keyed):
+        return self.site.defaults | ({"retention_max_age": timedelta(0)} if keyed else {})
 
     # Publishers.
 
@@ -111,7 +113,8 @@ class Scenario:
 
     def _publish(self, partition=0, key="", message_id=None, delay=None, headers=None):
         stream, headers = self.stream, dict(headers or {})
-        partition = _choose(stream.partitions, partition)
+        by_key = stream.keyed and key
+        partition = stream.partition_of(key.encode()) if by_key else _choose(stream.partitions, partition)
         value = f"value {next(_numbers)}".encode()
         if message_id:
             headers["Nats-Msg-Id"] = message_id.encode()
@@ -121,7 +124,7 @@ class Scenario:
 
         def send():
             ack = self.client.publish(
-                stream.name, value, partition=partition, key=key.encode(), headers=headers
+                stream.name, value, partition=None if by_key else partition, key=key.encode(), headers=headers
             )
             stream.paused.discard(partition)
             return ack
@@ -142,6 +145,25 @@ class Scenario:
         return stream.append(
             partition, message, message_id, State.DELAYED if delay == "long" else State.DUE, due
         )
+
+    def append(self, key="ann", count=1, after="newest"):
+        """`after` is the key's "newest" offset, an "older" one, "none", or "any" for no condition."""
+        stream, key = self.stream, key.encode()
+        if not stream.keyed:
+            return SKIPPED
+        self.resume()
+        offsets = [None, *(place.offset for place in stream.places_of(key))]
+        named = {"newest": offsets[-1], "older": offsets[-2:][0], "none": None, "any": sync.ANY_OFFSET}[after]
+        values = [f"value {next(_numbers)}".encode() for _ in range(count)]
+        if named not in (offsets[-1], sync.ANY_OFFSET):
+            with pytest.raises(sync.ConflictError) as conflict:
+                self.client.append(stream.name, key, values, after=named)
+            return same("offset of the conflict", conflict.value.actual_offset, offsets[-1])
+        ack = self.client.append(stream.name, key, values, after=named)
+        for value in values:
+            message = Message(key, value, {}, ack.reception_timestamp, continued=value != values[-1])
+            place = stream.append(stream.partition_of(key), message)
+        return same("place of the append", place_of(ack), place)
 
     # Consumers.
 
@@ -258,7 +280,23 @@ class Scenario:
         """Change a setting. With None, it follows the server again."""
         change = {"reset": [setting]} if value is None else {setting: _setting(value)}
         self.client.cluster.edit_stream(self.stream.name, **change)
-        self.stream.settings[setting] = self.site.defaults[setting] if value is None else _setting(value)
+        default = self._defaults(self.stream.keyed)[setting]
+        self.stream.settings[setting] = default if value is None else _setting(value)
+
+    def make_keyed(self):
+        stream, cluster = self.stream, self.client.cluster
+        if stream.keyed:
+            return SKIPPED
+        self.resume()
+        if stream.has_misplaced_keys():
+            with pytest.raises(sync.RpcError, match="partition"):
+                cluster.edit_stream(stream.name, keyed=True)
+            return None
+        if "retention_max_age" not in cluster.streams([stream.name])[stream.name].settings.own:
+            stream.settings["retention_max_age"] = timedelta(0)
+        stream.settings["keyed"] = True
+        cluster.edit_stream(stream.name, keyed=True)
+        return None
 
     def edit_subjects(self):
         stream = self.stream
@@ -272,6 +310,10 @@ class Scenario:
         stream = self.stream
         if len(stream.ends) >= 3:
             return SKIPPED
+        if stream.keyed:
+            with pytest.raises(sync.RpcError, match="keyed"):
+                self.client.cluster.add_partitions(stream.name, len(stream.ends) + 1)
+            return None
         stream.ends.append(0)
         stream.starts.append(0)
         return self.client.cluster.add_partitions(stream.name, len(stream.ends))
@@ -301,10 +343,14 @@ class Scenario:
         if not self.stream.messages:
             return SKIPPED
         place = _choose(list(self.stream.messages), message)
-        self.site.command(
-            "stream", "delete-message", self.stream.name, place.offset, "--partition", place.partition
-        )
-        self.stream.erase(place)
+        if self.stream.is_erasable(place):
+            self.site.command(
+                "stream", "delete-message", self.stream.name, place.offset, "--partition", place.partition
+            )
+            self.stream.erase(place)
+        else:
+            with pytest.raises(sync.RpcError, match="newest"):
+                self.client.cluster.delete_message(self.stream.name, place.offset, partition=place.partition)
         return self._allow_resumed(place.partition)
 
     def erase_letter(self, letter=0):
@@ -322,13 +368,13 @@ class Scenario:
         self.stream.erase(place)
 
     def purge(self, message=0):
-        """Purge a partition up to and including a message."""
+        """Purge a partition up to and including a message, but leave an append that it would split."""
         if not self.stream.messages:
             return SKIPPED
         self.resume()
         partition, offset = _choose(list(self.stream.messages), message)
         self.client.cluster.purge_stream(self.stream.name, before_offset={partition: offset + 1})
-        return self.stream.purge(partition, offset + 1)
+        return self.stream.purge(*self.stream.start_of_append(Place(partition, offset + 1)))
 
     def retention(self, keep=1):
         """Retention removes whole files, so the messages that it must keep get a file each."""
@@ -341,6 +387,26 @@ class Scenario:
         edit(stream.name, retention_max_messages=keep)
         eventually(self._check_messages, self.client, stream.messages)
         edit(stream.name, reset=["segment_max_bytes", "retention_max_messages"])
+
+    def compact(self):
+        """Compact the stream and its mirror. A keyless message ends the active file, which would stay."""
+        stream, clients = self.stream, [self.client, *([self.site.other.client] if self.mirror else [])]
+
+        def edit(**changes):
+            for client in clients:
+                client.cluster.edit_stream(stream.name, **changes)
+
+        edit(segment_max_bytes=1)
+        for partition in stream.partitions:
+            self._publish(partition)
+        if self.mirror:
+            self.await_mirror()
+        edit(compact_enabled=True)
+        stream.compact()
+        eventually(self._check_messages, self.client, stream.messages)
+        if self.mirror:
+            self.await_mirror()
+        edit(reset=["segment_max_bytes", "compact_enabled"])
 
     def _check_messages(self, client, expected):
         found = consumers.read_messages(client, self.stream.name, self.stream.partitions)
@@ -387,7 +453,7 @@ class Scenario:
         site.delete_streams()
         site.command("restore", path, "--until", f"@{moment // SECOND}.{moment % SECOND:09}")
         comparisons.check_recovery(site.client, [earlier, present], complete_until=moment)
-        self.create(site.name, len(present.ends))
+        self.create(site.name, len(present.ends), keyed=present.keyed)
 
     def copy(self, elsewhere=False):
         stream, site = deepcopy(self.stream), self.site.other if elsewhere else self.site
@@ -442,6 +508,9 @@ class Scenario:
         # It keeps what a purge or retention has removed from its source, if it has copied that before.
         kept = {each for each in found.keys() - stream.erased if each.offset < stream.starts[each.partition]}
         same_messages("mirror", found, stream.messages | {each: stream.published[each] for each in kept})
+        same("whether the mirror is keyed", client.stream(stream.name).keyed, stream.keyed)
+        if stream.keyed:
+            comparisons.check_keys(client, stream, found, stream.partitions)
         comparisons.check_letters(client, stream)
 
     def promote(self):
@@ -472,7 +541,7 @@ class Scenario:
             states.insert(0, replace(states[0], groups={}, queues={}, erased=set()))
         comparisons.check_recovery(site.client, states, complete_until)
         lost.start()
-        return self.create(site.name, len(self.stream.ends))
+        return self.create(site.name, len(self.stream.ends), keyed=self.stream.keyed)
 
 
 def play(sites, steps, counts=None):

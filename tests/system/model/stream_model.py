@@ -8,11 +8,13 @@ Where the manual allows two results, the model has both: `Queue.removed` and `St
 
 from __future__ import annotations
 
+import zlib
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, NamedTuple
 
 MAX_DELIVER = 3
+KEYS = ("ann", "bob", "eve")
 
 
 class Place(NamedTuple):
@@ -27,6 +29,7 @@ class Message(NamedTuple):
     value: bytes
     headers: dict[str, bytes]
     timestamp: int
+    continued: bool = False
 
 
 class Letter(NamedTuple):
@@ -126,6 +129,35 @@ class Stream:
     def partitions(self):
         return range(len(self.ends))
 
+    @property
+    def keyed(self):
+        return self.settings["keyed"]
+
+    # Keys.
+
+    def partition_of(self, key):
+        return zlib.crc32(key) % len(self.ends)
+
+    def places_of(self, key):
+        return sorted(place for place, message in self.messages.items() if message.key == key)
+
+    def has_misplaced_keys(self):
+        return any(
+            each.key and at.partition != self.partition_of(each.key) for at, each in self.messages.items()
+        )
+
+    def is_erasable(self, place):
+        """Without its newest message, a key would return to an offset that a stale writer may still have."""
+        key = self.messages[place].key
+        return not (self.keyed and key and place in self.places_of(key)[1:][-1:])
+
+    def start_of_append(self, place):
+        while (before := Place(place.partition, place.offset - 1)) in self.messages:
+            if not self.messages[before].continued:
+                break
+            place = before
+        return place
+
     # Messages.
 
     def append(self, partition, message, message_id=None, state=State.DUE, not_before=0):
@@ -156,6 +188,10 @@ class Stream:
         certain = {key for key in self.ids.keys() - self.uncertain_ids if key[0] == partition}
         self.ids = {key: at for key, at in self.ids.items() if key not in certain or at >= start}
         self.trim(partition, start)
+
+    def compact(self):
+        newest = {(place.partition, each.key): place for place, each in sorted(self.messages.items())}
+        self._remove({place for place, each in self.messages.items() if each.key} - set(newest.values()))
 
     def _remove(self, places):
         for place in places:

@@ -69,6 +69,64 @@ STORIES = {
         ("lose_source", {}),
     ],
 }
+# Leaves three appends of one key and one of another, with a job in each state.
+KEYED_BEGINNING = [
+    ("create", {"partitions": 2, "keyed": True}),
+    ("append", {"count": 3}),
+    ("append", {"key": "eve", "count": 2}),
+    ("publish", {"messages": [{"key": "bob", "message_id": "id"}, {}]}),
+    ("append", {"count": 2}),
+    ("append", {"count": 2}),
+    ("work", {"outcomes": ["done", "reject", "retry", "postpone"]}),
+]
+KEYED_STORIES = {
+    "one server": [
+        ("append", {"after": "older"}),
+        ("append", {"after": "none"}),
+        ("add_partition", {}),
+        ("purge", {"message": 1}),
+        ("erase", {"message": -1}),
+        ("erase", {"message": 1}),
+        ("restart", {"kill": True}),
+        ("compact", {}),
+        ("append", {"count": 2}),
+        ("retention", {}),
+        ("append", {"after": "none"}),
+    ],
+    "backups": [
+        ("backup", {"s3": True}),
+        ("erase", {"message": 2}),
+        ("restore", {"s3": True, "elsewhere": True}),
+        ("append", {"after": "older"}),
+        ("compact", {}),
+        ("append", {"count": 3}),
+        ("copy", {"elsewhere": True}),
+        ("append", {}),
+        ("restore_until", {}),
+    ],
+    "mirrors": [
+        ("await_mirror", {}),
+        ("erase", {"message": 2}),
+        ("compact", {}),
+        ("append", {"count": 4}),
+        ("promote", {}),
+        ("append", {"after": "older"}),
+        ("create_mirror", {}),
+        ("append", {"count": 4}),
+        ("lose_source", {}),
+    ],
+    "becoming keyed": [
+        ("create", {"partitions": 2}),
+        ("publish", {"messages": [{"key": "ann", "partition": 0}, {"key": "ann", "partition": 1}]}),
+        ("make_keyed", {}),
+        ("create", {}),
+        ("publish", {"messages": [{"key": "ann"}, {"key": "bob"}, {"key": "ann"}]}),
+        ("await_mirror", {}),
+        ("make_keyed", {}),
+        ("append", {"count": 2}),
+        ("promote", {}),
+    ],
+}
 
 
 @pytest.fixture(scope="module")
@@ -77,11 +135,11 @@ def sites(tmp_path_factory):
         yield running
 
 
-def _begun(sites):
+def _begun(sites, beginning=BEGINNING):
     """Take the first steps. Only the story "one server" compares after each of them."""
     scenario = Scenario(sites)
-    for step in BEGINNING:
-        scenario.run(*step, compare=step is BEGINNING[-1])
+    for step in beginning:
+        scenario.run(*step, compare=step is beginning[-1])
     return scenario
 
 
@@ -94,6 +152,14 @@ def test_servers_agree_with_the_model(sites, story):
         for step in STORIES[story]:
             scenario.run(*step)
         scenario.finish()
+
+
+@pytest.mark.parametrize("story", KEYED_STORIES)
+def test_keyed_streams_agree_with_the_model(sites, story):
+    scenario = _begun(sites, KEYED_BEGINNING)
+    for step in KEYED_STORIES[story]:
+        scenario.run(*step)
+    scenario.finish()
 
 
 @pytest.mark.parametrize("seed", range(2))
