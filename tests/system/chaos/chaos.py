@@ -13,7 +13,8 @@ Rounds alternate between overlapping random faults (`faults.py`) and timed fault
 `progress.py` during each timed fault, and after the faults of either kind have ended.
 
 Two more streams have publishers that resend their messages, and a work queue whose workers are killed and
-frozen too (`queues.py`). `--no-queue` leaves the queue out.
+frozen too (`queues.py`). `--no-queue` leaves the queue out. Writers compete for the keys of a keyed stream
+(`competing_writers.py`).
 
 It ends at the first round with findings, and leaves the data, the logs of servers and clients, `timeline.log`
 and `findings.txt`. SIGTERM or Ctrl-C end it after a last check. The summary says what was done, what was
@@ -57,6 +58,7 @@ from chaos.clients import (
     at_work,
     piece,
 )
+from chaos.competing_writers import CompetingWriters, random_settings
 from chaos.faults import CLOCK_ERRORS, PROFILES, Trouble
 from chaos.first_starts import start_seeds
 from chaos.history import Held
@@ -166,16 +168,18 @@ class Chaos:
         ]
         for scene in scenes:
             until(lambda scene=scene: self.create(scene.stream))
-        workers = Workers(scenes[-1])
+        workers, writers = Workers(scenes[-1]), self._create_writers(f"keyed{number}")
         with workers.running() if self._queue else nullcontext():
             with ExitStack() as stack:
                 for scene, its_clients in zip(scenes, clients.values(), strict=True):
                     stack.enter_context(at_work(scene, its_clients))
+                finish_writers = stack.enter_context(writers.running_in_thread())
                 self._wait_for_clients(scenes)
                 healed = (self._run_timed_faults if timed else self._run_random_faults)(scenes, seconds)
+                self._report(finish_writers() if healed else writers.chains.findings)
             if healed and self._queue:
                 self._drain_queue(scenes[-1], workers)
-        self.counts += workers.counts
+        self.counts += workers.counts + writers.chains.counts
         for scene in scenes:
             if healed:
                 self._compare(scene)
@@ -197,6 +201,17 @@ class Chaos:
             if "Traceback" in server.log
         ]
         self._say(f"round {number}: {len(self.findings)} findings")
+
+    def _create_writers(self, stream: str) -> CompetingWriters:
+        """Create a keyed stream with a partition for each server, so that each fault hits a leader."""
+        chance = random.Random(f"{self._seed} {stream}")
+        settings = random_settings(chance, (2000, 20_000, 1 << 28))
+        self._say(f"{stream} has the settings {settings}")
+        with self._network.connect() as client:
+            client.create_stream(stream, partitions=len(self._network.all), **settings)
+        return CompetingWriters(
+            stream, self._network.connect_async, chance, writers=8, pause=20 * self._pause
+        )
 
     def _run_random_faults(self, scenes: Sequence[Scene], seconds: float) -> bool:
         """Inject overlapping faults, and return whether the cluster has healed afterwards."""

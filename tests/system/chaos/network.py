@@ -24,6 +24,7 @@ from servers import Servers
 
 from liftbridge.client import Client, connect, sync, tls_context
 
+from .competing_writers import MASTER_KEY
 from .machine import Machine, build
 from .proxy import Address, Proxies
 
@@ -60,6 +61,8 @@ class Network(Servers):
     ) -> None:
         super().__init__(directory, count, config)
         self.directory = directory
+        for server in self.all:
+            server.environment |= MASTER_KEY
         ports = [free_port(), free_port()]
         self.nats_servers = [self.nats, Nats(directory / "nats2")]
         for number, nats in enumerate(self.nats_servers):
