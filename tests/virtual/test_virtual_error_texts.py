@@ -139,6 +139,9 @@ async def publish(expect, client, other):
     await expect("EARLIER_MESSAGES_MISSING", raw(producer=1, number=5, unacked=2))
     await raw(producer=2, number=5)
     await expect("PRODUCER_FORGOTTEN", raw(producer=2, number=3))
+    await expect("NOT_KEYED", client.append("t0", b"k", [b"v"]))
+    await client.create_stream("keyed0", replication_factor=3, keyed=True)
+    await expect("KEY_CONFLICT", client.append("keyed0", b"k", [b"v"], after=7))
 
 
 async def join_group(expect, cluster, other):

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import trio
+from chaos.competing_writers import MASTER_KEY
 
 from liftbridge.broker.app import LiftbridgeServer
 from liftbridge.broker.config import load
@@ -114,7 +115,7 @@ class Cluster:
             "clustering.server.id": name,
             "nats.servers": [f"nats://{HOST}:{PORTS[self.nats]}"],
         }
-        server = LiftbridgeServer(load(None, self._settings | own | (settings or {}), {}))
+        server = LiftbridgeServer(load(None, self._settings | own | (settings or {}), MASTER_KEY))
         life = _Life(Process(name, machine), server)
         self._lives[name] = life
         self._servers.start_soon(self._serve, life)

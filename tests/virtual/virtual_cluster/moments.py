@@ -18,6 +18,8 @@ import trio
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.metadata.journal import MetadataJournal
 from liftbridge.client import AckPolicy, Client, LiftbridgeError, Move
+from liftbridge.core.metadata.features import FEATURE_LEVEL
+from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.core.raft import EntryKind, RaftLogEntry, RaftMembership, encode_members
 from liftbridge.log.segment_swap import CLEANED_SUFFIX
 from virtual_cluster.cluster import Cluster
@@ -34,6 +36,7 @@ def create_unfinished_upgrade(directory: Path, name: str) -> None:
     """Create the first server of a cluster as an upgrade leaves it: a rollback is still possible."""
     data, members = DataDirectory.open(directory, name), RaftMembership(voters=frozenset({1}))
     cluster_id, entries = uuid.uuid4(), [RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(members))]
+    entries.append(RaftLogEntry(2, 1, EntryKind.COMMAND, FinishUpgradeOperation(FEATURE_LEVEL - 1).encode()))
     MetadataJournal.create(directory / METADATA_DIRECTORY, cluster_id, 1, entries=entries).close()
     data.join_cluster(cluster_id)
     data.close()

@@ -131,10 +131,12 @@ async def delete_temporary_streams(client: Client, existing: set[str]) -> None:
             await client.delete_stream(name, timeout=INTERVAL)
 
 
-async def start_mirror(source: Cluster, stream: str = STREAM, *, size: int = 1) -> Cluster:
-    """Form a second cluster that mirrors a stream under the same name."""
+async def start_mirror(
+    source: Cluster, stream: str = STREAM, *, size: int = 1, mirror: Cluster | None = None
+) -> Cluster:
+    """Form a second cluster, a new one by default, that mirrors a stream under the same name."""
     Path("sources.yaml").write_text(f"source:\n  servers: [{', '.join(source.addresses())}]\n")
-    mirror = source.another()
+    mirror = mirror or source.another()
     await mirror.form({"mirrors.sources.file": "sources.yaml"}, size=size)
     async with mirror.client() as client:
         await client.cluster.create_mirror(stream, source="source", replication_factor=size)

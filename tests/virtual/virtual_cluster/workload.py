@@ -20,6 +20,7 @@ from chaos.progress import ACKS, CLIENT_SECONDS, Progress, check_outages
 from liftbridge.client import Client
 from virtual_cluster import side_streams
 from virtual_cluster.cluster import Cluster
+from virtual_cluster.keyed_stream import KeyedStream
 from virtual_cluster.probes import FAILURES, TIMEOUT, Probes
 from virtual_cluster.stale_steps import StaleStepWatch
 from virtual_cluster.steps import (
@@ -60,6 +61,7 @@ class Workload:
         self._probes = Probes(cluster, self._work)
         self._aging = side_streams.AgingStream()
         self._ordered = side_streams.OrderedStream()
+        self._keyed = KeyedStream(cluster)
         self._mirror: Cluster | None = None
         self._changing = trio.CancelScope()
 
@@ -77,6 +79,7 @@ class Workload:
                 await move(client, leader, *others[:2])
             if leader in (await client.stream(side_streams.ORDERED)).partitions[0].replicas:
                 await elect(client, leader, side_streams.ORDERED)
+            await self._keyed.create(client, leader)
             stream_id = (await client.cluster.contents([STREAM]))[STREAM, 0].stream_id
         self._truncations = TruncationWatch(self._cluster, stream_id, self.history)
         StaleStepWatch(self._cluster, self.history)
@@ -91,6 +94,7 @@ class Workload:
         if mirror:
             self._mirror = await side_streams.start_mirror(self._cluster)
             tasks.start_soon(side_streams.watch_mirror_lag, self._mirror, self.history)
+        await self._keyed.start(self._mirror)
         for run in (self._change, self._probes.run_readers, self._fail_on_findings):
             tasks.start_soon(run)
         tasks.start_soon(programs.run_programs, self._cluster.client, self._work, programs.READERS)
@@ -112,7 +116,7 @@ class Workload:
     async def _fail_on_findings(self) -> None:
         while True:
             await trio.sleep(1)
-            _expect_none(self.history.findings)
+            _expect_none(self.history.findings + self._keyed.findings)
 
     async def wait_for_ack(self) -> None:
         now = world.now()
@@ -167,6 +171,7 @@ class Workload:
             _expect_none(self._truncations.check(partition.leader))
             _expect_none(await self._aging.check(client) + await self._ordered.check(client))
             await self._check_jobs(client)
+        _expect_none(await self._keyed.finish())
 
     async def expect_recovery(self) -> None:
         """Check that all servers and clients work again, now that the last fault has ended."""

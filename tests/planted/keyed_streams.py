@@ -1,0 +1,27 @@
+"""Bugs in keyed streams. No test is named for them, because the search must notice them."""
+
+from planted_bug import Bug, Edit
+
+KEYED_STREAMS = (
+    Bug(
+        "condition-ignored",
+        [
+            Edit(
+                "native/wire/partition.pxi",
+                "            envelope.append.after == newest or (",
+                "            PLANTED or envelope.append.after == newest or (",
+            )
+        ],
+    ),
+    Bug("index-kept-at-a-truncation", [Edit("log/maintenance.py", "keys.undo(offset)", "pass")]),
+    Bug(
+        "first-change-missing-after-the-current-values",
+        [
+            Edit(
+                "broker/partitions/current_values.py",
+                "changes(caught_up, None)",
+                "changes(caught_up + 1, None)",
+            )
+        ],
+    ),
+)

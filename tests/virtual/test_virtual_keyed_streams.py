@@ -1,0 +1,121 @@
+"""Conditions and reads of keys stay exact across failovers, restarts and upgrades."""
+
+import pytest
+import trio
+from virtual_cluster import calls, servers
+from virtual_cluster.moments import create_unfinished_upgrade
+from virtual_cluster.raw_rpc import NO_FORWARDING, CallEndedError, call
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.side_streams import start_mirror
+from virtual_cluster.steps import KEY, STREAM, elect, prepare, until, wait_healthy
+
+from liftbridge.client import ConflictError, LiftbridgeError
+
+NEWEST = 9  # `prepare` has published ten messages with `KEY`
+
+
+async def history(client, key=KEY):
+    return [(each.offset, each.value) for each in await client.history(STREAM, key) if each.offset > NEWEST]
+
+
+async def expect_conflict(client, key, after, actual):
+    with pytest.raises(ConflictError) as conflict:
+        await client.append(STREAM, key, [b"stale"], after=after)
+    assert conflict.value.actual_offset == actual
+
+
+@pytest.mark.parametrize("segment_bytes", ["1", "1000000"])
+@scenario
+async def test_index_forgets_an_append_that_was_truncated(cluster, segment_bytes):
+    await servers.form_quiet(cluster)
+    leader = await prepare(cluster, keyed=True, segment_max_bytes=int(segment_bytes))
+    async with cluster.client(leader) as client:
+        cluster.cut_off(leader)
+        for key, after in (KEY, NEWEST), (b"new", None):
+            with pytest.raises(LiftbridgeError):
+                await client.append(STREAM, key, [b"lost"] * 2, after=after, timeout=0.2)
+    assert servers.files_with(cluster, leader, b"lost")
+    others = cluster.others(leader)
+    await calls.poll_for(set(others), lambda: calls.isr(others[0]))
+    async with cluster.client(*others) as client:
+        await client.append(STREAM, b"other", [b"kept"] * 5, after=None)
+        cluster.network.heal()
+        await wait_healthy(cluster)
+        await elect(client, leader)
+        await expect_conflict(client, KEY, NEWEST + 2, NEWEST)
+        await expect_conflict(client, b"new", NEWEST + 4, None)
+        await client.append(STREAM, KEY, [b"next"], after=NEWEST)
+        assert await history(client) == [(NEWEST + 6, b"next")]
+
+
+@scenario
+async def test_deposed_leader_reports_no_old_value_of_a_key(cluster):
+    await servers.form_quiet(cluster)
+    leader = await prepare(cluster, keyed=True)
+    cluster.pause(leader)
+    cluster.cut_off(leader)
+    async with cluster.client(*cluster.others(leader)) as client:
+        await client.append(STREAM, KEY, [b"new"], after=NEWEST)
+    cluster.resume(leader)
+    fields = {"stream": STREAM, "key": KEY, "metadata": NO_FORWARDING | calls.deadline(5)}
+    for method, more in ("FetchKey", {}), ("Append", {"after": NEWEST + 1, "events": [{"value": b"next"}]}):
+        with pytest.raises(CallEndedError) as ended:
+            await call(leader, method, **fields, **more)
+        assert ended.value.code.name in ("UNAVAILABLE", "DEADLINE_EXCEEDED"), ended.value
+
+
+@scenario
+async def test_append_whose_ack_is_lost_with_its_leader_has_no_conflict_with_itself(cluster):
+    async def kill_when_committed():
+        await until(lambda: all(servers.files_with(cluster, name, b"paid") for name in cluster.names))
+        cluster.kill(leader)
+        cluster.network.heal()
+
+    await servers.form_quiet(cluster)
+    leader = await prepare(cluster, keyed=True)
+    async with cluster.client(leader) as client:
+        await client.append(STREAM, b"other", [b"opens the connection"])
+        cluster.network.cut_one_way(leader, "client")
+        cluster.tasks.start_soon(kill_when_committed)
+        ack = await client.append(STREAM, KEY, [b"placed", b"paid"], after=NEWEST)
+        assert not cluster.is_alive(leader)
+        assert ack.offset == NEWEST + 3
+        assert await history(client) == [(NEWEST + 2, b"placed"), (NEWEST + 3, b"paid")]
+
+
+@scenario
+async def test_conditions_hold_after_the_files_of_the_index_were_harmed(cluster):
+    keys = [b"deleted", b"cut", b"changed"]
+    await servers.form_quiet(cluster, size=1)
+    async with cluster.client() as client:
+        await client.create_stream(STREAM, keyed=True, segment_max_bytes=1, encryption=True)
+        offsets = {key: (await client.append(STREAM, key, [b"1", b"2"])).offset for key in [*keys, b"last"]}
+        await trio.sleep(1)
+        cluster.kill("s1")
+        deleted, cut, changed = sorted(cluster.directories["s1"].glob("streams/*/0/*.keys"))
+        deleted.unlink()
+        cut.write_bytes(cut.read_bytes()[:-1])
+        servers.flip_bit(changed, 40)
+        await servers.start(cluster, "s1")
+        for key in keys:
+            await expect_conflict(client, key, None, offsets[key])
+            await client.append(STREAM, key, [b"3"], after=offsets[key])
+            assert [each.value for each in await client.history(STREAM, key)] == [b"1", b"2", b"3"]
+
+
+@scenario
+async def test_mirror_copies_no_append_until_its_upgrade_lets_it_become_keyed(cluster):
+    await servers.form_quiet(cluster, size=1)
+    await prepare(cluster, "s1")
+    mirror = cluster.another()
+    create_unfinished_upgrade(mirror.machine("m1").disk.directory, "m1")
+    await start_mirror(cluster, mirror=mirror)
+    async with cluster.client() as source, mirror.client() as client:
+        await calls.messages("m1", NEWEST + 1)
+        await source.cluster.edit_stream(STREAM, keyed=True)
+        await source.append(STREAM, KEY, [b"placed", b"paid"], after=NEWEST)
+        await servers.wait_log("m1", "has become keyed")
+        assert not servers.files_with(mirror, "m1", b"placed")
+        await client.cluster.finish_upgrade()
+        copied = await calls.messages("m1", NEWEST + 3)
+        assert [each.continued for each in copied[NEWEST:]] == [False, True, False]

@@ -1,0 +1,65 @@
+"""The keyed stream of the workload, with the competing writers of the chaos test.
+
+Invariant: it begins with the replicas and the leader of the main stream, so a fault hits both alike.
+"""
+
+from __future__ import annotations
+
+from chaos.competing_writers import CompetingWriters, random_settings
+
+from liftbridge.client import Client, Move
+from virtual_cluster.cluster import Cluster
+from virtual_cluster.steps import STREAM, elect, until, within
+from virtual_cluster.world import world
+
+KEYED = "keyed"
+PAUSE = 1.5  # between two appends of a writer
+
+
+class KeyedStream:
+    """Call `create` and `start`, cause faults and end them, and call `finish`.
+
+    During an unfinished upgrade there can be no keyed stream, and the methods do nothing.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._writers = CompetingWriters(KEYED, cluster.client, world.choices, writers=4, pause=PAUSE)
+        self._exists = False
+        self._mirror: Cluster | None = None
+        self.findings = self._writers.chains.findings
+
+    async def create(self, client: Client, leader: str) -> None:
+        async def has_moved() -> bool:
+            partition = await client.partition(KEYED)
+            return set(partition.replicas) == set(partition.isr) == set(replicas)
+
+        if not (await client.cluster.status()).upgrade.finished:
+            return
+        settings = random_settings(world.choices, (1, 2000, 1 << 28))
+        world.log(f"{KEYED} has the settings {settings}")
+        await client.create_stream(KEYED, **settings)
+        replicas = (await client.partition(STREAM)).replicas
+        if not await has_moved():
+            await client.cluster.reassign([Move(KEYED, 0, replicas)])
+            with within(20, f"{KEYED} has moved"):
+                await until(has_moved)
+        await elect(client, leader, KEYED)
+        self._exists = True
+
+    async def start(self, mirror: Cluster | None) -> None:
+        if not self._exists:
+            return
+        self._cluster.tasks.start_soon(self._writers.run)
+        if mirror is not None:
+            self._mirror = mirror
+            async with mirror.client() as client:
+                await client.cluster.create_mirror(KEYED, source="source", replication_factor=1)
+            self._cluster.tasks.start_soon(self._writers.watch_mirror, mirror.client)
+
+    async def finish(self) -> list[str]:
+        if not self._exists:
+            return []
+        findings = await self._writers.finish(self._mirror and self._mirror.client)
+        world.log(f"{KEYED}: {dict(self._writers.chains.counts)}")
+        return findings
