@@ -84,8 +84,9 @@ async def publish_one(
                 began, left = anyio.current_time(), retries.left
             attempt_timeout = min(timeout, left)
             margin = min(_SERVER_TIMEOUT_MARGIN, attempt_timeout / 10)
-            response = await connection.unary(method, numbered, attempt_timeout, margin=margin)
-            return _acknowledged(api_pb2.PublishResponse.FromString(response), policy, partition)
+            raw = await connection.unary(method, numbered, attempt_timeout, margin=margin)
+            response = api_pb2.PublishResponse.FromString(raw)
+            return _acknowledged(response, policy, response.partition if method == "Append" else partition)
         except TlsError:
             raise
         except RpcError as error:
