@@ -24,6 +24,7 @@ nav:
   - Guides:
       - guides/publish.md
       - guides/consume.md
+      - guides/keyed-streams.md
       - guides/queues.md
       - guides/tables.md
       - guides/python-client.md

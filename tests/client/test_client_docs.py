@@ -1,4 +1,4 @@
-"""The examples of the guides to publishing, consuming and the Python client run unchanged."""
+"""The examples of the guides to publishing, consuming, keyed streams and the Python client run unchanged."""
 
 import re
 import signal
@@ -16,7 +16,8 @@ from rounds import soak
 import liftbridge.client as lc
 
 GUIDES = Path(__file__).parents[2] / "docs" / "guides"
-TEXT = "".join((GUIDES / f"{name}.md").read_text("utf-8") for name in ("python-client", "publish", "consume"))
+NAMES = "python-client", "publish", "consume", "keyed-streams"
+TEXT = "".join((GUIDES / f"{name}.md").read_text("utf-8") for name in NAMES)
 BLOCKS = re.findall(r"^```python\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 # The first line of a whole file names it.
 FILES = {block.split()[1]: block for block in BLOCKS if re.match(r"# \w+\.py\n", block)}
@@ -70,12 +71,15 @@ COMMANDS = {
     [
         (number, backend)
         for number in range(len(EXAMPLES))
-        for backend in soak([BACKENDS[number % 2]], BACKENDS)
+        for backend in (
+            ["asyncio"] if "import nats" in EXAMPLES[number] else soak([BACKENDS[number % 2]], BACKENDS)
+        )
     ],
 )
 def test_documented_example_runs(tmp_path, backend, number, capsys):
     with Server(tmp_path / "server", {"cursors.stream.partitions": 1}) as server:
         code = EXAMPLES[number].replace("127.0.0.1:9292", server.address)
+        code = code.replace("nats://127.0.0.1:4222", server.nats_url)
         space: dict = {}
         exec(f"async def example():\n{textwrap.indent(code, '    ')}", space)
         run(backend, space["example"])
@@ -122,5 +126,5 @@ def test_documented_worker_leaves_its_group_on_sigterm(tmp_path):
 
 
 def test_document_contains_the_expected_examples():
-    assert len(EXAMPLES) == 6
+    assert len(EXAMPLES) == 8
     assert FILES.keys() == {*COMMANDS, "conftest.py", "worker.py"}

@@ -28,6 +28,7 @@ PAGES = [
     "README.md",
     "docs/guides/command-line.md",
     "docs/guides/consume.md",
+    "docs/guides/keyed-streams.md",
     "docs/guides/publish.md",
     "docs/operations/log-files.md",
     "docs/operations/security.md",
