@@ -9,7 +9,7 @@ from pathlib import Path
 
 import anyio
 import pytest
-from calls import NatsClient, create, publish, publish_many, read_all, until
+from calls import NatsClient, create, fresh, publish, publish_many, read_all, until
 from client_support import both_backends, run
 from forked_programs import UNLOAD_CLIENT, program
 from harness import Server
@@ -152,6 +152,20 @@ def test_sync_client_makes_the_same_trace(client, stubs, traces):
             with traces.span("print"):
                 pass
     check_pipeline(traces, orders, invoices)
+
+
+def test_append_is_one_span_whose_context_every_message_carries(client, traces):
+    client.create_stream(name := fresh(), keyed=True)
+    client.append(name, b"k", [b"a", lc.Event(b"b", {"own": b"1"})], after=None)
+    with pytest.raises(lc.ConflictError):
+        client.append(name, b"k", [b"c"], after=None)
+    stored, refused = traces.named(f"send {name}")
+    assert (stored.attributes["messaging.liftbridge.offset"], refused.attributes["error.type"]) == (
+        1,
+        "ConflictError",
+    )
+    carried = [each.headers["traceparent"].decode().split("-")[2] for each in client.history(name, b"k")]
+    assert carried == [f"{stored.context.span_id:016x}"] * 2
 
 
 def test_failures_are_in_their_spans(shared, client, stubs, traces):

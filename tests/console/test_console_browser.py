@@ -252,6 +252,34 @@ def test_a_message_is_published_again(tab, stubs):
     assert [each.value for each in read_all(stubs, name)] == [b"try me"] * 2
 
 
+def test_a_key_is_appended_to_and_its_history_is_one_click_away(tab, stubs):
+    name = create(stubs, partitions=3, keyed=nullable(True))
+    for key, value in (b"ann", b"opened"), (b"bob", b"unrelated"):
+        publish(stubs, name, value, key=key)
+    with tab.at(f"stream?name={name}") as page:
+        page.get_by_role("button", name="Publish").click()
+        page.get_by_role("textbox", name="Value", exact=True).fill("closed")
+        page.get_by_label("Key", exact=True).fill("ann")
+        page.get_by_label("Only after").fill("none")
+        page.get_by_text(f"liftbridge append {name} ann closed --after none").wait_for()
+        tab.tolerate(409)
+        page.get_by_role("dialog").get_by_role("button", name="Publish").click()
+        page.get_by_text("Look at the key's history").wait_for()
+        page.get_by_label("Only after").fill("0")
+        page.get_by_role("dialog").get_by_role("button", name="Publish").click()
+        page.get_by_role("link", name="Show it").wait_for()
+        page.keyboard.press("Escape")
+        rows = page.locator(".messages > li")
+        rows.filter(has_text="closed").filter(has_text=name).get_by_role("link", name="History").click()
+        page.get_by_text("unrelated").wait_for(state="detached")
+        rows.first.get_by_text("opened").wait_for()
+        assert [text.split() for text in rows.locator(".what").all_inner_texts()] == [
+            ["ann", "opened"],
+            ["ann", "closed"],
+        ]
+        assert page.get_by_label("Key", exact=True).input_value() == "ann"
+
+
 def test_a_group_is_deleted(tab, stubs):
     name = create(stubs)
     cursor = {"stream": name, "cursorId": "__group:forgotten"}

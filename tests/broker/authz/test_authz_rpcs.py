@@ -68,7 +68,7 @@ def test_python_client_calls_every_rpc_and_repeats_only_repeatable_ones():
     source = "".join(path.read_text(encoding="utf-8") for path in folder.rglob("*.py"))
     name = r'\(\s*f?"(?:{\w+_SERVICE})?([A-Z]\w+)"'
     repeated = set(re.findall(r"(?:router\.call|self\.call|_call|call_leader|_call_for_\w+)" + name, source))
-    once = set(re.findall(r"connection\.(?:call|unary)" + name, source))
+    once = set(re.findall(r"(?:connection\.call|connection\.unary|\.send)" + name, source))
     rpcs = {path.rpartition("/")[2]: rpc for path, rpc in RPCS.items()}
     assert repeated | once == set(rpcs) - {"ListQueues"}  # DescribeQueues has the names too
     assert repeated <= {name for name, rpc in rpcs.items() if rpc.repeatable}

@@ -32,6 +32,7 @@ OK = grpc.StatusCode.OK
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 STRANGER = grpc.StatusCode.UNAUTHENTICATED
 IMPOSSIBLE = grpc.StatusCode.FAILED_PRECONDITION
+INVALID = grpc.StatusCode.INVALID_ARGUMENT
 NO_CONNECTION = grpc.StatusCode.UNAVAILABLE
 
 QUEUE = {"stream": "s", "group": "g"}
@@ -85,6 +86,13 @@ ROWS = {
     ),
     "/proto.API/Subscribe": Row(
         api.SubscribeRequest(stream="s", startPosition=api.EARLIEST), "Subscribe", reads=True
+    ),
+    # The stream is not keyed, which only a client with the permission may learn.
+    "/proto.API/Append": Row(
+        api.AppendRequest(stream="s", key=b"k", events=[api.Event(value=b"4")]), "Publish", status=INVALID
+    ),
+    "/proto.API/FetchKey": Row(
+        api.FetchKeyRequest(stream="s", key=b"k"), "Subscribe", reads=True, status=INVALID
     ),
     "/proto.API/FetchMetadata": Row(api.FetchMetadataRequest(), "FetchMetadata", "*", reads=True),
     "/proto.API/FetchPartitionMetadata": Row(

@@ -1,0 +1,84 @@
+"""The commands for keyed streams, and the warning about compacted streams that are not keyed."""
+
+import pytest
+from calls import fresh
+from cli_support import advised, cli, line_of, started
+
+from liftbridge.client import partition_of_key
+
+
+@pytest.fixture
+def name(shared):
+    cli(shared, "stream", "create", created := fresh(), "--keyed", "--partitions", "4")
+    return created
+
+
+def test_append_and_history(shared, name):
+    first = cli(shared, "append", name, "ann", "a", "b", "--after", "none", "--header", "h=1", "--json")
+    assert [(each["partition"], each["offset"]) for each in first.documents] == [
+        (partition_of_key(b"ann", 4), 1)
+    ]
+    for after in "none", "0":
+        assert (
+            "liftbridge history" in cli(shared, "append", name, "ann", "x", "--after", after, status=12).err
+        )
+    assert cli(shared, "append", name, "ann", "c", "--after", "1").out.endswith("at offset 2\n")
+    cli(shared, "append", name, "ann", "d")
+    assert cli(shared, "history", name, "ann", "--raw").out == "a\nb\nc\nd\n"
+    assert cli(shared, "get", name, "ann").out == "d\n"
+    documents = cli(shared, "history", name, "ann", "--json")
+    assert [(each.get("continued"), each.get("headers")) for each in documents.documents[:3]] == [
+        (True, {"h": "1"}),
+        (None, {"h": "1"}),
+        (None, None),
+    ]
+    cli(shared, "publish", "--stream", name, "--input", "json", stdin=documents.out.encode())
+    cli(shared, "history", name, "bob", status=3)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("append", "ann", "v", "--after", "first"),
+        ("append", "k" * 1025, "v"),
+        ("history", ""),
+        ("subscribe", "--from", "latest-per-key", "--reverse"),
+        ("subscribe", "--from", "latest-per-key", "--to", "3"),
+        ("subscribe", "--from", "latest-per-key", "--group", "g"),
+    ],
+)
+def test_wrong_arguments_are_usage_errors(shared, words):
+    cli(shared, words[0], "any", *words[1:], status=2)
+
+
+def test_publish_and_subscribe_find_the_partitions_of_keys(shared, name, tmp_path):
+    lines = "".join(f"{key}={key}{number}\n" for number in range(2) for key in "abcdef")
+    assert not cli(shared, "publish", "--stream", name, "--key-separator", "=", stdin=lines.encode()).err
+    wrong = (partition_of_key(b"a", 4) + 1) % 4
+    cli(shared, "publish", "--stream", name, "refused", "--key", "a", "--partition", str(wrong), status=1)
+    assert cli(shared, "subscribe", name, "--key", "a", "--until-end", "--raw").out == "a0\na1\n"
+
+    current, latest = [f"{key}1" for key in "abcdef"], ("--from", "latest-per-key")
+    assert (
+        sorted(cli(shared, "subscribe", name, "-a", *latest, "--until-end", "--raw").out.split()) == current
+    )
+    with started(shared, "subscribe", name, "-a", *latest, "--raw") as process:
+        assert "changes follow" in line_of(process.stderr)
+        cli(shared, "append", name, "a", "a2")
+        printed = [line_of(process.stdout).strip() for _ in range(7)]
+        assert [*sorted(printed[:6]), printed[6]] == [*current, "a2"]
+
+    pytest.importorskip("pyarrow")
+    table = cli(shared, "table", name, *latest, "--to", "-", "--format", "csv", "--column", "value")
+    assert sorted(table.out.replace('"', "").split()[1:]) == ["a2", *current[1:]]
+    cli(None, "table", name, *latest, "--to", "-", "--format", "csv", "--source", str(tmp_path), status=2)
+
+
+def test_compaction_with_retention_is_a_warning(shared):
+    created = cli(shared, "stream", "create", name := fresh(), "--compact-enabled")
+    assert "retention still deletes the only value of a key 7d after" in created.err
+    assert not cli(shared, *advised(created.err, "stream edit")).err
+    assert (
+        "--retention-max-bytes 0" in cli(shared, "stream", "edit", name, "--retention-max-bytes", "1GB").err
+    )
+    assert not cli(shared, "stream", "create", fresh(), "--compact-enabled", "--keyed").err
