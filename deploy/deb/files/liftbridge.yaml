@@ -11,6 +11,12 @@
 #  5. If this server has run before, it has a cluster of its own. Set that aside, with all its streams:
 #     systemctl stop liftbridge && mv /var/lib/liftbridge /var/lib/liftbridge.old
 #  6. systemctl start liftbridge
+#
+# A server uses about one core. To run another one on this machine, named 2 for example:
+#  1. Copy this file to /etc/liftbridge/liftbridge-2.yaml.
+#  2. In the copy, set `data.dir: /var/lib/liftbridge-2`, other ports in `listen` and `http.listen`, and another
+#     `clustering.server.id`. Remove `clustering.raft.bootstrap.seed`, and replace `nats.embedded` as in step 2 above.
+#  3. systemctl enable --now liftbridge@2
 
 # Where streams are stored. Elsewhere, the service needs ReadWritePaths= (systemctl edit liftbridge).
 data.dir: /var/lib/liftbridge
@@ -35,6 +41,8 @@ nats.embedded.config: /etc/liftbridge/nats-server.conf
 clustering.raft.bootstrap.seed: true
 # The name of this server, unique in its cluster. It cannot be changed after the first start.
 #clustering.server.id: logs-1
+# The availability zone or rack of this machine. Replicas are spread over zones, and then over machines.
+#clustering.zone: eu-west-1a
 # The servers of a cluster authenticate each other with this secret. The installation has generated one.
 clustering.secret.file: /etc/liftbridge/cluster-secret
 #clustering.min.insync.replicas: 2

@@ -62,3 +62,34 @@ def test_a_second_machine_joins_by_the_steps_in_the_configuration(package, start
         first.run("liftbridge publish --stream greetings 'Good morning'")
         assert "Good morning" in second.run("liftbridge subscribe greetings --count 1").stdout
         assert "logs-2" in second.run("liftbridge stream info greetings").stdout
+
+
+def test_three_servers_share_a_machine_by_the_steps_in_the_configuration(package):
+    def processes():
+        return set(machine.run("systemctl show 'liftbridge*' --property MainPID --value").stdout.split())
+
+    with machines.booted("logs-1", {"/root/new.deb": package}) as machine:
+        machine.run("apt-get install --yes /root/new.deb; systemctl start liftbridge")
+        for number in 2, 3:
+            file = machine.root / f"etc/liftbridge/liftbridge-{number}.yaml"
+            machine.run(f"cp /{CONFIGURATION} /etc/liftbridge/{file.name}")
+            edit(file, r"^data.dir: .*", f"data.dir: /var/lib/liftbridge-{number}")
+            edit(file, r"^listen: .*", f"listen: 127.0.0.1:{9292 + number}")
+            edit(file, r"^http.listen: .*", f"http.listen: 127.0.0.1:{9300 + number}")
+            edit(file, r"^#clustering.server.id: .*", f"clustering.server.id: logs-1-{number}")
+            edit(file, r"^(nats.embedded|clustering.raft.bootstrap.seed).*", "")
+            edit(file, r"^#nats.servers: .*", "nats.servers: [nats://127.0.0.1:4222]")
+            machine.run(f"systemctl enable --now liftbridge@{number}")
+        machine.run("liftbridge stream create greetings --replication-factor 3")
+        machine.run("liftbridge publish --stream greetings 'Good morning'")
+
+        before = processes()
+        upgrade = machine.run("apt-get install --yes --reinstall /root/new.deb")
+        assert "still starting" not in upgrade.stdout
+        assert len(before) == len(processes() - before) == 3
+        status = machine.run("liftbridge cluster status --wait").stdout
+        assert "All is well: 3 servers" in status and "At risk" not in status
+        assert "Good morning" in machine.run("liftbridge subscribe greetings --count 1").stdout
+
+        assert "/var/lib/liftbridge-3 stay" in machine.run("apt-get purge --yes liftbridge").stdout
+        assert machine.run("pgrep --uid liftbridge", check=False).stdout == ""
