@@ -172,7 +172,8 @@ def test_silent_and_refusing_addresses_of_a_host_are_passed_over(backend, monkey
 
 @both_backends
 @with_and_without_tls
-def test_writes_keep_their_order_when_the_socket_is_full(backend, tls):
+@pytest.mark.parametrize("burst", [1, 40])
+def test_writes_keep_their_order_when_the_socket_is_full(backend, tls, burst):
     pieces = [bytes([number]) * 100_001 for number in range(200)]
 
     def read_all(peer):
@@ -192,8 +193,20 @@ def test_writes_keep_their_order_when_the_socket_is_full(backend, tls):
                     if number == 150:
                         reading.start_soon(in_thread, read_all, peer)
                     connection.write(piece)
-                    await anyio.sleep(0)
+                    if (number + 1) % burst == 0:
+                        await anyio.sleep(0)
                 await connection.flushed()
             connection.close("done")
+
+    run(backend, scenario)
+
+
+@both_backends
+def test_many_writes_are_sent_before_the_event_loop_runs(backend):
+    async def scenario():
+        async with connected() as (transport, peer):
+            for _ in range(transports._MAX_COMBINED_WRITES + 1):
+                transport.write(b"x")
+            assert (len(peer.recv(100)), transport.unsent) == (transports._MAX_COMBINED_WRITES, 1)
 
     run(backend, scenario)

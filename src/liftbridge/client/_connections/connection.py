@@ -138,7 +138,7 @@ class GrpcClientCall:
         """Whether the token was freshly read from its file or function for this call."""
         self.leading: Mapping[str, str] = NO_METADATA
         """The response headers."""
-        self.trailing: dict[str, str] = {}
+        self.trailing: Mapping[str, str] = NO_METADATA
         """The response trailers."""
         self._inbound = bytearray()
         self._precredited = 0  # bytes of `_inbound` for which the window is already replenished
@@ -265,11 +265,11 @@ class GrpcClientCall:
                 return True
         return False
 
-    def end(self, error: RpcError | None, trailing: dict[str, str] | None = None) -> None:
+    def end(self, error: RpcError | None, trailing: Mapping[str, str] = NO_METADATA) -> None:
         """Mark the call as finished, with `error` None for status OK. Must be called only once."""
         self._finished = True
         self._error = error
-        self.trailing = trailing or {}
+        self.trailing = trailing
         self._connection.forget(self, error)
         self._wake()
 
@@ -304,6 +304,14 @@ class GrpcClientCall:
         """Wait for the end of the call, and return its only message. Raises RpcError."""
         if not self._inbound and not self._finished:
             await self._wait_for(PREFIX_SIZE)
+        size = len(self._inbound) - PREFIX_SIZE
+        if (
+            self._finished
+            and self._error is None
+            and 0 <= size <= self._connection.options.max_message_bytes
+            and PREFIX.unpack_from(self._inbound) == (0, size)
+        ):
+            return bytes(self._inbound[PREFIX_SIZE:])  # usually the trailers arrive with the message
         messages: list[bytes] = []
         while not self._finished or self._inbound or self._error is not None:
             messages += await self.receive()
@@ -543,7 +551,11 @@ class GrpcClientConnection:
             self.close(other)
             return
         for kind, flags, call_id, payload in self._frames.frames(received):
-            self._handle(kind, flags, call_id, payload)
+            if self._block is not None and (kind != http2.CONTINUATION or call_id != self._block_call):
+                text = "received another frame inside a header block"
+                raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, text)
+            if kind in self._handlers:
+                self._handlers[kind](flags, call_id, payload)
 
     def _replenish_window(self, size: int) -> None:
         self._window_owed += size
@@ -782,15 +794,6 @@ class GrpcClientConnection:
 
     # Frames.
 
-    def _handle(self, kind: int, flags: int, call_id: int, payload: http2.Buffer) -> None:
-        if self._block is not None and (kind != http2.CONTINUATION or call_id != self._block_call):
-            raise Http2ConnectionFailure(
-                Http2ErrorCode.PROTOCOL_ERROR, "received another frame inside a header block"
-            )
-        handler = self._handlers.get(kind)
-        if handler is not None:
-            handler(flags, call_id, payload)
-
     def _on_data(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         size = len(payload)
         self._replenish_window(size)
@@ -804,9 +807,10 @@ class GrpcClientConnection:
 
     def _on_headers(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         block, _ = http2.header_block_fragment(flags, call_id, payload)
-        self._block, self._block_call, self._block_flags = bytearray(block), call_id, flags
         if flags & http2.END_HEADERS:
-            self._on_header_block()
+            self._on_header_block(flags, call_id, block)
+        else:
+            self._block, self._block_call, self._block_flags = bytearray(block), call_id, flags
 
     def _on_continuation(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if self._block is None:
@@ -817,17 +821,16 @@ class GrpcClientConnection:
                 Http2ErrorCode.ENHANCE_YOUR_CALM, "received a header block that is too long"
             )
         if flags & http2.END_HEADERS:
-            self._on_header_block()
+            block, self._block = self._block, None
+            self._on_header_block(self._block_flags, call_id, block)
 
-    def _on_header_block(self) -> None:
-        assert self._block is not None
+    def _on_header_block(self, flags: int, call_id: int, block: http2.Buffer) -> None:
         # Decode the block even for a cancelled call, to keep the HPACK table in sync.
-        headers = self._decoder.decode(bytes(self._block))
-        self._block = None
-        call = self._calls.get(self._block_call)
+        headers = self._decoder.decode(bytes(block))
+        call = self._calls.get(call_id)
         if call is None:
             return
-        if self._block_flags & http2.END_STREAM:
+        if flags & http2.END_STREAM:
             if self.maybe_proxied and call.method in _LONG_LIVED_METHODS:
                 self.reset(call)  # a half-closed HTTP/2 stream counts towards a proxy's limit of calls
             self._end(call, headers)
@@ -841,7 +844,7 @@ class GrpcClientConnection:
                 interval = heartbeat_interval(headers.get(HEARTBEAT_HEADER)) or math.inf
                 call.max_silence = interval + self.options.keepalive_timeout
 
-    def _end(self, call: GrpcClientCall, trailers: dict[str, str]) -> None:
+    def _end(self, call: GrpcClientCall, trailers: Mapping[str, str]) -> None:
         """Finish a call with the status in the server's trailers."""
         head = call.leading or trailers
         error = status_error(head, trailers, streaming=call.method in _LONG_LIVED_METHODS)

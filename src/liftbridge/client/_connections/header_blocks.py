@@ -42,10 +42,10 @@ class HeaderBlockDecoder:
         self._decoder = Decoder(max_header_list_size=max_bytes)
         self._decoded: dict[bytes, dict[str, str]] = {}
 
-    def decode(self, block: bytes) -> dict[str, str]:
+    def decode(self, block: bytes) -> Mapping[str, str]:
         """Return the headers of a block. Raises Http2ConnectionFailure."""
         if (known := self._decoded.get(block)) is not None:
-            return known.copy()
+            return known
         before = self._table()
         try:
             headers = dict(self._decoder.decode(block))
@@ -55,7 +55,7 @@ class HeaderBlockDecoder:
         if self._table() != before or len(self._decoded) >= _MAX_CACHED_BLOCKS:
             self._decoded.clear()
         else:
-            self._decoded[block] = headers.copy()
+            self._decoded[block] = headers
         return headers
 
     def _table(self) -> object:
@@ -84,7 +84,7 @@ def is_grpc(headers: Mapping[str, str]) -> bool:
 
 
 def status_error(
-    head: Mapping[str, str], trailers: dict[str, str], *, streaming: bool = False
+    head: Mapping[str, str], trailers: Mapping[str, str], *, streaming: bool = False
 ) -> RpcError | None:
     """Return the error for a finished response, or None for OK. `streaming` marks long-lived calls."""
     status = trailers.get("grpc-status", "")

@@ -22,7 +22,8 @@ class RetryBudget:
 
     def __init__(self, timeout: float, first_delay: float, began: float | None = None) -> None:
         self._deadline = (anyio.current_time() if began is None else began) + timeout
-        self._backoff = ExponentialBackoff(first_delay, _MAX_RETRY_DELAY)
+        self._first_delay = first_delay
+        self._backoff: ExponentialBackoff | None = None  # most operations need none
         self.count = 0
         """The number of retries so far."""
 
@@ -33,6 +34,7 @@ class RetryBudget:
 
     async def wait(self) -> bool:
         """Sleep until the next attempt, or return False if that would pass the deadline."""
+        self._backoff = self._backoff or ExponentialBackoff(self._first_delay, _MAX_RETRY_DELAY)
         delay = self._backoff.next_delay() * random.uniform(0.8, 1.2)  # noqa: S311  # jitter, not a secret
         if anyio.current_time() + delay >= self._deadline:
             return False

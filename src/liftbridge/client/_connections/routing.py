@@ -109,7 +109,7 @@ class RpcRouter:
 
     async def call(self, method: str, request: bytes, timeout: float) -> bytes:
         """Send a call to any server, retrying on another one after UNAVAILABLE. Raises RpcError."""
-        return await self._call(method, request, None, 0, timeout, NO_METADATA)
+        return await self.call_leader(method, request, None, 0, timeout)
 
     def _current_address(self) -> str:
         """Return the address currently used for calls that any server can handle."""
@@ -182,59 +182,6 @@ class RpcRouter:
         connection = await self._pool.get(address)
         self._addresses.prefer(address)
         return connection
-
-    async def _call(
-        self,
-        method: str,
-        request: bytes,
-        stream: str | None,
-        partition: int | bytes,
-        timeout: float,
-        metadata: Mapping[str, str],
-    ) -> bytes:
-        """Send a call to a partition's leader or, without `stream`, to any server, and retry it."""
-        retries, left = RetryBudget(timeout, self._options.retry_pause, self.tasks.now()), timeout
-        cut_off = False
-        last: RpcError | None = None
-        while True:
-            try:
-                connection = (
-                    self.connection_if_open() if stream is None else self._leader_if_open(stream, partition)
-                )
-                if connection is None:  # only this case pays for a cancel scope
-                    with anyio.fail_after(left):
-                        connection = await (
-                            self.any_connection() if stream is None else self.leader(stream, partition)
-                        )
-                    left = retries.left
-                response = await connection.unary(method, request, left, metadata, retries=retries.count)
-            except TlsError:
-                raise
-            except RpcError as error:
-                if stream is not None:
-                    self.forget_after(error, stream)
-                error.cut_off = cut_off
-                if isinstance(error, DeadlineExceededError) and last is not None:
-                    raise last from None  # the previous error is more informative than a timeout
-                has_moved = (
-                    error.code is StatusCode.FAILED_PRECONDITION and error.reason != Reason.PARTITION_PAUSED
-                )
-                if error.code is not StatusCode.UNAVAILABLE and not (has_moved and stream is not None):
-                    raise
-                cut_off = cut_off or error.may_have_run
-                last = error
-            except TimeoutError:
-                if last is None:
-                    text = f"no server answered in {timeout:g} s"
-                    last = DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text)
-                raise last from None
-            else:
-                if method == "FetchMetadata":
-                    self._metadata_source = connection
-                return response
-            if not await retries.wait():
-                raise last
-            left = retries.left
 
     # Metadata.
 
@@ -411,16 +358,58 @@ class RpcRouter:
         self,
         method: str,
         request: bytes,
-        stream: str,
+        stream: str | None,
         partition: int | bytes,
         timeout: float,
         metadata: Mapping[str, str] = NO_METADATA,
     ) -> bytes:
         """Send a call to a partition's leader, and retry if leadership has moved.
 
-        Raises NotFoundError for an unknown partition, and otherwise the RpcError of the last attempt.
+        Without `stream`, any server will do. Raises NotFoundError for an unknown partition, and otherwise
+        the RpcError of the last attempt.
         """
-        return await self._call(method, request, stream, partition, timeout, metadata)
+        retries, left = RetryBudget(timeout, self._options.retry_pause, self.tasks.now()), timeout
+        cut_off = False
+        last: RpcError | None = None
+        while True:
+            try:
+                connection = (
+                    self.connection_if_open() if stream is None else self._leader_if_open(stream, partition)
+                )
+                if connection is None:  # only this case pays for a cancel scope
+                    with anyio.fail_after(left):
+                        connection = await (
+                            self.any_connection() if stream is None else self.leader(stream, partition)
+                        )
+                    left = retries.left
+                response = await connection.unary(method, request, left, metadata, retries=retries.count)
+            except TlsError:
+                raise
+            except RpcError as error:
+                if stream is not None:
+                    self.forget_after(error, stream)
+                error.cut_off = cut_off
+                if isinstance(error, DeadlineExceededError) and last is not None:
+                    raise last from None  # the previous error is more informative than a timeout
+                has_moved = (
+                    error.code is StatusCode.FAILED_PRECONDITION and error.reason != Reason.PARTITION_PAUSED
+                )
+                if error.code is not StatusCode.UNAVAILABLE and not (has_moved and stream is not None):
+                    raise
+                cut_off = cut_off or error.may_have_run
+                last = error
+            except TimeoutError:
+                if last is None:
+                    text = f"no server answered in {timeout:g} s"
+                    last = DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text)
+                raise last from None
+            else:
+                if method == "FetchMetadata":
+                    self._metadata_source = connection
+                return response
+            if not await retries.wait():
+                raise last
+            left = retries.left
 
 
 def _number_of(partition: int | bytes, stream: StreamInfo) -> int:

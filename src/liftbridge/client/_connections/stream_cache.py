@@ -60,8 +60,8 @@ class StreamMetadataCache:
 
     def peek(self, name: str, max_age: float = math.inf) -> StreamInfo | None:
         """Return what is cached, and refresh it in the background if it is older than `max_age`."""
-        entry = self._entry(name)
-        if entry.refreshed is None and self._tasks.now() - entry.checked_at > max_age:
+        entry = self._entries.get(name) or self._entry(name)
+        if max_age < math.inf and entry.refreshed is None and self._tasks.now() - entry.checked_at > max_age:
             self._tasks.check_loop()
             if not self._refreshing:
                 self._tasks.start_soon(self._refresh)

@@ -29,6 +29,9 @@ from liftbridge.client._util.wakeups import ReusableEvent
 _SMALL_READ = 64 * 1024
 _LARGE_READ = 256 * 1024
 _TLS_RECORD = 16 * 1024
+# Writes are combined until the event loop runs the writing task, but at most this many: those of eight unary
+# calls. The server then works on these while the client prepares the next, instead of both taking turns.
+_MAX_COMBINED_WRITES = 16
 _NEXT_ADDRESS_DELAY = 0.25  # as RFC 8305 recommends
 
 
@@ -61,6 +64,8 @@ class SocketTransport:
         self.unsent = 0
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._queued: list[bytes] = []
+        self._sending = memoryview(b"")  # encrypted bytes that the socket has yet to take
+        self._sending_size = 0  # the part of `unsent` that they belong to
         self._has_queued = ReusableEvent()
         self._read_size = _SMALL_READ
         self._ended = anyio.Event()
@@ -141,6 +146,24 @@ class SocketTransport:
         self._queued.append(data)
         self.unsent += len(data)
         self._has_queued.wake()
+        if len(self._queued) >= _MAX_COMBINED_WRITES and not self._sending:
+            try:
+                self._send_queued()
+            except OSError as error:
+                self._end(error)
+
+    def _send_queued(self) -> None:
+        """Send until nothing is queued or the socket is full. Raises OSError."""
+        while self._sending or self._queued:
+            if not self._sending:
+                data, self._queued = b"".join(self._queued), []
+                self._sending, self._sending_size = memoryview(self._encrypted(data)), len(data)
+            try:
+                self._sending = self._sending[self.socket.send(self._sending) :]
+            except BlockingIOError:
+                return
+            if not self._sending:
+                self.unsent -= self._sending_size
 
     def _encrypted(self, data: bytes) -> bytes:
         if self.tls is None:
@@ -159,15 +182,14 @@ class SocketTransport:
                 await anyio.wait_writable(self.socket)
 
     async def _write(self, on_sent: Callable[[], None]) -> None:
-        """Send queued bytes, combining all writes since the previous send into one system call."""
         try:
             while True:
-                while not self._queued:
-                    await self._has_queued.wait()
-                data, self._queued = b"".join(self._queued), []
-                await self._send(self._encrypted(data))
-                self.unsent -= len(data)
+                self._send_queued()
                 on_sent()
+                if self._sending:
+                    await anyio.wait_writable(self.socket)
+                elif not self._queued:
+                    await self._has_queued.wait()
         except OSError as error:
             self._read()  # the server may have sent the cause of the failure, such as a TLS alert
             self._end(error)

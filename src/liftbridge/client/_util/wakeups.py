@@ -14,15 +14,16 @@ class ReusableEvent:
     __slots__ = ("_event",)
 
     def __init__(self) -> None:
-        self._event = anyio.Event()
+        self._event: anyio.Event | None = None  # exists only while a task may be waiting
 
     def wake(self) -> None:
         """Wake all tasks that are currently waiting."""
-        if not self._event.is_set():
-            self._event.set()
+        if self._event is not None:
+            event, self._event = self._event, None
+            event.set()
 
     async def wait(self) -> None:
         """Wait for the next `wake`."""
-        if self._event.is_set():
+        if self._event is None:
             self._event = anyio.Event()
         await self._event.wait()
