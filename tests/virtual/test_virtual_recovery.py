@@ -43,6 +43,7 @@ from virtual_cluster.world import world
 from liftbridge.admin.recovery import planned_recovery
 from liftbridge.broker.cluster.bootstrap import MembershipRefusedError
 from liftbridge.broker.metadata.initial_journal import BootstrapError
+from liftbridge.client import ConflictError
 
 CURSORS = {"cursors.stream.partitions": 1}
 VALUES = [b"%d" % number for number in range(10)]
@@ -150,6 +151,25 @@ async def test_replicas_and_min_isr_return_as_servers_join(cluster):
         assert await all_values("s4") == [*VALUES, b"alone"]
         (partition,) = (each for each in (await client.cluster.status()).troubled if each.stream == STREAM)
         assert partition.min_isr == 2
+
+
+@scenario
+async def test_keyed_stream_keeps_its_histories_and_conditions(cluster):
+    await form_filled(cluster)
+    async with cluster.client() as client:
+        await client.create_stream("accounts", keyed=True, replication_factor=3)
+        ack = await client.append("accounts", b"alice", [b"opened", b"paid"], after=None)
+    await continue_on_s3(cluster)
+    await replace_disks(cluster, "s1", "s2")
+    await wait_isr(cluster, stream="accounts")
+    for name in ("s3", "s1"):
+        await choose_leader(cluster, name, "accounts")
+        async with cluster.client() as client:
+            with pytest.raises(ConflictError):
+                await client.append("accounts", b"alice", [b"stale"], after=ack.offset - 1)
+            ack = await client.append("accounts", b"alice", [name.encode()], after=ack.offset)
+            history = await client.history("accounts", b"alice")
+    assert [each.value for each in history] == [b"opened", b"paid", b"s3", b"s1"]
 
 
 @scenario

@@ -37,6 +37,9 @@ def lost(tmp_path_factory):
             )
         client.set_cursor("__group:ahead", "reports", 0, 6)
         with_jobs_in_each_state(client, "jobs")
+        client.create_stream("accounts", keyed=True)
+        for _ in range(3):  # the second append spans the limit of a block
+            client.append("accounts", b"alice", [bytes(150_000)] * 5)
         messages = {"cards": read_all(server.api(), "cards", 1), "reports": read_all(server.api(), "reports")}
         server.stop()
     return server.data_dir, messages
@@ -86,6 +89,13 @@ def test_queue_continues_with_its_dead_letters(lost, target, client):
     cli(target, "log", "restore", files_of(lost, "jobs"), name := fresh())
     counted(client, name, done=1, dead=1, delayed=1, waiting=2)
     assert client.cluster.retry_dead_jobs(name, GROUP).retried == 1
+
+
+@pytest.mark.parametrize("metadata", [True, False])
+def test_keyed_stream_keeps_its_appends(lost, target, client, tmp_path, metadata):
+    cli(target, "log", "restore", files_of(lost, "accounts", None if metadata else tmp_path), name := fresh())
+    assert [each.continued for each in client.history(name, b"alice")] == ([True] * 4 + [False]) * 3
+    assert client.append(name, b"alice", [b"next"], after=14).offset == 15
 
 
 def test_group_beyond_the_files_skips_no_new_message(lost, target, client):

@@ -2,7 +2,7 @@
 
 The files are turned into the blocks of a backup. If the data directory around them has metadata, those are
 all that a stream consists of (`broker/stream_state`). Otherwise they are the messages, and what these show of
-the stream: its subject, its partitions and its encryption.
+the stream: its subject, its partitions, and whether it is encrypted or keyed.
 
 Invariants: the files are only read, and a stream that has messages is never changed.
 
@@ -34,6 +34,7 @@ from liftbridge.broker.stream_state.state import export_stream, read_page, state
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.log.inspect import InspectionFinding, LogInspector
+from liftbridge.log.layout import HAS_LINK
 from liftbridge.proto import api_pb2
 from liftbridge.proto.backup_pb2 import Block, Gap, Stream
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
@@ -112,14 +113,15 @@ class LogRestorer:
         return [(stream.stream_id, number) for number in behind]
 
     def _infer_stream(self, name: str) -> StreamRecord:
-        """Return a stream with one replica, on the subject on which the first message was received."""
-        subjects = (
-            record.subject.decode().removesuffix(f".{number}" if number else "")
-            for number, log in self._logs.items()
-            for record in read_records(LogInspector(log, live=True), lambda _: None)
-        )
+        """Return a stream with one replica, whose subject and kind are those of the first message."""
+        subject, settings = name, StreamSettings()
+        for number, log in self._logs.items():
+            if first := next(read_records(LogInspector(log, live=True), lambda _: None), None):
+                subject = first.subject.decode(errors="replace").removesuffix(f".{number}" if number else "")
+                settings = StreamSettings(keyed=bool(first.flags & HAS_LINK) or None)
+                break
         partitions = tuple(PartitionRecord(each, ("",), (), "", 0, 0) for each in range(max(self._logs) + 1))
-        return StreamRecord(name, next(subjects, name), "", uuid.UUID(int=0), 0, StreamSettings(), partitions)
+        return StreamRecord(name, subject, "", uuid.UUID(int=0), 0, settings, partitions)
 
     def _blocks(
         self, first: Sequence[Block], sources: Sequence[tuple[StreamRecord, Mapping[int, Path], int]]
@@ -154,10 +156,11 @@ class LogRestorer:
                 subject=record.subject.decode(errors="replace"),
                 replySubject=record.reply.decode(errors="replace"),
                 headers=dict(record.headers),
+                continued=record.continued,
             )
             pending.append(stored_form(message.SerializeToString()))
             size += len(pending[-1])
-            if size >= BLOCK_BYTES:
+            if size >= BLOCK_BYTES and not record.continued:
                 yield Block(messages={**where, "messages": pending})
                 pending, size = [], 0
         yield Block(messages={**where, "messages": pending})
@@ -167,5 +170,6 @@ class LogRestorer:
 
 
 def _description_of(stream: StreamRecord, logs: Mapping[int, Path]) -> Stream:
-    """Describe a stream. Of the settings that it took from its server, the files show only encryption."""
-    return describe(stream, StreamSettings(encryption=any(map(is_encrypted, logs.values()))))
+    """Describe a stream. Encryption and keys count as in effect, so they hold for any other definition."""
+    is_secret = any(map(is_encrypted, logs.values()))  # this may have been a default of its server
+    return describe(stream, StreamSettings(encryption=is_secret, keyed=stream.settings.is_keyed or None))
