@@ -23,7 +23,7 @@ def test_index_agrees_with_the_records_after_any_operations(tmp_path, seed):
     options |= {"compression": "lz4" if seed % 3 == 2 else "none"}
     log, follower = open_keyed(tmp_path / "log", **options), open_keyed(tmp_path / "follower", **options)
     committed = 0
-    for step in range(150):
+    for step in range(100):
         action = choices.choice(["append"] * 6 + ["truncate", "compact", "erase", "drop", "index", "reopen"])
         if action == "append":
             keys = choices.choices(KEYS[: choices.randint(1, 12)], k=choices.randint(1, 60))

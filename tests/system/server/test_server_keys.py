@@ -274,27 +274,22 @@ def test_latest_per_key_has_the_current_values_and_then_the_changes(api):
 
 
 def test_a_reader_has_every_key_when_it_catches_up_despite_writes_and_compaction(api, client):
-    small = {"segmentMaxBytes": nullable(200_000), "cleanerInterval": nullable(1)}
-    name, keys, reading = create(api, keyed=ON, **TABLE, **small), {b"%d" % n for n in range(3000)}, True
+    small = {"segmentMaxBytes": nullable(100_000), "cleanerInterval": nullable(1)}
+    name, keys = create(api, keyed=ON, **TABLE, **small), {b"%d" % number for number in range(1000)}
 
-    def write_all():
+    def write_all(rounds):
         with client.publisher(name) as publisher:
-            for key in keys:
-                publisher.send(b"x" * 500, key=key)
+            for key in [*keys] * rounds:
+                publisher.send(b"x" * 200, key=key)
 
-    def keep_writing():
-        while reading:
-            write_all()
-
-    write_all()
+    write_all(1)
     with ThreadPoolExecutor(1) as pool:
-        writer = pool.submit(keep_writing)
-        try:
-            found = [{key for key, _ in current(api, name)} for _ in range(5)]
-        finally:
-            reading = False
+        writer = pool.submit(write_all, 15)
+        while True:
+            assert {key for key, _ in current(api, name)} == keys
+            if writer.done():
+                break
         writer.result()
-    assert found == [keys] * 5
 
 
 def test_no_removal_lets_a_stale_writer_succeed(api, client):
