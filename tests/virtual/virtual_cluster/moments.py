@@ -106,9 +106,10 @@ class Moments:
 
         async def reassign() -> None:
             disk = self._cluster.disks[replicas[-1]]
-            disk.delay_journal(world.choices.choice((0, JOURNAL_LAG)))
+            disk.delay_journal(lag := world.choices.choice((0, JOURNAL_LAG, JOURNAL_LAG)))
             try:
                 await self._admin.reassign([Move(STREAM, 0, replicas[: len(self._cluster.names) - 1])])
+                await trio.sleep(lag)
                 await sleep_briefly(1)
             finally:
                 await self._insist(partial(self._admin.reassign, [Move(STREAM, 0, replicas[-3:])]))

@@ -18,7 +18,7 @@ from virtual_cluster.cluster import Cluster
 from virtual_cluster.world import CURRENT, world
 
 _STARTED = re.compile(r"start (\w+)")
-_MOVED = re.compile(r"(\S+)/(\d+) has moved to other servers")
+_GIVEN_UP = re.compile(r"(\S+)/(\d+) (has moved to other servers|is offline)")
 _REPLICA_DELETED = re.compile(r"delete \S*/streams/([^/]+)/(\d+)$")
 _MESSAGES_REMOVED = re.compile("erased messages are removed|retention removed|compaction removed")
 
@@ -28,9 +28,9 @@ class StaleStepWatch:
 
     def __init__(self, cluster: Cluster, history: History) -> None:
         self._cluster, self._history = cluster, history
-        # The index that the cluster had applied when a server started, and when a replica left a server.
+        # The index that the cluster had applied when a server started, and when it gave up a replica.
         self._at_start: dict[str, int] = {}
-        self._at_move: dict[tuple[str, str, str], int] = {}
+        self._at_loss: dict[tuple[str, str, str], int] = {}
         world.log_listeners.append(self._note)
 
     def _note(self, line: str) -> None:
@@ -39,12 +39,12 @@ class StaleStepWatch:
             self._at_start[match[1]] = self._newest()
         elif name not in self._cluster.names:
             return
-        elif match := _MOVED.search(line):
+        elif match := _GIVEN_UP.search(line):
             with self._cluster.inside(name) as services:
-                stream_id = services[MetadataService].controller.state.streams[match[1]].stream_id
-            self._at_move.setdefault((name, str(stream_id), match[2]), self._newest())
+                if stream := services[MetadataService].controller.state.streams.get(match[1]):
+                    self._at_loss.setdefault((name, str(stream.stream_id), match[2]), self._newest())
         elif match := _REPLICA_DELETED.fullmatch(line):
-            self._check(name, line, self._at_move.pop((name, *match.groups()), 0))
+            self._check(name, line, self._at_loss.pop((name, *match.groups()), 0))
         elif _MESSAGES_REMOVED.search(line):
             self._check(name, line)
 
