@@ -36,7 +36,7 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.log.inspect import InspectionFinding, LogInspector
 from liftbridge.log.layout import HAS_LINK
 from liftbridge.proto import api_pb2
-from liftbridge.proto.backup_pb2 import Block, Gap, Stream
+from liftbridge.proto.backup_pb2 import Block, Gap, State, Stream
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 
 
@@ -58,21 +58,20 @@ class LogRestorer:
         inferred = self._infer_stream(choices.name)  # this also fails early without the master key
         metadata, stream = self._find_stream()
         stream = stream or inferred
-        description, blocks = _description_of(stream, self._logs), list[Block]()
-        others = dict((await client.metadata()).streams)
-        existing = others.pop(choices.name, None)
-        sources = [(stream, self._logs, self._offset)]
+        description, sources = _description_of(stream, self._logs), [(stream, self._logs, self._offset)]
+        blocks = list[Block]()
         if (dead := metadata.streams.get(stream.name + DEAD_LETTER_SUFFIX)) is not None:
-            letters = self._directory.with_name(str(dead.stream_id)) / "0"
-            sources.append((dead, {0: letters} if letters.is_dir() else {}, 0))
-            blocks.append(Block(stream=_description_of(dead, sources[-1][1])))
+            directory = self._directory.with_name(str(dead.stream_id)) / "0"
+            letters = {0: directory} if directory.is_dir() else {}
+            sources.append((dead, letters, 0))
+            blocks.append(Block(stream=_description_of(dead, letters)))
         consumers = StoredConsumerState(self._data_dir, metadata, self._reporter.note)
         self._read = consumers.read_offsets(self._note_incomplete(stream))
         for source, _, _ in sources:
-            page = None
-            while page is None or page.after:
-                page = await read_page(consumers, source, b"" if page is None else page.after)
-                blocks += state_blocks(source.name, page.items)
+            blocks += state_blocks(source.name, await _state_of(source, consumers))
+
+        others = dict((await client.metadata()).streams)
+        existing = others.pop(choices.name, None)
         if replaces := existing is not None and not is_unfinished(existing):
             # The stream was created for this restore, to choose its subjects and settings.
             definition = definition_of((await export_stream(client, choices.name)).description)
@@ -173,3 +172,12 @@ def _description_of(stream: StreamRecord, logs: Mapping[int, Path]) -> Stream:
     """Describe a stream. Encryption and keys count as in effect, so they hold for any other definition."""
     is_secret = any(map(is_encrypted, logs.values()))  # this may have been a default of its server
     return describe(stream, StreamSettings(encryption=is_secret, keyed=stream.settings.is_keyed or None))
+
+
+async def _state_of(stream: StreamRecord, consumers: StoredConsumerState) -> list[State]:
+    page = await read_page(consumers, stream, b"")
+    items = list(page.items)
+    while page.after:
+        page = await read_page(consumers, stream, page.after)
+        items += page.items
+    return items

@@ -226,6 +226,8 @@ def _record_as_json(record: ParsedLogRecord, settings: LogDumpOptions) -> dict[s
     }
     if record.producer is not None:
         document |= {"producer": record.producer, "number": record.number}
+    if record.continued:
+        document["continued"] = True
     if settings.values:
         document |= {
             "key": _bytes_as_json(record.key),
