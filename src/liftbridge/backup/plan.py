@@ -31,7 +31,7 @@ from liftbridge.broker.stream_state.description import (
 from liftbridge.broker.stream_state.kinds import kind_of
 from liftbridge.broker.stream_state.state import ExportedStream, items_in
 from liftbridge.client._streams.stream_subjects import put_subjects
-from liftbridge.core.metadata.model import StreamSettings
+from liftbridge.core.metadata.model import StreamSettings, settings_of_request
 from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.core.metadata.validation import check_create_stream
 from liftbridge.proto import api_pb2, backup_pb2
@@ -84,6 +84,11 @@ class PlannedStream:
     parent: PlannedStream | None = None
     definition: api_pb2.CreateStreamRequest = field(default_factory=api_pb2.CreateStreamRequest)
     existing: bool = False
+
+    @property
+    def stops_being_keyed(self) -> bool:
+        was_keyed = settings_in_effect(self.source.description).is_keyed
+        return was_keyed and not settings_of_request(self.definition).is_keyed
 
     @property
     def letters_end(self) -> int:

@@ -27,7 +27,13 @@ from liftbridge.backup.plan import NextBlock, PlannedStream, RestoreOptions, Res
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.selection import RestoreMessageFilter
 from liftbridge.broker.stream_state.kinds import PAGE_BYTES, kind_of
-from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
+from liftbridge.broker.stream_state.messages import (
+    checksum_of,
+    offset_of,
+    stored_form,
+    whole_appends,
+    without_append,
+)
 from liftbridge.broker.stream_state.state import ItemKey, by_key, changes, in_batches, limited
 from liftbridge.client._streams.stream_subjects import several_subjects
 from liftbridge.proto import backup_pb2
@@ -112,6 +118,8 @@ class RestoreDryRun:
 
     async def _take_messages(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
         partition, selected = stream.partitions[number], stream.selection.of(number, messages)
+        if stream.plan.stops_being_keyed:
+            selected = list(map(without_append, selected))
         for request in self._requests(stream, number, selected):
             await self._store(stream, number, request)
         partition.messages += len(selected)

@@ -96,6 +96,8 @@ def test_keyed_stream_keeps_its_appends(lost, target, client, tmp_path, metadata
     cli(target, "log", "restore", files_of(lost, "accounts", None if metadata else tmp_path), name := fresh())
     assert [each.continued for each in client.history(name, b"alice")] == ([True] * 4 + [False]) * 3
     assert client.append(name, b"alice", [b"next"], after=14).offset == 15
+    cli(target, "log", "restore", files_of(lost, "accounts"), plain := fresh(), "--no-keyed")
+    assert [each.continued for each in read_all(target.api(), plain)] == [False] * 15
     dumped = cli(None, "log", "dump", files_of(lost, "accounts"), "--json", "--no-values").documents
     assert sum(each.get("continued", False) for each in dumped) == 12
 

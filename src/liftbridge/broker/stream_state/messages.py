@@ -42,6 +42,13 @@ def whole_appends(messages: Sequence[bytes]) -> int:
     return count
 
 
+def without_append(encoded: bytes) -> bytes:
+    """Return a message of a keyed stream as any other stream stores it."""
+    message = api_pb2.Message.FromString(encoded)
+    message.continued = False
+    return message.SerializeToString(deterministic=True)
+
+
 def expiry_of(encoded: bytes) -> int:
     """Return when a message expires, in ns since the epoch. 0 for never."""
     if not _may_expire(encoded):
