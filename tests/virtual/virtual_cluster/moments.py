@@ -98,10 +98,15 @@ class Moments:
                 return
             await trio.sleep(1)
 
+    async def _change_metadata(self, times: int) -> None:
+        for limit in itertools.islice(itertools.count(10**9 + round(world.now() * 1e3)), times):
+            with suppress(LiftbridgeError):
+                await self._admin.edit_stream(OTHER, retention_max_bytes=limit)
+
     async def reassignment(self) -> None:
         """With only three servers, the stream loses a replica and gets it back.
 
-        The server that loses it may learn of each step only when the next one is already committed.
+        The server that loses it may learn of that only when later operations are already committed.
         """
 
         async def reassign() -> None:
@@ -109,7 +114,9 @@ class Moments:
             disk.delay_journal(lag := world.choices.choice((0, JOURNAL_LAG, JOURNAL_LAG)))
             try:
                 await self._admin.reassign([Move(STREAM, 0, replicas[: len(self._cluster.names) - 1])])
-                await trio.sleep(lag)
+                for _ in range(4 if lag else 0):  # concurrently, because an edit waits for all servers
+                    await trio.sleep(lag * 0.6)
+                    self._cluster.tasks.start_soon(self._change_metadata, 1)
                 await sleep_briefly(1)
             finally:
                 await self._insist(partial(self._admin.reassign, [Move(STREAM, 0, replicas[-3:])]))
@@ -125,9 +132,7 @@ class Moments:
         disk, journal = self._cluster.disks[name], self._cluster.directories[name] / METADATA_DIRECTORY
 
         async def change() -> None:
-            for limit in itertools.islice(itertools.count(10**9 + round(world.now() * 1e3)), 40):
-                with suppress(LiftbridgeError):
-                    await self._admin.edit_stream(OTHER, retention_max_bytes=limit)
+            await self._change_metadata(40)
             changing.cancel_scope.cancel()
 
         world.log(f"wait for a snapshot of {name}")
