@@ -44,7 +44,7 @@ class CsvReader:
         if not self._names:
             self._separator, self._spaced = _dialect_of(lines)
         # The extra line shows an open quote as an error that is raised beyond the last line.
-        texts = (each.decode() for each in (*lines, b""))
+        texts = (each.decode() for each in [*lines, bytearray()])
         rows = csv.reader(texts, delimiter=self._separator, skipinitialspace=self._spaced, strict=True)
         found, used = list[tuple[int, Any]](), 0
         try:
