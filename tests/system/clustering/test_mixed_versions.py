@@ -70,6 +70,7 @@ def test_queues_and_several_subjects_are_refused_until_all_servers_have_them(tmp
         old.start()
         servers.wait_members(2)
         until(lambda: len(described(api, "one").isr) == 2)
+        until(Operator(new).FinishUpgrade)
         with until(lambda: Worker(servers.leader_of("one").api(), "one")) as worker:
             worker.settle(done=worker.offsets(1))
         cursors, cursor = servers.leader_of("__cursors").api(), {"stream": "one", "cursorId": "c"}

@@ -48,6 +48,7 @@ def test_state_of_the_last_release_is_used_rolled_back_and_erased(tmp_path):
         api = restart(old)
         wait_figures(api, stream, delayed=201, waiting=2, dead=1)
         api = restart({})
+        operate(api, "FinishUpgrade", cluster_pb2.FinishUpgradeRequest())
         assert call(api, "RetryJob", stream=stream, group="g", offset=0).before == pb.DEAD
         with Worker(api, stream) as worker:
             while (offsets := worker.offsets(1)) != [0]:
