@@ -228,12 +228,8 @@ class StreamRestorer(RestoreDryRun):
             if await is_empty():
                 return await self._client.delete_stream(name)
             await self._client.set_readonly(name, readonly=False)
-        raise BackupError(
-            f"stream {name!r} is in use, and restored messages keep their offsets; choose a NEW name. To "
-            f"append them afterwards: liftbridge subscribe NEW --until-end --json | liftbridge publish "
-            f"--stream {name} --input json",
-            BackupFailureKind.EXISTS,
-        )
+        text = f"stream {name!r} has just received a message, or has a partition without a leader; try again"
+        raise BackupError(text, BackupFailureKind.EXISTS)
 
     async def _store(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
         await self._restore_messages(stream, number, messages)

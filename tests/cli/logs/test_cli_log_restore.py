@@ -123,7 +123,7 @@ def test_messages_with_the_same_id_are_all_restored(lost, target, tmp_path):
     assert contents(read_all(target.api(), name)) == contents(lost[1]["reports"])
 
 
-def test_empty_stream_gives_its_settings_and_a_used_one_is_refused(lost, target, client, tmp_path):
+def test_empty_stream_gives_its_settings(lost, target, client):
     client.create_stream(name := fresh(), f"{name}.mine", compression="zstd")
     # The stream survives a restore that cannot begin.
     cli(target, "log", "restore", files_of(lost, "cards"), name, status=1)
@@ -132,9 +132,12 @@ def test_empty_stream_gives_its_settings_and_a_used_one_is_refused(lost, target,
     assert (settings.compression, settings.encryption) == ("zstd", True)
     assert client.stream(name).subject == f"{name}.mine"
 
+
+def test_messages_are_appended_to_a_stream_that_is_in_use(lost, target, client):
     used = filled(client, 2)
-    assert "is in use" in cli(target, "log", "restore", files_of(lost, "reports"), used, status=4).err
-    cli(target, "log", "restore", files_of(lost, "reports", tmp_path), new := fresh())
-    lines = cli(target, "subscribe", new, "--until-end", "--json").out.encode()
-    cli(target, "publish", "--stream", used, "--input", "json", stdin=lines)
-    assert [each.value for each in read_all(target.api(), used)][:3] == [b"0", b"1", b"monday"]
+    assert "with new offsets" in cli(target, "log", "restore", files_of(lost, "reports"), used).err
+    cli(target, "log", "restore", files_of(lost, "reports"), used, "--offset", "2")
+    found = [each.value for each in read_all(target.api(), used)]
+    assert found == [b"0", b"1", b"monday", b"tuesday", b"wednesday", b"wednesday"]
+    for name, loss in (("cards", "plain text"), ("accounts", "conditions")):
+        assert loss in cli(target, "log", "restore", files_of(lost, name), used, status=4, **KEY).err

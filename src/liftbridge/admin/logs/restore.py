@@ -4,7 +4,9 @@ The files are turned into the blocks of a backup. If the data directory around t
 all that a stream consists of (`broker/stream_state`). Otherwise they are the messages, and what these show of
 the stream: its subject, its partitions, and whether it is encrypted or keyed.
 
-Invariants: the files are only read, and a stream that has messages is never changed.
+A stream that is in use cannot get the old offsets, so the messages are published to it instead.
+
+Invariants: the files are only read, and encrypted messages are stored as plain text only on request.
 
 Tests: tests/cli/logs/test_cli_log_restore.py.
 """
@@ -19,11 +21,12 @@ from pathlib import Path
 import trio
 
 from liftbridge import client as lc
+from liftbridge.admin.errors import CommandError, ExitStatus, explain
 from liftbridge.admin.logs.files import is_encrypted, read_records
 from liftbridge.admin.logs.stored_consumers import StoredConsumerState
 from liftbridge.backup.export import BLOCK_BYTES, is_unfinished
 from liftbridge.backup.plan import RestoreOptions
-from liftbridge.backup.reporting import BackupReporter
+from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.restore import StreamRestorer
 from liftbridge.broker.datadir.revision import server_id_in
 from liftbridge.broker.metadata.journal import JournalError
@@ -37,7 +40,7 @@ from liftbridge.log.inspect import InspectionFinding, LogInspector
 from liftbridge.log.layout import HAS_LINK
 from liftbridge.proto import api_pb2
 from liftbridge.proto.backup_pb2 import Block, Gap, State, Stream
-from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER
 
 
 class LogRestorer:
@@ -50,14 +53,22 @@ class LogRestorer:
         self._offset, self._reporter = offset, reporter
         self._read: Mapping[PartitionKey, int] = {}
 
-    async def run(
-        self, client: lc.Client, choices: RestoreOptions, call_timeout: float | None
-    ) -> StreamRestorer:
-        """Create the stream `choices.name`. Raises CommandError, BackupError and LiftbridgeError."""
+    async def run(self, client: lc.Client, choices: RestoreOptions, call_timeout: float | None) -> int:
+        """Restore the stream `choices.name`, and return the number of messages.
+
+        Raises CommandError, BackupError and LiftbridgeError.
+        """
         assert choices.name is not None
         inferred = self._infer_stream(choices.name)  # this also fails early without the master key
         metadata, stream = self._find_stream()
         stream = stream or inferred
+        others = dict((await client.metadata()).streams)
+        existing = others.pop(choices.name, None)
+        replaces = existing is not None and not is_unfinished(existing)
+        if replaces and any(
+            each.next_offset > 0 for each in (await client.cluster.contents([choices.name])).values()
+        ):
+            return await self._append(client, stream, choices.name)
         description, sources = _description_of(stream, self._logs), [(stream, self._logs, self._offset)]
         blocks = list[Block]()
         if (dead := metadata.streams.get(stream.name + DEAD_LETTER_SUFFIX)) is not None:
@@ -70,9 +81,7 @@ class LogRestorer:
         for source, _, _ in sources:
             blocks += state_blocks(source.name, await _state_of(source, consumers))
 
-        others = dict((await client.metadata()).streams)
-        existing = others.pop(choices.name, None)
-        if replaces := existing is not None and not is_unfinished(existing):
+        if replaces:
             # The stream was created for this restore, to choose its subjects and settings.
             definition = definition_of((await export_stream(client, choices.name)).description)
             definition.partitions = max(definition.partitions, len(stream.partitions))
@@ -84,7 +93,44 @@ class LogRestorer:
         all_blocks = self._blocks([Block(stream=description), *blocks], sources)
         restore = StreamRestorer(choices, self._reporter, client, call_timeout)
         await restore.run(lambda: trio.to_thread.run_sync(next, all_blocks, abandon_on_cancel=True))
-        return restore
+        restored = restore.streams[stream.name]
+        self._reporter.note(
+            f"stream {restored.name} was created and records {', '.join(restored.plan.subjects)}"
+        )
+        return sum(each.messages for each in restored.partitions.values())
+
+    async def _append(self, client: lc.Client, source: StreamRecord, name: str) -> int:
+        """Publish the messages to a stream that has had others."""
+        target = (await client.cluster.streams([name]))[name].settings
+        is_exposed = not target.encryption and any(map(is_encrypted, self._logs.values()))
+        if is_exposed or source.settings.is_keyed:
+            loss = "be stored as plain text" if is_exposed else "lose the offsets that conditions refer to"
+            text = f"stream {name!r} is in use, and the messages would {loss}; choose a new name"
+            raise BackupError(text, BackupFailureKind.EXISTS)
+        self._reporter.note(
+            f"stream {name} is in use, so the messages are appended with new offsets and timestamps, and "
+            f"without the header {MESSAGE_ID_HEADER}, cursors, groups and queues; a new name keeps these"
+        )
+        count = 0
+        for block in self._blocks((), [(source, self._logs, self._offset)]):
+            number, messages = (
+                block.messages.partition,
+                [*map(api_pb2.Message.FromString, block.messages.messages)],
+            )
+            async with client.publisher(name) as publisher:
+                acks = await publisher.send_batch([_outgoing(each, number) for each in messages])
+                for message, ack in zip(messages, acks, strict=True):
+                    try:
+                        await ack
+                    except lc.LiftbridgeError as error:  # noqa: PERF203
+                        again = (
+                            f"liftbridge log restore {self._logs[number]} {name} --offset {message.offset}"
+                        )
+                        status, text = explain(error) or (ExitStatus.FAILED, str(error))
+                        text = f"offset {message.offset} was not stored: {text}. Continue with `{again}`"
+                        raise CommandError(text, status) from error
+            count += len(messages)
+        return count
 
     def _find_stream(self) -> tuple[ClusterState, StreamRecord | None]:
         """Return the metadata of the data directory, and the stream if that knows it."""
@@ -166,6 +212,12 @@ class LogRestorer:
         read = self._read.get((stream.stream_id, partition.id), 0)
         end = max(inspector.next_offset or 0, partition.purged, partition.erasures.end, read)
         yield Block(partition_end={**where, "next_offset": end})
+
+
+def _outgoing(message: api_pb2.Message, partition: int) -> lc.Outgoing:
+    """Return a message without its id, with which the stream might drop it as a duplicate."""
+    headers = {name: value for name, value in message.headers.items() if name != MESSAGE_ID_HEADER}
+    return lc.Outgoing(message.value, message.key, headers, partition)
 
 
 def _description_of(stream: StreamRecord, logs: Mapping[int, Path]) -> Stream:

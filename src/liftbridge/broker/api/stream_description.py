@@ -9,11 +9,11 @@ import time
 
 import trio
 
+from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.log import LogError
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.grpc_messages import messages_in
 
 UNKNOWN = -1
 

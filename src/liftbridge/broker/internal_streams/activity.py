@@ -43,6 +43,7 @@ from liftbridge.broker.internal_streams.publisher import (
     MessageTooLargeError,
 )
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.core.metadata.activity import abridged, event_of
@@ -50,7 +51,6 @@ from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.grpc_messages import messages_in
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.durable_files import replace_file
 

@@ -33,9 +33,9 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, decode
 from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, CursorTableError
+from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, Log
-from liftbridge.protocol.grpc_messages import messages_in
 
 # The memory that one entry uses, excluding its key, measured with CPython 3.11.
 ENTRY_BYTES = 250

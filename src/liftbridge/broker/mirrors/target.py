@@ -20,12 +20,12 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
 from liftbridge.broker.partitions.appended_copies import append_copies
+from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.core.metadata.mirror_operations import RecordMirrorCheckOperation
 from liftbridge.core.metadata.model import MirrorDivergenceResult, MirrorRecord
 from liftbridge.log import Log
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.grpc_messages import messages_in
 
 UNCOMMITTED_BYTES = 8 << 20
 

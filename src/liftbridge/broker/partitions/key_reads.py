@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterator
 from functools import partial
 
 from liftbridge._log import UNKNOWN_OFFSET, CorruptBatchError, RecordFilter
+from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.frame_cache import Read
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.subscriptions import (
@@ -30,7 +31,7 @@ from liftbridge.log import Log
 from liftbridge.log.search import FilteredLogReader
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame, messages_in
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.keys import MAX_KEY_BYTES
 from liftbridge.protocol.reasons import Reason
 

@@ -33,6 +33,7 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.forwarding.errors import not_leader
+from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.frame_cache import EncodedMessageCache, Read
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.scans import FilteredScan, scan_of
@@ -44,7 +45,7 @@ from liftbridge.net.rpc import (
     rpc_error,
 )
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
+from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
 from liftbridge.protocol.reasons import Reason
 
 # An empty message, as a gRPC frame. It tells the client that the subscription is active.
@@ -373,10 +374,7 @@ def _first_read(frames: bytes, following: int, scan: FilteredScan | None) -> int
     was none, return `following`, the offset of the next read."""
     if scan is not None and scan.only.first >= 0:
         return scan.only.first
-    if not frames:
-        return following
-    _, length = PREFIX.unpack_from(frames)
-    return api_pb2.Message.FromString(frames[PREFIX_SIZE : PREFIX_SIZE + length]).offset
+    return next(messages_in(frames)).offset if frames else following
 
 
 class _LiveMessageSender:

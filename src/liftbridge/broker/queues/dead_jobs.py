@@ -21,6 +21,7 @@ from typing import Protocol
 
 import trio
 
+from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
@@ -30,7 +31,6 @@ from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.net.rpc.errors import status_of
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.protocol.grpc_messages import messages_in
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason

@@ -15,6 +15,7 @@ import trio
 
 from liftbridge._log import RecordFilter
 from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
@@ -26,7 +27,6 @@ from liftbridge.net.rpc import RpcFailedError, Status, StatusCode, rpc_error
 from liftbridge.net.rpc.errors import reason_of, relayed_error, status_of
 from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.protocol.grpc_messages import messages_in
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 

@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 import trio
 
+from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.publisher import AutoResetEvent
@@ -47,7 +48,7 @@ from liftbridge.log import LogError
 from liftbridge.native._wire import jobs_in
 from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.protocol.grpc_messages import message_frame, messages_in
+from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.reasons import Reason
 
 TICK_INTERVAL = 0.25

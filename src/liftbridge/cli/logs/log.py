@@ -18,7 +18,7 @@ from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.logs import LOG_DIRECTORIES
 from liftbridge.admin.values import MAX_OFFSET, check_text
-from liftbridge.cli.common.output import CommandOutput, TerminalReporter, note
+from liftbridge.cli.common.output import CommandOutput, TerminalReporter
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import add_connection, add_connection_settings, add_json, completes, run
 from liftbridge.cli.logs import INTACT, UNUSABLE
@@ -42,9 +42,9 @@ _REPAIR_EXITS = """exit status:
   2  the command line is invalid, a server is running, or a log could not be repaired
 """
 _RESTORE_HELP = """Create STREAM from the logs under DIR, with the same offsets and timestamps. If their data
-directory has its metadata, the settings, cursors, groups, queues and dead letters are restored too. STREAM
-may exist if it never had a message. The files are not modified. Encrypted messages need
-LIFTBRIDGE_ENCRYPTION_KEY, and stay encrypted."""
+directory has its metadata, the settings, cursors, groups, queues and dead letters are restored too. If
+STREAM has had messages, the old ones are only appended, with new offsets. The files are not modified.
+Encrypted messages need LIFTBRIDGE_ENCRYPTION_KEY, and stay encrypted."""
 
 
 def parser() -> argparse.ArgumentParser:
@@ -161,10 +161,7 @@ def _restore(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
             raise CommandError(text, ExitStatus.USAGE)
         restorer = LogRestorer(partitions, options.offset, TerminalReporter())
         choices = restore_choices(options, name=options.stream, what="copy")
-        restored = await restorer.run(client, choices, options.timeout)
-        (stream, *_) = restored.streams.values()
-        total = sum(each.messages for each in stream.partitions.values())
-        note(f"stream {stream.name} was created and records {', '.join(stream.plan.subjects)}")
+        total = await restorer.run(client, choices, options.timeout)
         output.result(
             f"{total} messages of {options.directory} are in stream {plain(options.stream)}",
             {"stream": options.stream, "messages": total},
