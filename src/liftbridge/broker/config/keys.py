@@ -82,7 +82,7 @@ class StreamsConfig:
     """† Refuse messages when the disk of `data.dir` has fewer free bytes. 0 means never. The default is 1 GiB
     or 5% of the disk, whichever is less."""
     max_partitions: int = _option(values.integer(1), 100_000)
-    """† The maximum number of partitions on this server. An idle one needs about 10 KiB of memory."""
+    """† The maximum number of partitions on this server."""
     replication_factor_cap: int = _option(values.integer(0, INT32_MAX, "; 0 means no cap"), 0)
     """† For tests and development: a new stream that requests more replicas gets this many instead of an
     error. 0 means no cap."""
