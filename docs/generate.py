@@ -57,11 +57,13 @@ def with_tables(name: str, tables: dict[str, str]) -> str:
 
 # The Python client
 
+CLIENT = "liftbridge.client"
 CLIENT_INTRODUCTION = """\
-This page lists every public name. [The Python client](../guides/python-client.md) explains how to install it
-and how to connect."""
+These pages describe every public name. Import it from `liftbridge.client`, unless its page is named after
+another module. [The Python client](../guides/python-client.md) explains how to install and connect."""
 CLIENT_CLASSES = ("Client", "Publisher", "PublishFuture", "Subscription", "Consumer", "Queue", "Job")
 OMITTED = ("advice", "partition_watch")  # attributes with public names that only the client itself uses
+INTERNAL_DECORATOR = re.compile(r" *@(?![\w.]*(contextmanager|classmethod|property|fixture))")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 Members = dict[str, tuple[str, ast.stmt, str]]
 """For each name: the module that defines it, its statement, and its docstring."""
@@ -121,7 +123,8 @@ def declaration(module: str, node: ast.stmt) -> str:
     """Return the source of an assignment, or the signature of a function, without comments."""
     last = node.body[0].lineno - 1 if isinstance(node, FUNCTIONS) else node.end_lineno
     first = min(each.lineno for each in [node, *getattr(node, "decorator_list", ())])
-    lines = (re.sub(r"\s+# .*", "", line) for line in source_of(module).splitlines()[first - 1 : last])
+    source = source_of(module).splitlines()[first - 1 : last]
+    lines = (re.sub(r"\s+# .*", "", line) for line in source if not INTERNAL_DECORATOR.match(line))
     return textwrap.dedent("\n".join(lines)).strip().removesuffix(":")
 
 
@@ -141,6 +144,35 @@ def markdown(docstring: str) -> Iterator[str]:
             yield escape(re.sub(r":\n- ", ":\n\n- ", paragraph))
 
 
+@functools.cache
+def client_sections() -> dict[str, tuple[str, str, list[str]]]:
+    """Return the title, the module and the names of each page in reference/python."""
+    errors = public_names(f"{CLIENT}.errors")
+    rest = sorted({*public_names(CLIENT)} - {"connect", *CLIENT_CLASSES, "Cluster", *errors}, key=str.lower)
+    of_cluster = [name for name in rest if resolve(CLIENT, name)[0].startswith(f"{CLIENT}._cluster.")]
+    return {
+        "client": ("The client", CLIENT, ["connect", "Client"]),
+        "messaging": ("Publishers, readers and jobs", CLIENT, list(CLIENT_CLASSES[1:])),
+        "values": ("Options, values and helpers", CLIENT, [name for name in rest if name not in of_cluster]),
+        "exceptions": ("Exceptions", CLIENT, errors),
+        "cluster": ("Cluster administration", CLIENT, ["Cluster"]),
+        "cluster-values": ("Values of administration", CLIENT, of_cluster),
+        "taskiq": (f"{CLIENT}.taskiq", f"{CLIENT}.taskiq", ["LiftbridgeBroker"]),
+        "testing": ("liftbridge.testing", "liftbridge.testing", public_names("liftbridge.testing")),
+        "tables": ("liftbridge.tables", "liftbridge.tables", ["table", "Table", "TableError"]),
+    }
+
+
+def public_names(module: str) -> list[str]:
+    return importlib.import_module(module).__all__
+
+
+def link(name: str, folder: str) -> str:
+    """Return a link to the entry of a name. `folder` is the relative path of reference/python."""
+    page = next(page for page, (_, _, names) in client_sections().items() if name in names)
+    return f"[`{name}`]({folder}{page}.md#{name.lower()})"
+
+
 def describe(name: str, defined: tuple[str, ast.stmt, str], exported: list[str], level: int) -> Iterator[str]:
     """Yield the paragraphs for a function, a class with its members, or a type alias."""
     module, node, doc = defined
@@ -149,7 +181,7 @@ def describe(name: str, defined: tuple[str, ast.stmt, str], exported: list[str],
         yield f"```python\n{declaration(module, node)}\n```"
         yield from markdown(doc)
         return
-    if bases := [f"[`{b}`](#{b.lower()})" for b in map(ast.unparse, node.bases) if b in exported]:
+    if bases := [link(base, folder="") for base in map(ast.unparse, node.bases) if base in exported]:
         yield f"A subclass of {', '.join(bases)}."
     found = {} if name == "Reason" else members(module, node, exported)  # errors.md lists the reasons
     if "__init__" in found and "Args:" in doc:
@@ -174,43 +206,38 @@ def describe(name: str, defined: tuple[str, ast.stmt, str], exported: list[str],
     yield from methods
 
 
-def sync_differences(exported: list[str]) -> Iterator[str]:
+def sync_page() -> Iterator[str]:
     """Describe the members of the synchronous classes that the async classes lack or document differently."""
+    exported = public_names(CLIENT)
+    yield from (f"# {CLIENT}.sync", NOTICE)
     yield (
         "This module exports the same names as `liftbridge.client`. Its methods block instead of being "
         "awaited, and `with` and `for` replace `async with` and `async for`. Only the differences follow."
     )
     for name in CLIENT_CLASSES:
-        module, node, doc = resolve("liftbridge.client.sync", name)
-        original = members(*resolve("liftbridge.client", name)[:2], exported)
-        yield f"### `sync.{name}`"
+        module, node, doc = resolve(f"{CLIENT}.sync", name)
+        original = members(*resolve(CLIENT, name)[:2], exported)
+        yield f"## `sync.{name}`"
         yield from markdown(doc)
         for member, own in definitions(module, node.body).items():
             if own[2] and not member.startswith("_") and own[2] != original.get(member, ("", "", ""))[2]:
-                yield from describe(f"sync.{name}.{member}", own, exported, 4)
+                yield from describe(f"sync.{name}.{member}", own, exported, 3)
 
 
-def client_page() -> Iterator[str]:
-    client = "liftbridge.client"
-    exported = importlib.import_module(client).__all__
-    errors = importlib.import_module(f"{client}.errors").__all__
-    others = [name for name in exported if name not in ("connect", *CLIENT_CLASSES, "Cluster", *errors)]
-    sections = {
-        "Publishing and consuming": (client, ["connect", *CLIENT_CLASSES]),
-        "Cluster administration": (client, ["Cluster"]),
-        "Options, values and helpers": (client, sorted(others, key=str.lower)),
-        "Exceptions": (client, errors),
-        f"{client}.taskiq": (f"{client}.taskiq", ["LiftbridgeBroker"]),
-        "liftbridge.testing": ("liftbridge.testing", importlib.import_module("liftbridge.testing").__all__),
-        "liftbridge.tables": ("liftbridge.tables", ["table", "Table", "TableError"]),
-    }
+def section_page(title: str, module: str, names: list[str]) -> Iterator[str]:
+    yield from (f"# {title}", NOTICE)
+    for name in names:
+        yield from describe(name, resolve(module, name), public_names(CLIENT), 2)
+
+
+def client_index_page() -> Iterator[str]:
     yield from ("# Python client reference", NOTICE, CLIENT_INTRODUCTION)
-    for heading, (module, names) in sections.items():
-        yield f"## {heading}"
-        for name in names:
-            yield from describe(name, resolve(module, name), exported, 3)
-    yield f"## {client}.sync"
-    yield from sync_differences(exported)
+    rows = [
+        (f"[{title}](python/{page}.md)", ", ".join(link(name, folder="python/") for name in names))
+        for page, (title, _, names) in client_sections().items()
+    ]
+    rows.append((f"[{CLIENT}.sync](python/sync.md)", "the same names, with methods that block"))
+    yield table(("page", "names"), rows)
 
 
 # The commands
@@ -310,18 +337,20 @@ def errors_page() -> Iterator[str]:
 def main() -> int:
     """Write or check the pages, and return the exit status."""
     pages = {
-        "python-client": client_page,
-        "commands": commands_page,
-        "configuration": configuration_page,
-        "errors": errors_page,
+        "python-client": client_index_page(),
+        **{f"python/{page}": section_page(*section) for page, section in client_sections().items()},
+        "python/sync": sync_page(),
+        "commands": commands_page(),
+        "configuration": configuration_page(),
+        "errors": errors_page(),
     }
     status = 0
     for name, paragraphs in pages.items():
-        path, text = REFERENCE / f"{name}.md", "\n\n".join(paragraphs()) + "\n"
+        path, text = REFERENCE / f"{name}.md", "\n\n".join(paragraphs) + "\n"
         if "--check" not in sys.argv:
             path.write_text(text, encoding="utf-8")
         elif not path.exists() or path.read_text(encoding="utf-8") != text:
-            print(f"docs/reference/{path.name} is stale; run `make docs`", file=sys.stderr)
+            print(f"docs/reference/{name}.md is stale; run `make docs`", file=sys.stderr)
             status = 1
     return status
 

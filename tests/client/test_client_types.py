@@ -20,9 +20,7 @@ from liftbridge.client import Client
 from liftbridge.client._publish import arguments as publish_arguments
 
 ROOT = Path(__file__).parents[2]
-GENERATED = ROOT / "docs" / "reference" / "python-client.md"  # its blocks are signatures, not programs
 PAGES = [page for page in (ROOT / "README.md", *sorted(ROOT.glob("docs/*/*.md"))) if page.exists()]
-PAGES.remove(GENERATED)
 PAGES.remove(ROOT / "docs" / "internals" / "testing.md")  # its example is a test, and tests have no types
 # What the text around a fragment provides.
 CONTEXT = {

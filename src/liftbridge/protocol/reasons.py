@@ -22,7 +22,7 @@ NEWEST_OFFSET_TRAILER = "liftbridge-newest-offset"
 
 
 class Reason(str, enum.Enum):
-    """The reason why a call or message was rejected. [Errors](errors.md) lists the members.
+    """The reason why a call or message was rejected. [Errors](../errors.md) lists the members.
 
     Members equal their names, which are sent as strings. Each gRPC status code is a member too, for the
     errors that have no more specific reason.
