@@ -184,7 +184,7 @@ check: $(VENV)/.check
 
 docs: $(VENV)/.docs
 	$(BIN)/python docs/generate.py
-	$(BIN)/mkdocs build
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
 	@echo "To browse and search it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/docs"
 
 proto: $(VENV)/.check

@@ -3,24 +3,46 @@ site_name: liftbridge
 site_dir: build/docs
 strict: true
 use_directory_urls: false
+# The site loads nothing from another host. It therefore has no `repo_url`, for which the theme would fetch statistics.
 theme:
-  name: readthedocs
-  highlightjs: false  # it would be loaded from a CDN
+  name: material
+  font: false  # they would come from Google
+  logo: images/icon.svg
+  favicon: images/icon.svg
+  features:
+    - navigation.footer
+    - navigation.tabs
+    - search.highlight
+    - toc.integrate  # a third column would leave too little room for tables and code
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
+extra_css:
+  - site.css
+plugins:
+  - search:
+      separator: '[\s\-.,:()`/]+'  # find `Client.publish` and `streams.retention.max.age` by their parts
 exclude_docs: |
   *.py
   __pycache__/
 hooks:
-  - docs/links.py
+  - docs/hooks.py
 validation:
   omitted_files: warn
   anchors: warn
 markdown_extensions:
+  - pymdownx.highlight
   - pymdownx.superfences  # code blocks in lists
   - toc:
       permalink: true
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # the anchors of GitHub
 nav:
   - Overview: index.md
+  - quick-start.md  # docs/hooks.py takes it from the README
   - Guides:
       - guides/publish.md
       - guides/consume.md
@@ -47,7 +69,18 @@ nav:
       - operations/disaster-recovery.md
       - operations/log-files.md
   - Reference:
-      - reference/python-client.md
+      - Python client:
+          - All names: reference/python-client.md
+          - reference/python/client.md
+          - reference/python/messaging.md
+          - reference/python/values.md
+          - reference/python/exceptions.md
+          - reference/python/cluster.md
+          - reference/python/cluster-values.md
+          - reference/python/sync.md
+          - reference/python/taskiq.md
+          - reference/python/testing.md
+          - reference/python/tables.md
       - reference/commands.md
       - reference/configuration.md
       - reference/metrics.md

@@ -1,7 +1,7 @@
-"""Check the links of every Markdown file in the repository, and adapt them for the MkDocs site.
+"""Check the links of every Markdown file in the repository.
 
-Run as a script, this reports each relative link whose file or heading does not exist, and then exits with
-status 1. Anchors follow GitHub's rules. MkDocs also loads this file as a hook.
+This reports each relative link whose file or heading does not exist, and then exits with status 1. Anchors
+follow GitHub's rules.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 from urllib.parse import unquote
 
 DOCS = Path(__file__).resolve().parent
@@ -57,21 +56,6 @@ def broken_links(document: Path) -> Iterator[str]:
             yield f"{line}: {link['target']}: no such file"
         elif anchor and target.suffix == ".md" and anchor not in anchors(target):
             yield f"{line}: {link['target']}: no such heading"
-
-
-def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
-    """Replace links to files outside docs/, which the site does not contain, with their paths."""
-
-    def replace(link: re.Match[str]) -> str:
-        if not link["target"]:
-            return link[0]
-        target = (Path(page.file.abs_src_path).parent / link["target"].partition("#")[0]).resolve()
-        if target.is_relative_to(DOCS):
-            return link[0]
-        path = target.relative_to(ROOT).as_posix()
-        return f"`{path}`" if path.endswith(link["text"].strip("`")) else f"{link['text']} (`{path}`)"
-
-    return LINK.sub(replace, markdown)
 
 
 if __name__ == "__main__":

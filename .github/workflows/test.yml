@@ -51,7 +51,7 @@ jobs:
       - run: make test-rest
 
   console:
-    name: the console in a browser
+    name: the console and the manual in a browser
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
@@ -62,9 +62,9 @@ jobs:
         with:
           python-version: "3.12"
       - run: make build
-      - run: .venv/bin/pip install --group test --group browser
+      - run: .venv/bin/pip install --group test --group browser --group docs
       - run: .venv/bin/playwright install --with-deps chromium
-      - run: .venv/bin/python -m pytest tests/console
+      - run: .venv/bin/python -m pytest tests/console tests/system/packaging/test_site.py
 
   lowest:
     name: lowest versions of the dependencies

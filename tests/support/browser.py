@@ -1,4 +1,4 @@
-"""A real browser on the console's page, which fails a test for whatever the page does wrong.
+"""A real browser on the console or the manual, which fails a test for whatever the page does wrong.
 
 It needs the package playwright (`pip install --group browser`) and a Chromium: that of the system, or the one
 that `playwright install chromium` brings.
@@ -58,7 +58,7 @@ def page_of(browser: Any, url: str, size: tuple[int, int] = WIDE, **options: Any
 
 
 class Tab:
-    """A tab for the console at `url`. An error in its log or a request to another host fails the test."""
+    """A tab for the site at `url`. An error in its log or a request to another host fails the test."""
 
     def __init__(self, context: Any, url: str) -> None:
         self.page = context.new_page()
