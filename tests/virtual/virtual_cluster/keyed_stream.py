@@ -13,7 +13,7 @@ from virtual_cluster.steps import STREAM, elect, until, within
 from virtual_cluster.world import world
 
 KEYED = "keyed"
-PAUSE = 1.5  # between two appends of a writer
+PAUSE = 2.0  # between two appends of a writer
 
 
 class KeyedStream:
