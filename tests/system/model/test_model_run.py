@@ -121,6 +121,7 @@ KEYED_STORIES = {
         ("make_keyed", {}),
         ("create", {}),
         ("publish", {"messages": [{"key": "ann"}, {"key": "bob"}, {"key": "ann"}]}),
+        ("work", {"outcomes": ["reject"]}),
         ("await_mirror", {}),
         ("make_keyed", {}),
         ("append", {"count": 2}),

@@ -140,7 +140,8 @@ class StreamAdmin:
             await self._subscribe_privately(operation)
         stream = await (self._make_keyed(operation) if settings.keyed else self._controller.change(operation))
         assert isinstance(stream, StreamRecord), stream
-        if any(name.startswith("retention_") for name in (*settings.given(), *reset)):
+        # A stream that becomes keyed loses its default age limit.
+        if settings.keyed or any(name.startswith("retention_") for name in (*settings.given(), *reset)):
             await extend_retention(self._config, self._controller, stream.name, edited=True)
         changes_subscriptions = (
             added or removed or settings.nats_zero_suffix is not None or settings.nats_plain
