@@ -115,6 +115,11 @@ class Chains:
             self.findings.append(f"{append} had a conflict with the offset that it has named")
         self._reports_newest(append.key, actual, append.floor, f"the conflict of {append}")
 
+    @property
+    def keys(self) -> list[bytes]:
+        """All keys to which an append was sent."""
+        return sorted({append.key for append in self._appends.values()})
+
     def floor(self, key: bytes) -> int:
         """Return the oldest offset that a read of a key may report if it begins now."""
         return self.newest.get(key, NONE)

@@ -25,6 +25,7 @@ from .refusals import error_refuses
 Connect = Callable[[], AbstractAsyncContextManager[Client]]
 APPENDS_PER_KEY = 5  # after so many acks there is a new key
 RETRY_SECONDS = 0.25
+UNREACHED_OFFSET = 1 << 40
 MASTER_KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef"}  # the environment that the servers need
 
 logger = logging.getLogger("chaos.writers")
@@ -66,7 +67,9 @@ class CompetingWriters:
         async with anyio.create_task_group() as tasks:
             for _ in range(self._writers // 2):
                 tasks.start_soon(self._run_client, self._connect, self._write, self._write)
-            tasks.start_soon(self._run_client, self._connect, self._follow_table, self._read_table)
+            tasks.start_soon(
+                self._run_client, self._connect, self._write_alone, self._follow_table, self._read_table
+            )
 
     @contextmanager
     def running_in_thread(self) -> Iterator[Callable[[], list[str]]]:
@@ -112,13 +115,21 @@ class CompetingWriters:
         if self._writing:
             await self._append(client, key, after)
 
-    async def _append(self, client: Client, key: bytes, after: int) -> bool:
+    async def _write_alone(self, client: Client) -> None:
+        """Give up early, and then leave the key alone, so that no later append corrects a wrong index."""
+        key = b"alone%d" % self.chains.counts["failed appends"]
+        if self._writing:
+            await self._append(client, key, self.chains.floor(key), timeout=1)
+
+    async def _append(self, client: Client, key: bytes, after: int, timeout: float | None = None) -> bool:
         """Return whether the append was acked, and not refused with a conflict."""
         sizes = self._chance.choices((10, 40, 300), k=self._chance.choice((1, 1, 2, 3, 6)))
         append = self.chains.sends(key, after, sizes)
         self._running_appends += 1
         try:
-            ack = await client.append(self.stream, key, append.values, after=None if after == NONE else after)
+            ack = await client.append(
+                self.stream, key, append.values, after=None if after == NONE else after, timeout=timeout
+            )
         except ConflictError as error:
             self.chains.conflicts(append, NONE if error.actual_offset is None else error.actual_offset)
             return False
@@ -195,12 +206,8 @@ class CompetingWriters:
             partitions = (await client.stream(self.stream)).partitions
             return all(partitions[number].leader == name for number in numbers)
 
-        async def reads(key: bytes, name: str) -> bool:
-            floor = self.chains.floor(key)
-            self.chains.reads_history(
-                key, floor, await client.history(self.stream, key), f"history at {name}"
-            )
-            return True
+        async def conflicts(key: bytes) -> bool:
+            return not await self._append(client, key, UNREACHED_OFFSET)
 
         async def appends(key: bytes) -> bool:
             return await self._append(client, key, self.chains.floor(key))
@@ -209,8 +216,8 @@ class CompetingWriters:
         for name in sorted({name for each in partitions.values() for name in each.replicas}):
             numbers = [number for number, each in partitions.items() if name in each.replicas]
             await self._expect(f"{name} leads", partial(leads, name, numbers))
-            for key in sorted(self.chains.newest):
-                await self._expect(f"{name} has the history of {key!r}", partial(reads, key, name))
+            for key in self.chains.keys:
+                await self._expect(f"{name} reports the newest offset of {key!r}", partial(conflicts, key))
             await self._expect(f"{name} acks an append", partial(appends, self._choose_key()))
 
     async def _content(self, client: Client) -> dict[int, list[Record]]:
