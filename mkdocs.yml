@@ -25,7 +25,8 @@ extra_css:
   - site.css
 plugins:
   - search:
-      separator: '[\s\-.,:()`/]+'  # find `Client.publish` and `streams.retention.max.age` by their parts
+      # A dot splits `Client.publish`, so that `publish` finds it, but not a key such as `streams.sync.policy`.
+      separator: '[\s\-,:()`/]+|\.(?!\w)|(?<=[A-Z]\w+)\.'
 exclude_docs: |
   *.py
   __pycache__/

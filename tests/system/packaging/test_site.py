@@ -61,11 +61,13 @@ def test_tables_fit_without_scrolling_sideways(page, name, size):
     assert page.evaluate("document.documentElement.scrollWidth") <= size[0]
 
 
-def test_search_is_in_view_on_arrival_and_finds_a_method(page):
+def test_search_is_in_view_on_arrival_and_finds_methods_and_keys(page):
     visit(page, "internals/testing.html#virtual-cluster")
     search = page.get_by_role("textbox", name="Search")
     box = search.bounding_box()
     assert 0 <= box["y"] <= WIDE[1] - box["height"]
-    search.fill("fetch_cursor")
-    search.press("End")  # the theme searches when a key is released
-    page.locator('.md-search-result a[href$="#clientfetch_cursor"]').wait_for(state="attached")
+    for query, anchor in ("fetch_cursor", "clientfetch_cursor"), ("streams.scrub.rate", "streams"):
+        search.fill(query)
+        search.press("End")  # the theme searches when a key is released
+        page.locator(f'.md-search-result a[href$="#{anchor}"]').first.wait_for(state="attached")
+        assert query in page.locator(".md-search-result__item").first.text_content()
