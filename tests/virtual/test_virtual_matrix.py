@@ -9,7 +9,7 @@ import math
 import pytest
 import trio
 from virtual_cluster import raw_rpc
-from virtual_cluster.faults import FAULTS, MIRROR_FAULTS, copy_disks, let_time_pass
+from virtual_cluster.faults import FAULTS, MIRROR_FAULTS, copy_disks, end_with_late_network, let_time_pass
 from virtual_cluster.probes import GROUP
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import STREAM, controller_of, leaderships
@@ -27,7 +27,7 @@ RECOVERY_LIMIT = 20
 async def start(cluster, *cases):
     """Form a cluster under load. Return the workload, and the fault and the server of each case."""
     faults, roles = zip(*(case.split("@") for case in cases), strict=True)
-    snapshots = {"clustering.raft.snapshot.threshold": world.choices.choice((5, 20, 40, 8192))}
+    snapshots = {"clustering.raft.snapshot.threshold": world.choices.choice((1, 1, 5, 20, 8192))}
     await cluster.form(SERVER_SETTINGS | snapshots, size=4 if "forwarder" in roles else 3)
     workload = Workload(cluster)
     leader = await workload.prepare("controller" if "leading-controller" in roles else "other")
@@ -69,7 +69,7 @@ async def test_one_fault(cluster, case):
         f"leadership has moved: {leaderships(since=began)}"
     )
     assert not (fault.unready and cluster.readiness(server).ready), f"{server} is still ready"
-    fault.end(cluster, server)
+    await end_with_late_network(fault, cluster, server)
     await workload.finish()
 
 

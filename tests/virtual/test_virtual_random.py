@@ -73,19 +73,13 @@ class Episode:
                 self.strike(*world.choices.choice((healthy, [world.choices.choice(healthy)])))
         await let_time_pass()
         for server in world.choices.sample(list(self._faulty), len(self._faulty)):
-            await self._end(server)
+            fault = self._faulty.pop(server)
+            if world.choices.random() < 0.5:
+                await faults.end_with_late_network(fault, self._cluster, server)
+            else:
+                fault.end(self._cluster, server)
             if self._faulty:
                 await world.choices.choice((sleep_briefly, let_time_pass))()
-
-    async def _end(self, server):
-        """A server that starts may not reach the others at first, and then knows only its snapshot."""
-        cluster, was_down = self._cluster, not self._cluster.is_alive(server)
-        self._faulty.pop(server).end(cluster, server)
-        if was_down and world.choices.random() < 0.5:
-            others = cluster.others(server)
-            cluster.network.cut(server, *others)
-            await trio.sleep(world.choices.uniform(1, 6))
-            cluster.network.heal(server, *others)
 
     async def _wait_for_new_roles(self):
         with trio.move_on_after(8):

@@ -117,6 +117,8 @@ class Cluster:
         }
         server = LiftbridgeServer(load(None, self._settings | own | (settings or {}), MASTER_KEY))
         life = _Life(Process(name, machine), server)
+        if name in self._lives and not self._lives[name].serving.is_set():
+            life.serving = self._lives[name].serving  # `wait_serving` outlasts a failed start
         self._lives[name] = life
         self._servers.start_soon(self._serve, life)
 

@@ -268,3 +268,13 @@ FAULTS = PROCESS_FAULTS | FILE_FAULTS | DISK_FAULTS | NETWORK_FAULTS | OTHER_FAU
 async def let_time_pass() -> None:
     """Wait for a time that is shorter or longer than each of the timeouts of a failover."""
     await trio.sleep(world.choices.choice((0.01, 0.3, 2, 5, 9)) * world.choices.uniform(0.7, 1.3))
+
+
+async def end_with_late_network(fault: Fault, cluster: Cluster, name: str) -> None:
+    """End a fault. If the server was down, it cannot reach the others at first, and has only its snapshot."""
+    was_down = not cluster.is_alive(name)
+    fault.end(cluster, name)
+    if was_down:
+        cluster.network.cut(name, *cluster.others(name))
+        await trio.sleep(world.choices.uniform(2, 6))
+        cluster.network.heal(name, *cluster.others(name))
