@@ -253,3 +253,24 @@ async def test_starting_server_is_not_called_too_old(cluster):
     await trio.sleep(1.5)
     (reason,) = (await calls.rpc("s1", "DescribeReaders", stream=STREAM)).incomplete
     assert "s3" in reason and "no handler" in reason, reason
+
+
+@scenario
+async def test_copy_does_not_catch_up_with_its_revision_by_starting_repeatedly(cluster):
+    await form_quiet(cluster)
+    await prepare(cluster, "s1")
+    await trio.sleep(2)
+    shutil.copytree(cluster.directories["s3"], "copy")
+    await calls.send("s1", b"11")
+    await trio.sleep(2)
+    cluster.kill("s3")
+    shutil.rmtree(cluster.directories["s3"])
+    shutil.copytree("copy", cluster.directories["s3"])
+    cluster.cut_off("s3", keep_nats=True)
+    for _ in range(3):
+        cluster.start("s3")
+        await trio.sleep(2)
+        cluster.kill("s3")
+    cluster.network.heal()
+    cluster.start("s3")
+    await wait_log("s3", "restored from an outdated copy")

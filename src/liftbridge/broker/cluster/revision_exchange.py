@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 
 import trio
 
@@ -25,6 +26,9 @@ REVISION = PeerRequest("data.revision", internal_pb2.NewRevision, NOTHING)
 POLL_INTERVAL = 1.0
 # A silent server must not delay the next revision. A slow one still gets the request after this time.
 BROADCAST_TIMEOUT = POLL_INTERVAL / 2
+# A start takes one step, so a copy that keeps restarting without a link does not reach the newer revision.
+# It must stay far below one step per millisecond, the pace that an empty directory assumes (`skip_past`).
+STEPS_AFTER_WRITES = 100
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -46,15 +50,15 @@ class DataDirRevisionBroadcaster:
         while True:
             await trio.sleep_until(next_check(POLL_INTERVAL))
             if (written := writes()) != seen and self._requests.linked():
-                if await self.renew():
+                if await self.renew(STEPS_AFTER_WRITES):
                     seen = written
                     await self._broadcast()
             elif self._revisions.unsaved:
                 await self._store(self._revisions.save)
 
-    async def renew(self) -> bool:
+    async def renew(self, steps: int = 1) -> bool:
         """Give the data directory a new revision. Returns whether that was possible."""
-        return await self._store(self._revisions.rise)
+        return await self._store(partial(self._revisions.rise, steps))
 
     async def _store(self, store: Callable[[], None]) -> bool:
         try:

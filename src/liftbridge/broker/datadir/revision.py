@@ -58,9 +58,9 @@ class DataDirRevisionStore(DataDirectoryRevision):
         """Jump past every revision that other servers may remember of this server."""
         self.skip_past(time.time_ns() // 10**6)
 
-    def rise(self) -> None:
+    def rise(self, steps: int = 1) -> None:
         """Store a new revision. Raises OSError."""
-        revision = self.following(self._noise)
+        revision = self.following(self._noise, steps)
         self._write(revision)
         self.issue(revision)
 

@@ -47,9 +47,9 @@ class DataDirectoryRevision:
         self.own = self._inherited = highest + (_SKIPPED_REVISIONS << RANDOM_BITS)
         self.newer = 0
 
-    def following(self, noise: int) -> int:
-        """Return the next revision, with the random number `noise` as its low bits, without issuing it."""
-        return ((self.own >> RANDOM_BITS) + 1) << RANDOM_BITS | noise
+    def following(self, noise: int, steps: int = 1) -> int:
+        """Return a later revision, with the random number `noise` as its low bits, without issuing it."""
+        return ((self.own >> RANDOM_BITS) + steps) << RANDOM_BITS | noise
 
     def issue(self, revision: int) -> None:
         """Make a revision the current one, after it has been written to disk."""
