@@ -102,7 +102,7 @@ class LogRestorer:
     async def _append(self, client: lc.Client, source: StreamRecord, name: str) -> int:
         """Publish the messages to a stream that has had others."""
         target = (await client.cluster.streams([name]))[name].settings
-        is_exposed = not target.encryption and any(map(is_encrypted, self._logs.values()))
+        is_exposed = not (target and target.encryption) and any(map(is_encrypted, self._logs.values()))
         if is_exposed or source.settings.is_keyed:
             loss = "be stored as plain text" if is_exposed else "lose the offsets that conditions refer to"
             text = f"stream {name!r} is in use, and the messages would {loss}; choose a new name"
