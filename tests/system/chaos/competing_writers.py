@@ -6,6 +6,7 @@ They use only the Python client and the event loop's clock, so they also run in 
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
@@ -23,7 +24,6 @@ from .progress import CLIENT_SECONDS
 from .refusals import error_refuses
 
 Connect = Callable[[], AbstractAsyncContextManager[Client]]
-APPENDS_PER_KEY = 5  # after so many acks there is a new key
 RETRY_SECONDS = 0.25
 UNREACHED_OFFSET = 1 << 40
 MASTER_KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef"}  # the environment that the servers need
@@ -102,7 +102,7 @@ class CompetingWriters:
 
     def _choose_key(self) -> bytes:
         """Return one of the two newest keys, or sometimes one whose messages are in old segments."""
-        newest = self.chains.counts["acked appends"] // APPENDS_PER_KEY + 1
+        newest = math.isqrt(self.chains.counts["acked appends"] // 2) + 1  # even a long run has few keys
         return b"key%d" % self._chance.randint(newest - 1 if self._chance.random() < 0.8 else 0, newest)
 
     async def _write(self, client: Client) -> None:
@@ -216,8 +216,10 @@ class CompetingWriters:
         for name in sorted({name for each in partitions.values() for name in each.replicas}):
             numbers = [number for number, each in partitions.items() if name in each.replicas]
             await self._expect(f"{name} leads", partial(leads, name, numbers))
-            for key in self.chains.keys:
-                await self._expect(f"{name} reports the newest offset of {key!r}", partial(conflicts, key))
+            async with anyio.create_task_group() as tasks:
+                for key in self.chains.keys:
+                    what = f"{name} reports the newest offset of {key!r}"
+                    tasks.start_soon(self._expect, what, partial(conflicts, key))
             await self._expect(f"{name} acks an append", partial(appends, self._choose_key()))
 
     async def _content(self, client: Client) -> dict[int, list[Record]]:
