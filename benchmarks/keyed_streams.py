@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import anyio
@@ -172,16 +173,21 @@ async def compare(
 ) -> None:
     """Run two ways of storing `MESSAGES` in turns, and print the second beside the first."""
     rates, cpu = {name: [] for name in runs}, dict.fromkeys(runs, 0.0)
+    nats, nats_cpu = SimpleNamespace(pid=server.nats_pid), dict.fromkeys(runs, 0.0)
     for name, run in [*runs.items()] * repeat:
-        began, before = time.perf_counter(), cpu_seconds(server)
+        began, before, nats_before = time.perf_counter(), cpu_seconds(server), cpu_seconds(nats)
         await run(name)
         rates[name].append(MESSAGES / (time.perf_counter() - began))
         cpu[name] += (cpu_seconds(server) - before) * 1e9 / MESSAGES / repeat
+        nats_cpu[name] += (cpu_seconds(nats) - nats_before) * 1e9 / MESSAGES / repeat
         async with lc.connect(server.address) as client:
             await client.delete_stream(name)
     first, second = medians = [statistics.median(each) for each in rates.values()]
-    each = (f"{name} {median:,.0f}/s, {cpu[name]:.0f} ns" for name, median in zip(runs, medians, strict=True))
-    print(f"{what}: {'; '.join(each)}: {second / first:.0%}")
+    print(f"{what}: {second / first:.0%}")
+    for name, median in zip(runs, medians, strict=True):
+        print(
+            f"  {name}: {median:,.0f}/s; CPU ns per message: server {cpu[name]:.0f}, NATS {nats_cpu[name]:.0f}"
+        )
 
 
 async def pipelined(directory: Path, options: argparse.Namespace) -> None:
@@ -211,10 +217,10 @@ async def ingest(directory: Path, options: argparse.Namespace) -> None:
                     for sent in range(CHUNK, MESSAGES + 1, CHUNK):
                         nats.sendall(chunk)
                         # Stay within NATS's buffer for a slow subscriber. Partition 0 shows the progress.
-                        while await stored(client, stream, 1) < (sent - 3 * CHUNK) * share:  # noqa: ASYNC110
-                            await anyio.sleep(0.002)
+                        while await stored(client, stream, 1) < (sent - 5 * CHUNK) * share:  # noqa: ASYNC110
+                            await anyio.sleep(0.01)
                     while await stored(client, stream, partitions) < MESSAGES:  # noqa: ASYNC110
-                        await anyio.sleep(0.002)
+                        await anyio.sleep(0.01)
 
         await compare("ingest", server, {"one": run, "eight": run}, options.repeat)
 

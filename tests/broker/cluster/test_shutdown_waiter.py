@@ -9,7 +9,7 @@ import trio
 from routers import Routers
 
 from liftbridge.broker.cluster.stop_wait import SafeShutdownWaiter
-from liftbridge.broker.requests import RequestDeclinedError, ResponseLostError
+from liftbridge.broker.requests import RequestDeclinedError, ResponseLostError, UnreachableError
 from liftbridge.core.metadata.brokers import BrokerState
 
 
@@ -20,6 +20,8 @@ from liftbridge.core.metadata.brokers import BrokerState
 )
 async def test_server_waits_only_while_a_peer_stays(autojump_clock, caplog, error, waited):
     async def fail():
+        if error is ResponseLostError:
+            routers.down.add("s1")
         raise error
 
     routers = Routers("s0", "s1")
@@ -33,3 +35,17 @@ async def test_server_waits_only_while_a_peer_stays(autojump_clock, caplog, erro
     await SafeShutdownWaiter(cluster, controller).wait(20)
     assert trio.current_time() - began == waited
     assert ("stopping after 20 seconds although s2 is down" in caplog.text) == bool(waited)
+
+
+async def full_queue():
+    raise UnreachableError("the send queue is full")
+
+
+@pytest.mark.parametrize("fault", [full_queue, trio.sleep_forever])
+async def test_connected_server_that_does_not_answer_counts_as_staying(autojump_clock, fault):
+    routers = Routers("own", "other")
+    routers.faults = {"other": fault}
+    state = SimpleNamespace(brokers={"down": SimpleNamespace(id="down", state=BrokerState.FENCED)})
+    cluster = SimpleNamespace(requests=routers["own"], removal="")
+    await SafeShutdownWaiter(cluster, SimpleNamespace(state=state)).wait(60)
+    assert trio.current_time() == 60

@@ -82,7 +82,7 @@ class Controllers:
         record = RegisterBrokerOperation(
             f"node{name}", uuid.UUID(int=incarnation), node_id=node, ended=ShutdownKind.CLEAN, **changes
         )
-        registration = BrokerRegistrationTask(controller, record)
+        registration = BrokerRegistrationTask(controller, record, lambda: False)
         scope = self._scopes[name]
         membership = RaftMembershipManager(controller.consensus, controller.state, 0)
         for role in (registration, membership):

@@ -31,7 +31,7 @@ class Cleaned:
         )
         self.stream = SimpleNamespace(stream_id=stream)
         self.data = self
-        self.log = log
+        self.log, self.is_open = log, log is not None
         self.state = ReplicaState.OFFLINE if log is None else ReplicaState.LEADING
         self.leader_start = 0
         self.leader_role = None

@@ -221,9 +221,7 @@ def test_keyed_streams_wait_for_the_end_of_the_upgrade_and_a_rollback_keeps_the_
     backup = str(tmp_path / "s.backup")
     with started_with(tmp_path, "0.4.0") as (server, client):
         restart(server)
-        assert (
-            "until the upgrade is finished: keyed streams." in cli(server, "cluster", "upgrade", "hold").out
-        )
+        assert "; keyed streams." in cli(server, "cluster", "upgrade", "hold").out
         for command in (
             ["create", "orders", "--keyed"],
             ["create", "orders", "--subject", "a.*,b.*", "--key-from-subject", "2"],

@@ -10,7 +10,11 @@ from liftbridge.core.metadata.recorded_subjects import RecordedSubjectSet
 
 def stream(subject, partitions=1):
     return SimpleNamespace(
-        subjects=(subject,), zero_subjects=(), partitions=(None,) * partitions, stream_id=uuid.uuid4()
+        subjects=(subject,),
+        zero_subjects=(),
+        shares_subjects=False,
+        partitions=(None,) * partitions,
+        stream_id=uuid.uuid4(),
     )
 
 

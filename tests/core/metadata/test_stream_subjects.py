@@ -32,15 +32,15 @@ def test_subjects_are_refused_if_two_partitions_get_a_message(subjects, partitio
 
     if any(len(receivers(tokens)) > 1 for tokens in MESSAGES):
         with pytest.raises(MetadataError, match="two partitions would store the same message"):
-            check_subjects(subjects, partitions)
+            check_subjects(subjects, partitions, StreamSettings())
     else:
-        check_subjects(subjects, partitions)
+        check_subjects(subjects, partitions, StreamSettings())
 
 
 def test_subscriptions_of_a_stream_are_limited():
-    check_subjects(["a", "b"], 50_000)
+    check_subjects(["a", "b"], 50_000, StreamSettings())
     with pytest.raises(MetadataError, match="more than 100000 NATS subscriptions"):
-        check_subjects(["a", "b"], 50_001)
+        check_subjects(["a", "b"], 50_001, StreamSettings())
 
 
 def test_subjects_survive_the_journal_and_snapshots_and_edits_can_be_repeated():

@@ -252,7 +252,7 @@ async def test_invalid_base64_in_binary_metadata_is_refused(api, connect):
 @pytest.mark.parametrize(
     ("body", "status"),
     [
-        (b"\1\0\0\0\0", "12"),
+        (b"\1\0\0\0\0", "13"),  # compressed, but the call names no encoding
         (b"\7\0\0\0\0", "13"),
         (b"\0\0\0\0\5ab", "13"),
         (b"\0\0", "13"),
