@@ -106,7 +106,7 @@ async def rate(server: Server, operation: Callable[[], Awaitable[object]]) -> tu
 async def seconds_to_ack(addresses: list[str], stream: str, failure: Callable[[], object]) -> float:
     began = time.perf_counter()
     failure()
-    async with lc.connect(addresses) as client:
+    async with lc.connect(*addresses) as client:
         if stream == "keyed":
             await client.append(
                 stream, key_of(7), [VALUE], after=(await client.latest(stream, key=key_of(7))).offset
@@ -186,7 +186,7 @@ async def compare(
     print(f"{what}: {second / first:.0%}")
     for name, median in zip(runs, medians, strict=True):
         print(
-            f"  {name}: {median:,.0f}/s; CPU ns per message: server {cpu[name]:.0f}, NATS {nats_cpu[name]:.0f}"
+            f"  {name}: {median:,.0f}/s; CPU ns each: server {cpu[name]:.0f}, NATS {nats_cpu[name]:.0f}"
         )
 
 
