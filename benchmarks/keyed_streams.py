@@ -93,7 +93,7 @@ async def rate(server: Server, operation: Callable[[], Awaitable[object]]) -> tu
 
     async def repeat() -> None:
         nonlocal done
-        while time.perf_counter() < began + 2:
+        while time.perf_counter() < began + 1:
             await operation()
             done += 1
 
@@ -101,6 +101,14 @@ async def rate(server: Server, operation: Callable[[], Awaitable[object]]) -> tu
         for _ in range(16):
             tasks.start_soon(repeat)
     return done / (time.perf_counter() - began), (cpu_seconds(server) - before) * 1e6 / done
+
+
+def read_into_page_cache(directory: Path) -> None:
+    """Read all segments, because a kernel that reclaims idle pages would have the disk measured instead."""
+    for path in directory.rglob("*.log"):
+        with path.open("rb") as file:
+            while file.read(1 << 20):
+                pass
 
 
 async def seconds_to_ack(addresses: list[str], stream: str, failure: Callable[[], object]) -> float:
@@ -135,7 +143,11 @@ async def scale(directory: Path, options: argparse.Namespace) -> None:
                 await client.append(stream, key_of(number), [VALUE], after=number)
 
             for operation in (latest, append):
-                few, many = [await rate(keyed, partial(operation, stream)) for stream in ("few", "keyed")]
+                runs = []
+                for _ in range(options.repeat):
+                    read_into_page_cache(directory / "keyed")
+                    runs.append([await rate(keyed, partial(operation, name)) for name in ("few", "keyed")])
+                few, many = sorted(runs, key=lambda run: run[0][0] / run[1][0])[len(runs) // 2]
                 print(
                     f"{operation.__name__}: {few[0] / many[0]:.2f} times as long with {options.keys:,} keys; "
                     f"{many[0]:,.0f}/s and {many[1]:.0f} µs against {few[0]:,.0f}/s and {few[1]:.0f} µs"
@@ -185,9 +197,7 @@ async def compare(
     first, second = medians = [statistics.median(each) for each in rates.values()]
     print(f"{what}: {second / first:.0%}")
     for name, median in zip(runs, medians, strict=True):
-        print(
-            f"  {name}: {median:,.0f}/s; CPU ns each: server {cpu[name]:.0f}, NATS {nats_cpu[name]:.0f}"
-        )
+        print(f"  {name}: {median:,.0f}/s; CPU ns each: server {cpu[name]:.0f}, NATS {nats_cpu[name]:.0f}")
 
 
 async def pipelined(directory: Path, options: argparse.Namespace) -> None:

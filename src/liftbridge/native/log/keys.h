@@ -16,11 +16,13 @@
 #define LIFTBRIDGE_KEYS_H
 
 #include <pthread.h>
+#include <sys/mman.h>
 
 #include "compact.h"
 
 #define KEY_SHARDS 256
 #define KEY_COUNTS (KEY_SHARDS * sizeof(uint32_t))
+#define MAPPED_SLOTS 4096 /* from this capacity on, a shard has a memory mapping of its own */
 #define LINK_GONE 1 /* in a slot whose key has no record any more; 0 marks a free slot */
 
 typedef struct {
@@ -83,6 +85,23 @@ static inline key_entry *shard_find(const key_table *table, const key_shard *sha
     return slot;
 }
 
+/* All shards grow at about the same time, so none can reuse what another one frees, and malloc would keep it. */
+static key_entry *slots_allocate(size_t count)
+{
+    if (count < MAPPED_SLOTS)
+        return calloc(count, sizeof(key_entry));
+    void *slots = mmap(NULL, count * sizeof(key_entry), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
+    return slots == MAP_FAILED ? NULL : slots;
+}
+
+static void shard_free(key_shard *shard)
+{
+    if (shard->capacity < MAPPED_SLOTS)
+        free(shard->slots);
+    else
+        munmap(shard->slots, shard->capacity * sizeof(key_entry));
+}
+
 /* Resizes a shard for its keys and one more, and drops the keys that are gone. Returns -1 if out of memory. */
 static int shard_resize(const key_table *table, key_shard *shard)
 {
@@ -90,12 +109,12 @@ static int shard_resize(const key_table *table, key_shard *shard)
     for (uint32_t i = 0; i < shard->capacity; i++)
         resized.used += shard->slots[i].link > LINK_GONE;
     resized.capacity = (uint32_t)((uint64_t)resized.used * 25 / 16 + 4);
-    if ((resized.slots = calloc(resized.capacity, sizeof(key_entry))) == NULL)
+    if ((resized.slots = slots_allocate(resized.capacity)) == NULL)
         return -1;
     for (uint32_t i = 0; i < shard->capacity; i++)
         if (shard->slots[i].link > LINK_GONE)
             *shard_find(table, &resized, shard->slots[i].hash) = shard->slots[i];
-    free(shard->slots);
+    shard_free(shard);
     *shard = resized;
     return 0;
 }

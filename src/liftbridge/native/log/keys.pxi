@@ -10,7 +10,9 @@ cdef extern from "native/log/keys.h" nogil:
         pass
 
     ctypedef struct key_shard:
-        key_entry* slots
+        pass
+
+    void shard_free(key_shard* shard)
 
     ctypedef struct pthread_mutex_t:
         pass
@@ -77,7 +79,7 @@ cdef class KeyTable:
         cdef key_table* table = <key_table*> self.table
         if table != NULL:
             for i in range(KEY_SHARDS):
-                free(table.shards[i].slots)
+                shard_free(&table.shards[i])
             pthread_mutex_destroy(&table.lock)
             free(table)
 
