@@ -5,6 +5,9 @@ import shutil
 from compaction_helpers import compact
 from log_helpers import Record, batch, indexes, numbered, numbers, open_log, read_all, segments
 
+from liftbridge.log.inspect import LogInspector
+from liftbridge.log.inspection_results import InspectionFinding
+
 LIMITS = {"segment_max_bytes": 1500}
 
 
@@ -37,6 +40,22 @@ def test_offsets_repeated_by_an_earlier_copy_are_skipped(tmp_path):
     assert numbers(read_all(log)) == list(range(30))
     assert log.epochs == ((1, 0), (2, 6))
     log.close()
+    assert open_log(tmp_path / "log", **LIMITS).damage == ()
+
+
+def test_copy_that_lacks_only_an_epoch_marker_is_reported_once(tmp_path):
+    build(tmp_path / "log", count=3).close()
+    copy = shutil.copytree(tmp_path / "log", tmp_path / "copy")
+    log = open_log(tmp_path / "log", **LIMITS)
+    log.writer.begin_epoch(2)
+    log.close()
+    restore(segments(tmp_path / "log")[0], copy)
+    log = open_log(tmp_path / "log", **LIMITS)
+    assert [(each.first_offset, each.next_offset) for each in log.damage] == [(3, 3)]
+    log.writer.append(numbered(3, 3), epoch=2)
+    assert numbers(read_all(log)) == list(range(6))
+    log.close()
+    assert not any(isinstance(each, InspectionFinding) for each in LogInspector(tmp_path / "log").items())
     assert open_log(tmp_path / "log", **LIMITS).damage == ()
 
 

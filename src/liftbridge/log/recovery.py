@@ -531,7 +531,7 @@ class _LogRecovery:
             not good or segment.end < synced[0] or segment.end_offset >= 0 or self.lost_segment_indexes
         )
         if must_seal or (segment.end < size and segment.find_batch(segment.end, size) >= 0):
-            self._seal_last(segment, size, reason, synced[1], good)
+            self._seal_last(segment, size, reason, synced, good)
             return None
         if segment.end < size:
             if not is_zero(segment, size):
@@ -558,8 +558,11 @@ class _LogRecovery:
             return None
         return known
 
-    def _seal_last(self, segment: LogSegment, size: int, reason: str, synced_offset: int, good: bool) -> None:
-        """Seal a damaged last segment, and mark any missing offsets below `synced_offset` as lost."""
+    def _seal_last(
+        self, segment: LogSegment, size: int, reason: str, synced: tuple[int, int], good: bool
+    ) -> None:
+        """Seal a damaged last segment, and report what it lacks of the `synced` bytes and offsets."""
+        synced_end, synced_offset = synced
         reason = self._scan_through(segment, size) or reason or "the file is shorter than it was"
         if segment.next_offset < synced_offset:
             segment.add_final_hole(synced_offset, max(size, segment.end), reason)
@@ -576,3 +579,8 @@ class _LogRecovery:
         sync_data(segment.fileno())
         self._note_holes(segment)
         self.sealed.append(self._sealed(segment, good))
+        if not self.sealed[-1].damaged and segment.end < synced_end:
+            # The file has all its offsets, so it needs only a new index.
+            end, why = segment.next_offset, "an epoch marker is missing at its end"
+            self.damage.append(DamagedLogRange(segment.path, segment.end, end, end, why))
+            self.unindexed.append(detached(segment))
