@@ -41,7 +41,7 @@ class KeyPlacementCheck:
 
     async def run(self, stream: StreamRecord, checked: dict[int, int]) -> None:
         """Check the messages from the offsets in `checked` on, and advance these. Raises MetadataError."""
-        state, refusal = self._controller.state, f"stream {stream.name!r} cannot become keyed"
+        state, refusal = self._controller.state, f"stream {stream.name!r} fails the check for keyed streams"
         left = set(range(len(stream.partitions))) if len(stream.partitions) > 1 else set()
 
         async def resume_paused(numbers: Iterable[int]) -> None:

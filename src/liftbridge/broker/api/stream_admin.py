@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -169,17 +170,21 @@ class StreamAdmin:
         state, checked = self._controller.state, dict[int, int]()
         state.check(operation := edit(state))
         before = state.stream(operation.name)
-        if before.settings.is_keyed:
-            return await self._controller.change(edit)
         await self._controller.require_level(level_of(operation), "keyed streams")
+        # A keyed stream is checked too, because the edit that made it keyed may have been interrupted.
         await self._keys.run(before, checked)
         stream = await self._controller.change(edit)
+        if before.settings.is_keyed:
+            return stream
         try:
             await self._keys.run(state.stream(before.name), checked)
-        except BaseException:
+        except BaseException as error:
             undo = EditStreamOperation(before.name, before.stream_id, StreamSettings(), ("keyed",))
-            with trio.CancelScope(shield=True), trio.move_on_after(LEADER_TIMEOUT):
+            with trio.CancelScope(shield=True), trio.move_on_after(LEADER_TIMEOUT), suppress(MetadataError):
                 await self._controller.propose(undo)
+            if isinstance(error, MetadataError) and state.stream(before.name).settings.is_keyed:
+                text = f"{error.text}; the edit could not be undone, so repeat it before you rely on the keys"
+                raise MetadataError(error.reason, text) from error
             raise
         return stream
 
