@@ -168,6 +168,8 @@ cdef extern from "native/log/segment.h" nogil:
         record_filter* filter
 
     int allocate_to(int fd, uint64_t start, uint64_t length)
+    size_t MAX_ZEROS
+    int write_zeros(int fd, size_t length, uint64_t position)
     int write_all(int fd, const uint8_t* data, size_t length, uint64_t position)
     int truncate_to(int fd, uint64_t length)
     const uint8_t* window_at(window* w, uint64_t position, size_t needed)
@@ -530,9 +532,8 @@ cdef int _raise_for(window* w, path) except -1:
 
 
 cdef enum:
-    SMALL_WRITE = 2048
-    SMALL_SYNCS_LIMIT = 256  # after this many small synced writes in a row, the file is preallocated
-    SMALL_WRITE_PREALLOCATION = 262144
+    SMALL_WRITE = 32768
+    SMALL_SYNCS_LIMIT = 32  # after this many small synced writes in a row, the file is extended with zeros
 
 
 cdef class LogSegment:
@@ -798,15 +799,14 @@ cdef class LogSegment:
     cdef void _allocate(self, uint64_t needed) noexcept nogil:
         """Preallocate space at the end of the file, at most doubling its size so that small files stay small.
 
-        Syncing a file that has not grown needs no commit of the file system's journal. That halves the sync time of
-        small writes, so they get some preallocation even if none is configured. Large writes do not, because
-        preallocation would slow them down.
+        If no preallocation is configured, the space is filled with zeros. A sync of blocks that were written before
+        changes no metadata of the file system, which halves its time for small writes. Large writes get no zeros,
+        because writing every byte twice would slow them down.
         """
-        cdef uint64_t ahead = min(self.end, self.preallocate or <uint64_t> SMALL_WRITE_PREALLOCATION)
+        cdef uint64_t ahead = min(self.end, self.preallocate or <uint64_t> MAX_ZEROS)
         cdef uint64_t start = self.allocated if self.allocated > self.end else self.end
-        if allocate_to(self.fd, start, needed + ahead) == 0:
-            self.allocated = needed + ahead
-        else:
+        self.allocated = needed + ahead
+        if allocate_to(self.fd, start, needed + ahead) if self.preallocate else write_zeros(self.fd, ahead, needed):
             # Give up on preallocation. If the disk is full or failing, the write itself reports the error.
             self.preallocate = self.small_syncs = 0
 

@@ -73,6 +73,15 @@ static int write_all(int fd, const uint8_t *data, size_t length, uint64_t positi
     return 0;
 }
 
+#define MAX_ZEROS (256 * 1024)
+
+/* Writes at most MAX_ZEROS zero bytes. Returns 0 or an errno. */
+static int write_zeros(int fd, size_t length, uint64_t position)
+{
+    static uint8_t zeros[MAX_ZEROS]; /* not const, which would store them in the extension's file */
+    return write_all(fd, zeros, length, position);
+}
+
 /* Allocates zero-filled space up to byte `length`. Returns 0 or an errno. */
 static int allocate_to(int fd, uint64_t from, uint64_t length)
 {
