@@ -20,7 +20,7 @@ def test_sent_bytes_keep_the_rate(size):
 
 def test_idle_time_saves_up_little():
     rate = CatchUpThrottle(1000)
-    rate.sent(100, 50.0)
+    rate.sent(20, 50.0)
     assert rate.delay(50.0) <= 0
     rate.sent(100, 50.0)
     assert rate.delay(50.0) == pytest.approx(0.1)
@@ -30,3 +30,17 @@ def test_rate_without_limit_has_no_delay():
     rate = CatchUpThrottle(0)
     rate.sent(1 << 40, 1.0)
     assert rate.delay(1.0) <= 0
+
+
+@pytest.mark.parametrize(
+    ("led_rate", "follows", "expected"),
+    [(0, False, 1000), (0, True, 250), (10, False, 265), (400, False, 850), (900, False, 1000)],
+)
+def test_the_backlog_yields_to_new_messages_but_two_followers_still_catch_up(led_rate, follows, expected):
+    rate, now, sent = CatchUpThrottle(1000_000), 0.0, 0
+    while now < 10:
+        rate.observe(int(led_rate * 1000 * now), sent * follows, now)
+        rate.sent(1000, now)
+        sent += 1
+        now += max(rate.delay(now), 0)
+    assert sent / now == pytest.approx(expected, rel=0.02)

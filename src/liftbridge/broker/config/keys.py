@@ -205,7 +205,7 @@ class ClusteringConfig:
     """The time without a response after which a follower retries its fetch. 0 means never."""
     replica_fill_max_rate: int = _option(values.size(note="; 0 means no limit"), 256 << 20)
     """† Bytes per second that a server sends to out-of-sync replicas in total. It must exceed the publish
-    rate. 0 means no limit."""
+    rate. While new messages arrive, the backlog gets a quarter of it. 0 means no limit."""
     min_insync_replicas: int = _default("min_isr", 1, minimum=1)
     """The minimum number of in-sync replicas needed to commit messages (`minIsr` of a stream)."""
     replication_max_bytes: int = _option(values.size(1, INT32_MAX), 1_048_576)

@@ -117,6 +117,7 @@ class LedPartitionRegistry:
         read_cycle: ReadCycle,
     ) -> None:
         self.lease = lease
+        self.appended_bytes = 0
         self.partitions: dict[PartitionKey, PartitionFollowerTracker] = {}
         self.links: dict[LinkToFollower, FollowerLink] = {}
         self._controller = controller
@@ -316,10 +317,9 @@ class PartitionFollowerTracker:
 
     def appended(self, size: int) -> None:
         """Send newly appended batches of `size` bytes to the followers without waiting for the local sync."""
+        self._led.appended_bytes += size
         if size > MAX_INLINE_BYTES or not self._led.read_cycle.before_end(self._send_appended):
             self.offer(much=size > MAX_INLINE_BYTES)
-        else:
-            self._led.read_cycle.linger()  # the followers will report their positions shortly
 
     def _send_appended(self) -> None:
         """Send the last batch directly to caught-up followers, and queue the partition for the others."""

@@ -323,7 +323,9 @@ class PartitionReplicator:
             sent, more = await followers.send(follower, min(size, READ_BYTES))
             link.turns.sent(key, sent, more=more)
             if catching_up:
-                self._fill_rate.sent(sent, trio.current_time())
+                now = trio.current_time()
+                self._fill_rate.observe(self._led.appended_bytes, self.other_appends, now)
+                self._fill_rate.sent(sent, now)
             await trio.lowlevel.checkpoint()
 
     def _send_in_turn(self, link: LinkToFollower) -> None:
