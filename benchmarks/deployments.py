@@ -41,13 +41,15 @@ class Settings:
     """The settings of a deployment.
 
     Attributes:
-        sync: Liftbridge's sync policy. JetStream keeps its default, and never waits for the disk.
+        sync: Liftbridge's sync policy.
+        jetstream_syncs: whether JetStream syncs each write. By default, it never waits for the disk.
         nats_tls: whether a secured Liftbridge also uses TLS to NATS.
     """
 
     servers: int = 1
     secured: bool = False
     sync: str = "never"
+    jetstream_syncs: bool = False
     nats_tls: bool = True
 
 
@@ -139,6 +141,8 @@ def jetstream(settings: Settings, directory: Path, secrets: Path) -> Iterator[De
         for number in range(settings.servers):
             config = _nats_config(clients[number], monitors[number], secrets if settings.secured else None)
             config |= {"server_name": f"n{number}", "jetstream": {"store_dir": "data"}}
+            if settings.jetstream_syncs:
+                config["jetstream"]["sync_interval"] = "always"
             if settings.servers > 1:
                 urls = [f"nats://127.0.0.1:{each}" for each in routes]
                 config["cluster"] = {"name": "c", "listen": f"127.0.0.1:{routes[number]}", "routes": urls}

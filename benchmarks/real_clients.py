@@ -75,6 +75,13 @@ WORKLOADS = {
 }
 
 
+def build_go_load(directory: Path) -> Path:
+    """Build the load program for Go in a directory, and return its path."""
+    program = directory / "go_load"
+    subprocess.run(["go", "build", "-buildvcs=false", "-o", program], cwd=HERE / "go_load", check=True)
+    return program
+
+
 @contextmanager
 def prepared(
     system: str,
@@ -176,11 +183,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=options.data_dir) as name:
         secrets = Path(name).resolve()
         deployments.make_secrets(secrets)
-        go_load = [str(secrets / "go_load")]
-        if any(each.startswith("Go") for each in chosen):
-            subprocess.run(
-                ["go", "build", "-buildvcs=false", "-o", *go_load], cwd=HERE / "go_load", check=True
-            )
+        go_load = [str(build_go_load(secrets))] if any(each.startswith("Go") for each in chosen) else []
         for workload in chosen:
             load, settings = WORKLOADS[workload]
             load = replace(

@@ -2,6 +2,9 @@
 //
 // It connects, creates the streams and prints "ready". For each line on standard input, it then runs the workload and
 // prints the messages per second. python_load.py has the same interface.
+//
+// The mode "steady" is for latency.py. It publishes all the time, and answers each line with the median and the 99th
+// percentile of the milliseconds to an ack since the previous line.
 package main
 
 import (
@@ -13,7 +16,9 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	lift "github.com/liftbridge-io/go-liftbridge/v2"
@@ -28,7 +33,9 @@ const window = 1000
 var (
 	system   = flag.String("system", "liftbridge", "liftbridge or jetstream")
 	address  = flag.String("address", "", "host:port")
-	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, or replay")
+	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, replay, or steady")
+	rate     = flag.Int("rate", 2000, "messages per second in the mode steady")
+	prefix   = flag.String("prefix", "s", "of the names of the streams")
 	clients  = flag.Int("clients", 1, "connections")
 	streams  = flag.Int("streams", 1, "streams, which each publisher uses in rotation")
 	messages = flag.Int("messages", 10000, "messages of all clients together")
@@ -155,9 +162,9 @@ func streamName(number int) string { return streamNames[number%*streams] }
 // runs are comparable.
 func createStreams(c client) {
 	for i := 0; len(streamNames) < *streams; i++ {
-		name := fmt.Sprintf("s%d", i)
+		name := fmt.Sprintf("%s%d", *prefix, i)
 		c.create(name)
-		if *replicas == 1 || !c.publishesToLeader(name) {
+		if *replicas < 3 || !c.publishesToLeader(name) {
 			streamNames = append(streamNames, name)
 		}
 	}
@@ -185,6 +192,36 @@ func run(c client, mode string, first, count int) {
 	done.Wait()
 }
 
+// publishSteadily counts a latency from the time at which the message was due, so a stall cannot hide itself.
+func publishSteadily(c client) {
+	var lock sync.Mutex
+	var latencies []float64
+	go func() {
+		value := make([]byte, *size)
+		for next := time.Now(); ; next = next.Add(time.Second / time.Duration(*rate)) {
+			// Go's own timers are up to a millisecond late.
+			for pause := time.Until(next); pause > 0; pause = time.Until(next) {
+				timeout := syscall.NsecToTimeval(pause.Nanoseconds())
+				syscall.Select(0, nil, nil, nil, &timeout)
+			}
+			due := next
+			c.pipeline(streamName(0), value, func() {
+				lock.Lock()
+				defer lock.Unlock()
+				latencies = append(latencies, time.Since(due).Seconds()*1000)
+			})
+		}
+	}()
+	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
+		lock.Lock()
+		taken := latencies
+		latencies = nil
+		lock.Unlock()
+		slices.Sort(taken)
+		fmt.Println(taken[len(taken)/2], taken[len(taken)*99/100])
+	}
+}
+
 func main() {
 	flag.Parse()
 	each := *messages / *clients
@@ -202,6 +239,10 @@ func main() {
 		}
 	}
 	fmt.Println("ready")
+	if *mode == "steady" {
+		publishSteadily(connected[0])
+		return
+	}
 	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
 		var running sync.WaitGroup
 		start := time.Now()
