@@ -9,7 +9,11 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.side_streams import start_mirror
 from virtual_cluster.steps import KEY, STREAM, elect, prepare, until, wait_healthy
 
-from liftbridge.client import ConflictError, LiftbridgeError
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.client import AckPolicy, ConflictError, LiftbridgeError
+from liftbridge.core.metadata.stream_operations import EditStreamOperation
+from liftbridge.protocol.keys import partition_of_key
+from liftbridge.protocol.stream_settings import StreamSettings
 
 NEWEST = 9  # `prepare` has published ten messages with `KEY`
 
@@ -46,6 +50,21 @@ async def test_index_forgets_an_append_that_was_truncated(cluster, segment_bytes
         await expect_conflict(client, b"new", NEWEST + 4, None)
         await client.append(STREAM, KEY, [b"next"], after=NEWEST)
         assert await history(client) == [(NEWEST + 6, b"next")]
+
+
+@scenario
+async def test_repeating_an_interrupted_edit_finds_the_key_that_it_missed(cluster):
+    await servers.form_quiet(cluster)
+    async with cluster.client() as client:
+        await client.create_stream(STREAM, partitions=2, replication_factor=3)
+        await client.publish(STREAM, b"misplaced", key=KEY, partition=1 - partition_of_key(KEY, 2))
+        with cluster.inside("s1") as services:  # as if it had died between the edit and the second check
+            controller = services[MetadataService].controller
+            await controller.refresh()
+            stream_id = controller.state.stream(STREAM).stream_id
+            await controller.propose(EditStreamOperation(STREAM, stream_id, StreamSettings(keyed=True), ()))
+        with pytest.raises(LiftbridgeError, match="offset 0 belongs to another partition"):
+            await client.cluster.edit_stream(STREAM, keyed=True)
 
 
 @scenario
@@ -119,3 +138,15 @@ async def test_mirror_copies_no_append_until_its_upgrade_lets_it_become_keyed(cl
         await client.cluster.finish_upgrade()
         copied = await calls.messages("m1", NEWEST + 3)
         assert [each.continued for each in copied[NEWEST:]] == [False, True, False]
+
+
+@scenario
+async def test_batch_that_waits_is_stored_before_its_stream_becomes_keyed(cluster):
+    await servers.form_quiet(cluster, {"batch.max.time": "1h"})
+    async with cluster.client() as client:
+        await client.create_stream(STREAM, replication_factor=3)
+        await client.publish(STREAM, b"waiting", key=KEY, ack_policy=AckPolicy.NONE)
+        await trio.sleep(1)
+        await client.cluster.edit_stream(STREAM, keyed=True)
+        await trio.sleep(1)
+        assert [each.value for each in await client.history(STREAM, KEY)] == [b"waiting"]

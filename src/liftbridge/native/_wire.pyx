@@ -63,6 +63,7 @@ include "wire/direct.pxi"
 include "wire/nats.pxi"
 include "wire/partition.pxi"
 include "wire/progress.pxi"
+include "wire/gathering.pxi"
 include "wire/commit.pxi"
 # Publish calls
 include "wire/unacked.pxi"

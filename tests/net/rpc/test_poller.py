@@ -235,12 +235,12 @@ async def test_a_socket_of_trio_is_served_beside_a_busy_one(pair):
 
 
 async def spins_for(pair, messages):
-    """Return how often the poller spins while another server sends messages with long pauses."""
+    """Return how often the poller spins while a publisher sends messages with long pauses."""
     ours, theirs = pair
     read_cycle = ReadCycle()
 
     def on_readable():
-        read_cycle.linger()
+        read_cycle.stored = True
         return ours.recv(1) == b"x"
 
     async with trio.open_nursery() as readers:
@@ -268,7 +268,7 @@ async def test_answers_that_come_soon_do_not_excuse_spins_in_vain(pair, monkeypa
     read_cycle = ReadCycle()
 
     def on_readable():
-        read_cycle.linger()
+        read_cycle.stored = True
         received = ours.recv(1)
         if received == b"m":
             theirs.send(b"r")

@@ -24,6 +24,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Sequence, Set
+from functools import partial
 
 import trio
 
@@ -47,6 +48,8 @@ from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import Reason
 
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
+# The task that completes delayed batches stays for this many seconds, because the next batch may need it.
+IDLE_TIMER_SECONDS = 1.0
 # Health problems from these sources are cleared when the leadership ends.
 _LEADER_PROBLEMS = (
     PartitionProblemCategory.SUBSCRIPTION,
@@ -80,6 +83,7 @@ class LeaderRole(ReplicaRole):
         "_sink",
         "_subject",
         "_subscriptions",
+        "_timer",
         "mirror",
     )
 
@@ -90,6 +94,7 @@ class LeaderRole(ReplicaRole):
         self._ingest, self._clock = services.ingest, services.clock
         self._committer = BatchCommitter(self, replica)
         self._subscriptions: NatsSubscriptions | None = None
+        self._timer: trio.CancelScope | None = None  # its deadline completes the batch
         self._counted = -1  # the message count at the last call of `shrink_buffers`
         self._ids_dropped = self._log.known.dropped
         replica.commit_times.continue_at(self._log.next_offset)  # commit times start at this offset
@@ -204,6 +209,10 @@ class LeaderRole(ReplicaRole):
     def _set_readonly(self) -> None:
         self._sink.readonly = self._replica.model.readonly
         self._sink.refusal = Reason.READONLY, READONLY
+
+    def complete_batch(self) -> None:
+        """Append the batch that waits for more messages, if there is one."""
+        self._committer.complete_batch()
 
     def apply_settings(self) -> None:
         """Apply changed settings, subjects and guarantees of the stream."""
@@ -356,15 +365,28 @@ class LeaderRole(ReplicaRole):
             and (self._committer.followers is None or trio.current_time() < services.replicator.lease.until)
         )
 
-    def delay_batch(self) -> None:
-        """Schedule the current batch to be appended after `batch_max_time`, so that more messages
-        can join it."""
+    def delay_batch(self, seconds: float) -> None:
+        """Append the current batch after `seconds`, so that more messages can join it."""
+        if self._timer is None:
+            if self.nursery is None:
+                self._committer.complete_batch()
+                return
+            self._timer = trio.CancelScope()
+            self.spawn(partial(self._complete_batch_later, self._timer))
+        self._timer.deadline = trio.current_time() + seconds
 
-        async def complete() -> None:
-            await trio.sleep(self._replica.settings.batch_max_time / 1e9)
+    def cancel_delay(self) -> None:
+        """Postpone the timer of `delay_batch`, because the batch was appended early."""
+        if self._timer is not None:
+            self._timer.deadline = trio.current_time() + IDLE_TIMER_SECONDS
+
+    async def _complete_batch_later(self, timer: trio.CancelScope) -> None:
+        try:
+            with timer:
+                await trio.sleep_forever()
+        finally:  # a leader that is closing still stores messages
+            self._timer = None
             self._committer.complete_batch()
-
-        self.spawn(complete)
 
     def refuse_batch(self, problem: PartitionHealthProblem) -> None:
         """Send negative acks for the batch in the sink."""

@@ -526,6 +526,8 @@ class PartitionReplica:
     def apply_settings(self, settings: PartitionSettings) -> None:
         """Apply the stream's changed settings or subjects. Call this after `apply_metadata`."""
         self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(self.stream, self.model))
+        if self.leader_role is not None:
+            self.leader_role.complete_batch()  # its messages were accepted under the old settings
         self.data.apply_settings(settings)
         if self.leader_role is not None:
             self.leader_role.apply_settings()

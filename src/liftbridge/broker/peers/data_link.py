@@ -107,10 +107,7 @@ class ReplicationLink(PeerLink, Generic[Received]):
             ):
                 self._wake()
             else:
-                items = self._take_received()
-                if len(items) == 1:  # probably a publisher that waits for each ack, so more follows shortly
-                    self.read_cycle.linger()
-                self.on_received(items)
+                self.on_received(self._take_received())
         return True
 
     def _take(self, message: bytes) -> None:

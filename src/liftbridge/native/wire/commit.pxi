@@ -9,7 +9,7 @@
 #   and the sync policy are satisfied.
 # - Each commit serves or wakes the subscribers that wait for it (`commit_waiters.py`), before it sends the acks.
 #
-# Uses: partition, progress
+# Uses: gathering, partition, progress
 
 cdef enum:
     # The maximum size of a partition's pending acks. Beyond it, the leader role pauses reading or sends negative acks.
@@ -32,7 +32,8 @@ cdef class BatchCommitter:
     cdef public object followers  # the other replicas, or None if there are none
     cdef public bint ended  # whether this leader has stopped storing messages
     cdef public uint64_t refused_batches  # how many batches in a row could not be written
-    cdef bint batch_waits
+    cdef BatchGatherer gatherer
+    cdef bint batch_waits  # whether the role's timer will call `append`
     cdef object space, ingest, acks, clock
     # The metadata objects that were last read, and the values derived from them.
     cdef object model, stream
@@ -52,6 +53,7 @@ cdef class BatchCommitter:
         self.log = data.log.writer
         self.space, self.ingest, self.acks, self.clock = data.space, services.ingest, services.acks, services.clock
         self.ack_latency = services.ingest.ack_latency
+        self.gatherer = BatchGatherer()
 
     def open_sink(self) -> PartitionSink:
         """Create the sink, which continues at the end of the log. Call this before any other method."""
@@ -72,21 +74,22 @@ cdef class BatchCommitter:
         return not self.sink.keeping and self.role.admits()
 
     def on_messages(self) -> None:
-        """Append the messages in the sink, now or after `batch.max.time`. This is called after each read."""
-        cdef PartitionSink sink = self.sink
+        """Append the messages in the sink, unless the batch waits for more. This is called after each read."""
+        cdef double delay
         self.replica.active_at = time.monotonic()
-        if not self.replica.delays_batches or sink.is_full():
+        delay = self.replica.batch_seconds or self.gatherer.delay(self.sink.builder.count, self.replica.active_at)
+        if not delay or self.sink.is_full():
             self.append()
         elif not self.batch_waits:
             self.batch_waits = True
-            self.role.delay_batch()
+            self.role.delay_batch(delay)
         self.send_refusals()
 
     def complete_batch(self) -> None:
-        """Append the batch that has waited for `batch.max.time`."""
-        self.batch_waits = False
-        self.append()
-        self.send_refusals()
+        """Append the batch that waits for more messages, if there is one."""
+        if self.batch_waits:
+            self.append()
+            self.send_refusals()
 
     cdef inline int send_refusals(self) except -1:
         if self.sink.refused.length:
@@ -100,8 +103,11 @@ cdef class BatchCommitter:
         cdef int64_t count = sink.builder.count, size = sink.builder.length, end
         if self.ended:
             return 0
+        if self.batch_waits:
+            self.batch_waits = False
+            self.role.cancel_delay()
         if not count:
-            if sink.has_acks():  # for duplicates of stored messages, or conflicts with them
+            if sink.count_acks():  # for duplicates of stored messages, or conflicts with them
                 self.commit_stored()
             return 0
         if self.space is not None and self.space.problem is not None:
@@ -118,13 +124,14 @@ cdef class BatchCommitter:
             self.role.note_stored_again()
         sink.appended(end)
         self.note_appended(count, size)
-        if sink.has_acks():
+        if sink.count_acks():
             self.ingest.acks_awaited = True
             if not self.timed_end:
                 self.timed_end, self.timed_since = end, replica.active_at
                 self.timed_commit = sink.commit_acks.data.length > 0
         if not replica.acks_need_sync:
             self.commit(end)
+        self.gatherer.appended(count, sink.count_acks(), time.monotonic())
         replica.request_sync_of(self.log)
         if sink.leader_acks.data.length + sink.commit_acks.data.length > MAX_PENDING_ACK_BYTES:
             self.role.bound_waiting_acks(self.enough_in_sync)
@@ -168,16 +175,29 @@ cdef class BatchCommitter:
     cdef int release(self, int64_t leader, int64_t committed, int64_t high_watermark) except -1:
         """Advance the high watermark, and send the LEADER acks below `leader` and the ALL acks below `committed`."""
         cdef bytes released
+        cdef size_t publishers = self.sink.count_acks()
+        cdef double now, delay
         self.replica.commit_times.note(high_watermark + 1, wall_clock())
         self.replica.advance(high_watermark)
-        if self.sink.has_acks():
+        if self.sink.count_acks():
             released = self.sink.release(leader, committed, self.clock())
             if released:
                 self.acks.enqueue(released)
             self.send_refusals()
+        if self.sink.count_acks() >= publishers:
+            return 0
+        now = time.monotonic()
         if 0 < self.timed_end <= (committed if self.timed_commit else leader):
             self.timed_end = 0
-            self.ack_latency.note(<double> time.monotonic() - self.timed_since)
+            self.ack_latency.note(now - self.timed_since)
+            self.gatherer.measured(now - self.timed_since)
+        self.gatherer.acked(publishers, now)
+        if self.batch_waits and not self.replica.batch_seconds:
+            delay = self.gatherer.delay(self.sink.builder.count, now)
+            if delay:
+                self.role.delay_batch(delay)
+            else:
+                self.complete_batch()
         return 0
 
     def refuse_waiting(self) -> None:

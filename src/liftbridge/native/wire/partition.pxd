@@ -112,7 +112,7 @@ cdef class PartitionSink(SubscriptionSink):
     ) except -1 nogil
     cdef inline bint is_full(self) noexcept nogil
     cpdef bytes release(self, int64_t leader, int64_t committed, int64_t now)
-    cdef inline bint has_acks(self) noexcept
+    cdef inline size_t count_acks(self) noexcept
     cpdef int appended(self, int64_t next_offset) except -1
 
     # Internal to this part:

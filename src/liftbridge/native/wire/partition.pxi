@@ -978,12 +978,12 @@ cdef class PartitionSink(SubscriptionSink):
 
     @property
     def acks_wait(self) -> bool:
-        return self.has_acks()
+        return self.count_acks() > 0
 
-    cdef inline bint has_acks(self) noexcept:
+    cdef inline size_t count_acks(self) noexcept:
         return (
-            self.leader_acks.count > self.leader_acks.head or self.commit_acks.count > self.commit_acks.head
-            or self.conflicts.count > self.conflicts.head
+            self.leader_acks.count - self.leader_acks.head + self.commit_acks.count - self.commit_acks.head
+            + self.conflicts.count - self.conflicts.head
         )
 
     cpdef int appended(self, int64_t next_offset) except -1:

@@ -29,10 +29,9 @@ cdef enum:
     IDLE_NS = 2000000
     SLICE_NS = 5000000
     QUIET_NS = 1000000  # the callbacks of `ReadCycle.when_idle` run after this long without an event
-    # The maximum spin times when waiting for a publisher, for another server, and for a sync. Each is long enough for a
-    # sleeping peer to wake up and respond. Otherwise, once both processes sleep, every spin would time out.
+    # The maximum spin times when waiting for a publisher and for a sync. Each is long enough for a sleeping peer to wake
+    # up and respond. Otherwise, once both sleep, every spin would time out.
     SPIN_NS = 200000
-    REPLICA_SPIN_NS = 600000
     SYNC_SPIN_NS = 400000
     MAX_BACKOFF = 63
     # If a spin ends DISPLACED_NS or more after its deadline, another process has taken the CPU. Blocking is then
@@ -62,7 +61,6 @@ cdef class EpollLoop:
     cdef public bint syncing  # whether an fsync is in progress, which takes longer than a response from NATS
     cdef public bint may_spin  # whether the loop may busy-wait
     cdef readonly uint64_t spins  # how many times the loop has busy-waited
-    cdef bint lingers  # whether `ReadCycle.linger` was called during this `run`
     cdef bint direct  # whether a publish has bypassed NATS (direct.pxi) since the last spin that timed out
     cdef WaitBackoff for_requests, for_syncs, for_sleeps
 
@@ -122,21 +120,20 @@ cdef class EpollLoop:
         cdef long long until = poll_now() + SLICE_NS
         cdef int count = poll_wait(self.set, events, 0)
         cdef double idle
-        self.lingers = False
         while count or self.resting:
             self.dispatch(events, count)
             if self.syncing or not count:
                 self.rest()  # run the idle callbacks while the disk syncs, so that they do not delay the acks
             if idle_seconds is None or poll_now() >= until or (idle := idle_seconds()) <= 0:
                 break
-            count = self.wait(events, <long> min(idle * 1e9, IDLE_NS), len(self.resting) > 0 and not self.lingers)
+            count = self.wait(events, <long> min(idle * 1e9, IDLE_NS), len(self.resting) > 0)
         self.rest()
 
     cdef int wait(self, PollEvent* events, long ns, bint briefly) noexcept:
         """Spin if that is likely to pay off, then block for at most `ns`. Returns the number of events."""
         cdef int count = 0
         with nogil:
-            if self.may_spin:
+            if self.may_spin and self.direct:
                 count = self.spin_if_useful(events)
             if not count:
                 count = poll_wait(self.set, events, min(ns, QUIET_NS)) if briefly else self.sleep(events, ns)
@@ -156,15 +153,10 @@ cdef class EpollLoop:
         return count
 
     cdef int spin_if_useful(self, PollEvent* events) noexcept nogil:
-        """Spin if a request, a replica's message or the end of a sync is expected soon. Returns the event count."""
+        """Spin if a request or the end of a sync is expected soon. Returns the event count."""
         if not self.syncing:
-            if self.lingers:
-                return self.spin(events, REPLICA_SPIN_NS, &self.for_requests)
-            if self.direct:
-                return self.spin(events, SPIN_NS, &self.for_requests)
-        elif self.direct and not self.lingers and not self.for_requests.waits:
-            return self.spin(events, SYNC_SPIN_NS, &self.for_syncs)
-        return 0
+            return self.spin(events, SPIN_NS, &self.for_requests)
+        return 0 if self.for_requests.waits else self.spin(events, SYNC_SPIN_NS, &self.for_syncs)
 
     cdef int spin(self, PollEvent* events, long ns, WaitBackoff* backoff) noexcept nogil:
         """Busy-wait for at most `ns`, unless `backoff` is active. Returns the number of events."""
@@ -218,7 +210,7 @@ cdef class EpollLoop:
                 read_cycle = reader[1]
                 if not read_cycle.is_open:
                     read_cycle.begin()
-                    read_cycle.polled, read_cycle.lingers = True, False
+                    read_cycle.polled = True
                     cycles.append(read_cycle)
                 error = None
                 try:
@@ -234,7 +226,6 @@ cdef class EpollLoop:
                 self.direct |= read_cycle.stored
                 read_cycle.polled = False
                 read_cycle.end()
-                self.lingers |= read_cycle.lingers
                 if read_cycle.resting:
                     self.resting[read_cycle] = None
         return 0

@@ -60,7 +60,7 @@ cdef class ReplicaProgress:
     cdef object _settings
     cdef bint acks_need_sync  # this and the next three attributes are derived from `settings`
     cdef bint delays_syncs
-    cdef bint delays_batches
+    cdef double batch_seconds
     cdef uint64_t sync_bytes
 
     cpdef int advance(self, int64_t high_watermark) except -1

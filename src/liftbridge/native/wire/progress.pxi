@@ -167,7 +167,7 @@ cdef class ReplicaProgress:
         self._settings = settings
         self.acks_need_sync = settings.sync_policy == "always"
         self.delays_syncs = settings.sync_policy == "interval"
-        self.delays_batches = settings.batch_max_time > 0
+        self.batch_seconds = settings.batch_max_time / 1e9
         self.sync_bytes = settings.sync_bytes
 
     cpdef int advance(self, int64_t high_watermark) except -1:

@@ -74,10 +74,6 @@ cdef class ReadCycle:
             self.calls[call] = None
         return self.is_open
 
-    def linger(self) -> None:
-        """Ask the poller to wait longer after this read cycle, because another server is about to send data."""
-        self.lingers = True
-
     cpdef int when_idle(self, call) except -1:
         """Schedule `call` to run once, in its own read cycle, when the poller waits for a sync or returns to Trio.
 

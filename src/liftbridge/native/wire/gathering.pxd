@@ -1,0 +1,16 @@
+cdef class BatchGatherer:
+    cdef double commit_seconds
+    cdef size_t expected  # 0 if the next batch does not wait
+    cdef double deadline
+    cdef bint after_acks  # whether the previous batch has been acked
+    cdef bint waits  # whether the current batch has waited for publishers
+    cdef bint gathered  # whether a batch that has waited for all publishers is being committed
+    cdef int skipped, backoff
+
+    cpdef void measured(self, double seconds) noexcept
+    cpdef void appended(self, size_t count, size_t unacked, double now) noexcept
+    cpdef void acked(self, size_t publishers, double now) noexcept
+    cpdef double delay(self, size_t count, double now) noexcept
+
+    # Internal to this part:
+    cdef void back_off(self) noexcept
