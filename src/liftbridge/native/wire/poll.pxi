@@ -29,8 +29,8 @@ cdef enum:
     IDLE_NS = 2000000
     SLICE_NS = 5000000
     QUIET_NS = 1000000  # the callbacks of `ReadCycle.when_idle` run after this long without an event
-    # The maximum spin times when waiting for a publisher and for a sync. Each is long enough for a sleeping peer to wake
-    # up and respond. Otherwise, once both sleep, every spin would time out.
+    # The maximum spin times when waiting for a publisher and for a sync. Each is long enough for a sleeping peer to
+    # wake up and respond. Otherwise, once both sleep, every spin would time out.
     SPIN_NS = 200000
     SYNC_SPIN_NS = 400000
     MAX_BACKOFF = 63
