@@ -4,7 +4,8 @@
 
 Each workload runs without and with security (`deployments.py`), on both systems. The speed of a shared
 machine changes within seconds, so all four deployments run side by side and get the load in short turns. A
-ratio is the median of the ratios within a turn. Each repetition has new servers, which differ in speed too.
+ratio is the median of the ratios within a turn, or "level" if 1 lies between their quartiles. Each repetition
+has new servers, which differ in speed too.
 
 The rows for Go need Go; go-liftbridge has no tokens, so it signs in with a certificate.
 """
@@ -56,8 +57,19 @@ class Result:
 
 # A single server usually embeds NATS, and connects to it without TLS.
 ONE, THREE = Settings(nats_tls=False), Settings(servers=3)
-SYNCED = replace(ONE, sync="always")
+# Liftbridge syncs by default and JetStream does not, unless it is configured to be durable.
+ONE_DEFAULT, THREE_DEFAULT = replace(ONE, sync="always"), replace(THREE, sync="always")
+ONE_DURABLE, THREE_DURABLE = (replace(each, jetstream_syncs=True) for each in (ONE_DEFAULT, THREE_DEFAULT))
 WORKLOADS = {
+    "Go, durable, 3 replicas, 1 publisher": (Load("wait", 200), THREE_DURABLE),
+    "Go, durable, 3 replicas, 16 publishers": (Load("wait", 1_600, clients=16), THREE_DURABLE),
+    "Go, durable, 3 replicas, pipelined": (Load("pipeline", 8_000), THREE_DURABLE),
+    "Go, durable, 1 publisher": (Load("wait", 600), ONE_DURABLE),
+    "Go, durable, 4 publishers": (Load("wait", 1_200, clients=4), ONE_DURABLE),
+    "Go, durable, 200 streams, 64 publishers": (Load("wait", 3_200, clients=64, streams=200), ONE_DURABLE),
+    "Go, defaults, 3 replicas, 16 publishers": (Load("wait", 1_600, clients=16), THREE_DEFAULT),
+    "Go, defaults, 3 replicas, pipelined": (Load("pipeline", 12_000), THREE_DEFAULT),
+    "Go, defaults, 16 publishers": (Load("wait", 4_800, clients=16), ONE_DEFAULT),
     "Go, 1 publisher": (Load("wait", 1_500), ONE),
     "Go, 16 publishers": (Load("wait", 4_800, clients=16), ONE),
     "Go, pipelined": (Load("pipeline", 25_000), ONE),
@@ -66,9 +78,6 @@ WORKLOADS = {
     "Go, replay to 100 subscribers": (Load("replay", 100_000, clients=100), ONE),
     "Go, 200 streams, 64 publishers": (Load("wait", 4_800, clients=64, streams=200), ONE),
     "Go, 200 streams, pipelined": (Load("pipeline", 15_000, streams=200), ONE),
-    "Go, 200 streams, 64 publishers, synced": (Load("wait", 3_200, clients=64, streams=200), SYNCED),
-    "Go, 3 replicas, 16 publishers": (Load("wait", 1_600, clients=16), THREE),
-    "Go, 3 replicas, pipelined": (Load("pipeline", 12_000), THREE),
     "Python, 1 publisher": (Load("wait", 800), ONE),
     "Python, pipelined": (Load("pipeline", 8_000), ONE),
     "Python, replay": (Load("replay", 10_000), ONE),
@@ -149,20 +158,19 @@ def _compare(
 
 
 def _row(name: str, runs: dict[str, list[Result]]) -> list[str]:
-    def ratio(one: str, other: str) -> str:
-        return (
-            f"{statistics.median(a.rate / b.rate for a, b in zip(runs[one], runs[other], strict=True)):.2f}"
-        )
+    def ratio(ours: str, theirs: str) -> str:
+        ratios = [a.rate / b.rate for a, b in zip(runs[ours], runs[theirs], strict=True)]
+        low, median, high = statistics.quantiles(ratios, n=4)
+        return "level" if low <= 1 <= high else f"{median:.2f}"
 
     def cpu(key: str) -> str:
         servers, clients = zip(*((each.cpu_us, each.client_cpu_us) for each in runs[key]), strict=True)
-        return f"{statistics.median(servers):,.1f} + {statistics.median(clients):,.1f}"
+        return f"{statistics.median(servers):,.0f} + {statistics.median(clients):,.0f}"
 
     cells = [name]
     for ours, theirs in SYSTEMS, (f"{each} secured" for each in SYSTEMS):
-        rate = statistics.median(each.rate for each in runs[ours])
-        cells += [f"{rate:,.0f}", ratio(ours, theirs), f"{cpu(ours)} / {cpu(theirs)}"]
-    return [*cells, " / ".join(ratio(f"{each} secured", each) for each in SYSTEMS)]
+        cells += [f"{statistics.median(each.rate for each in runs[ours]):,.0f}", ratio(ours, theirs)]
+    return [*cells, " / ".join(map(cpu, SYSTEMS))]
 
 
 def main() -> None:
@@ -192,14 +200,8 @@ def main() -> None:
             program = go_load if workload.startswith("Go") else PYTHON_LOAD
             runs = results[workload] = _compare(program, load, settings, secrets, options.repeat)
             print(*_row(workload, runs), sep=" | ", file=sys.stderr, flush=True)
-    columns = ["messages/s", "× JetStream", "CPU µs, ours / theirs"]  # noqa: RUF001
-    head = [
-        "client and workload",
-        *columns,
-        f"secured: {columns[0]}",
-        *columns[1:],
-        "secured as a share of open, ours / theirs",
-    ]
+    columns = ["messages/s", "× JetStream"]  # noqa: RUF001
+    head = ["client and workload", *columns, f"secured: {columns[0]}", columns[1], "CPU µs, ours / theirs"]
     print(
         f"### real clients\n\n{table(head, [_row(*each) for each in results.items()])}\n{machine_line(facts)}"
     )

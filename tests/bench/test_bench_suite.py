@@ -174,10 +174,10 @@ def test_real_clients_run_on_both_systems_with_and_without_security(tmp_path, pa
     part("real_clients").main()
     (row,) = rows(capsys.readouterr().out, "real clients")
     runs = json.loads((tmp_path / "runs.json").read_text())[row[0]]
-    for cell, suffix in (row[2], ""), (row[5], " secured"):
+    for cell, suffix in (row[2], ""), (row[4], " secured"):
         turns = zip(runs["liftbridge" + suffix], runs["jetstream" + suffix], strict=True)
-        ratio = statistics.median(ours["rate"] / theirs["rate"] for ours, theirs in turns)
-        assert float(cell) == pytest.approx(ratio, abs=0.01)
+        low, median, high = statistics.quantiles(ours["rate"] / theirs["rate"] for ours, theirs in turns)
+        assert cell == ("level" if low <= 1 <= high else f"{median:.2f}")
 
 
 @pytest.mark.soak
