@@ -33,8 +33,7 @@ SETTLE_SECONDS = 2.0  # the eviction itself delays messages
 OLD_MESSAGE_BYTES = 16_384
 DEPLOYMENTS = {
     "Liftbridge": ("liftbridge", Settings(servers=3, sync="always")),
-    "JetStream with syncs": ("jetstream", Settings(servers=3, jetstream_syncs=True)),
-    "JetStream without syncs": ("jetstream", Settings(servers=3)),
+    "JetStream": ("jetstream", Settings(servers=3, jetstream_syncs=True)),
 }
 
 
