@@ -125,6 +125,20 @@ def test_synced_records_survive_power_loss(machine, scratch, profile, order):
     assert cuts > soak(16, 50 * ROUNDS)
 
 
+@pytest.mark.parametrize("order", ORDERS, ids=lambda order: order.value)
+def test_synced_records_survive_power_loss_among_zeros_written_ahead(machine, scratch, order):
+    """After 32 small synced appends, the segment is extended with zeros, which later appends overwrite."""
+    script = each_synced([("open", 0), *[("append", 1)] * 34, *[("append", 14)] * 6])
+    run, cuts_among_zeros = new_run(machine, scratch / "run", ONE_SEGMENT), 0
+    for event in run.go(script):
+        tree = run.disk.lose_power(f"{SEED} {event}", order)
+        if any(isinstance(data, bytes) and data[4096:].endswith(bytes(1024)) for data in tree.values()):
+            with case(f"event {event}"):
+                run.lose_power(f"{SEED} {event}", order, scratch / "left")
+            cuts_among_zeros += 1
+    assert cuts_among_zeros > 10
+
+
 AGAIN = [("open", 0), ("append", 3), ("append", 9), ("append", 2), ("open", 0), ("append", 5)]
 # Each profile and each order at least once. The test above has all combinations.
 SOME_CASES = [
