@@ -161,6 +161,17 @@ async def test_metadata_is_replaced_when_two_others_answer(cluster):
 
 
 @scenario
+async def test_flipped_bit_in_the_format_version_of_metadata_is_damage_and_not_a_newer_release(cluster):
+    await form_filled(cluster)
+    await stop(cluster, "s1")
+    (journal,) = cluster.directories["s1"].glob("metadata/journal-*")
+    flip_bit(journal, 10)
+    await start(cluster, "s1")
+    await wait_log("s1", "The metadata is copied from s2, s3")
+    await wait_isr(cluster)
+
+
+@scenario
 async def test_metadata_and_identity_are_replaced_together(cluster):
     await form_filled(cluster)
     await stop(cluster, "s1")

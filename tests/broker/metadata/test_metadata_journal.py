@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from journals import CLUSTER, NODE, append, filled, numbered, read, snapshot, state_of
 from rounds import soak
 
+from liftbridge._log import crc32c
 from liftbridge.broker.metadata.journal import (
     KEPT_JOURNALS,
     JournalDamagedError,
@@ -410,11 +411,15 @@ def test_files_of_another_cluster_are_rejected(tmp_path):
         MetadataJournal.open(tmp_path / "one")
 
 
-def test_unknown_format_version_is_named(tmp_path):
+def test_unknown_format_version_is_named_and_told_from_damage(tmp_path):
     filled(tmp_path / "metadata", []).close()
     path = tmp_path / "metadata" / f"journal-{0:020}"
     header = bytearray(path.read_bytes())
     header[8:12] = (3).to_bytes(4, "little")
+    path.write_bytes(header)
+    with pytest.raises(JournalDamagedError, match="format version does not match its checksum"):
+        MetadataJournal.open(tmp_path / "metadata")
+    header[52:56] = crc32c(bytes(header[:52])).to_bytes(4, "little")
     path.write_bytes(header)
     with pytest.raises(JournalError, match="format version 3"):
         MetadataJournal.open(tmp_path / "metadata")

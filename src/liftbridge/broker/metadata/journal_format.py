@@ -120,7 +120,7 @@ class JournalHeader:
     def decode(cls, path: Path, data: bytes, base: int) -> JournalHeader:
         """Decode the header of a journal file whose first entry has the index `base + 1`."""
         size = _JOURNAL_HEADER.size
-        _check_version(path, data, _JOURNAL_MAGIC, "a journal", size + _CRC.size)
+        _check_version(path, data, _JOURNAL_MAGIC, "a journal", size, b"")
         if crc32c(data[:size]) != _CRC.unpack_from(data, size)[0]:
             raise JournalDamagedError(path, 0, "the checksum of its header is wrong")
         _, _, cluster, node_id, stored_base, base_term = _JOURNAL_HEADER.unpack_from(data)
@@ -150,9 +150,9 @@ def encode_snapshot(snapshot: RaftStateSnapshot, cluster_id: uuid.UUID) -> bytes
 
 def decode_snapshot(path: Path, data: bytes, index: int) -> tuple[RaftStateSnapshot, uuid.UUID]:
     size = _SNAPSHOT_HEADER.size
-    _check_version(path, data, _SNAPSHOT_MAGIC, "a snapshot", size + _CRC.size)
-    _, _, cluster, stored_index, term, members_bytes, state_bytes = _SNAPSHOT_HEADER.unpack_from(data)
     body = data[size + _CRC.size :]
+    _check_version(path, data, _SNAPSHOT_MAGIC, "a snapshot", size, body)
+    _, _, cluster, stored_index, term, members_bytes, state_bytes = _SNAPSHOT_HEADER.unpack_from(data)
     if crc32c(body, crc32c(data[:size])) != _CRC.unpack_from(data, size)[0]:
         raise JournalDamagedError(path, 0, "its checksum is wrong")
     if (stored_index, members_bytes + state_bytes) != (index, len(body)):
@@ -280,14 +280,17 @@ def _parse_header(data: bytes, position: int) -> tuple[int, int] | None:
     return length, sequence
 
 
-def _check_version(path: Path, data: bytes, magic: bytes, kind: str, size: int) -> None:
-    """Check the part of a header that all versions share."""
-    if len(data) < size:
+def _check_version(path: Path, data: bytes, magic: bytes, kind: str, size: int, body: bytes) -> None:
+    """Check the part of a header that all versions share. A checksum of it and `body` follows at `size`."""
+    if len(data) < size + _CRC.size:
         raise JournalDamagedError(path, 0, f"{kind} of {len(data)} bytes has no header")
-    stored_magic, version, _ = _START.unpack_from(data)
+    stored_magic, version, cluster = _START.unpack_from(data)
     if stored_magic != magic:
         raise JournalDamagedError(path, 0, f"it lacks the magic number of {kind}")
     if version != VERSION:
+        header = _START.pack(magic, VERSION, cluster) + data[_START.size : size]
+        if crc32c(body, crc32c(header)) == _CRC.unpack_from(data, size)[0]:
+            raise JournalDamagedError(path, 0, "its format version does not match its checksum")
         raise JournalError(
             f"{path} has format version {version}, this version of liftbridge knows {VERSION}; start the "
             "version that wrote it, or a newer one"
