@@ -17,6 +17,7 @@ from chaos.history import Held, History
 from chaos.jobs import check_jobs
 from chaos.progress import ACKS, CLIENT_SECONDS, Progress, check_outages
 
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.client import Client
 from virtual_cluster import side_streams
 from virtual_cluster.cluster import Cluster
@@ -153,9 +154,17 @@ class Workload:
                 except FAILURES as error:
                     assert not self._cluster.readiness(name).ready, f"{name} is ready, but says {error}"
 
+    def _stays_ready(self, name: str) -> bool:
+        with self._cluster.inside(name) as services:
+            has_lease = trio.current_time() < services[MetadataService].cluster.lease.until
+        return has_lease and self._cluster.readiness(name).ready
+
     async def finish(self) -> None:
         """Check that the cluster and all clients recover, and compare the history with all replicas."""
         await self.expect_recovery()
+        # Until a heartbeat is confirmed, a server that has just reconnected may still find itself cut off.
+        with within(10, "all servers have a lease and are ready"):
+            await until(lambda: all(map(self._stays_ready, self._cluster.names)))
         self._changing.cancel()
         async with self._cluster.client() as client:
             await client.cluster.elect()  # now, because a replica refuses readers while a leadership returns
