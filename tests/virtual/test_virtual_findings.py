@@ -9,6 +9,7 @@ from chaos.progress import CUT_OFF_SECONDS, DISK_SECONDS
 from virtual_cluster import calls
 from virtual_cluster.disk import JOURNAL, LOGS
 from virtual_cluster.moments import create_unfinished_upgrade
+from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
@@ -39,6 +40,7 @@ from liftbridge.broker.datadir.format_version import FORMAT_FILE, read_format_ve
 from liftbridge.broker.datadir.revision import REVISION_FILE
 from liftbridge.client import StatusCode
 from liftbridge.core.metadata.features import FEATURE_LEVEL
+from liftbridge.proto import api_pb2
 
 
 @scenario
@@ -274,3 +276,18 @@ async def test_copy_does_not_catch_up_with_its_revision_by_starting_repeatedly(c
     cluster.network.heal()
     cluster.start("s3")
     await wait_log("s3", "restored from an outdated copy")
+
+
+@scenario
+async def test_leader_that_abandons_its_link_to_nats_during_a_transfer_stores_each_message_once(cluster):
+    await form_quiet(cluster)
+    await prepare(cluster, "s2")
+    cluster.network.forget("s3", cluster.nats)
+    async with nats_subscriber(cluster, "unused") as nats, trio.open_nursery() as nursery:
+        nursery.start_soon(choose_leader, cluster, "s3")
+        for value in range(11, 1500):
+            await nats.publish(STREAM, api_pb2.Message(value=b"%d" % value))
+            await trio.sleep(0.01)
+    stored = await read_all(cluster)
+    assert stored[-100:] == numbers(1400, 1499)
+    assert len(stored) == len(set(stored))

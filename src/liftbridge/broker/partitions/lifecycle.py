@@ -154,6 +154,7 @@ class ReplicaLifecycle:
         """Subscribe to NATS, and store the messages that previous leaders buffered (`held_messages.py`)."""
         role.commit_stored()
         key, held, log = key_of(partition), b"", partition.data.log
+        own_group = partition.queue_group
         newest_epoch = max((epoch for epoch, start in log.epochs if start < log.next_offset), default=0)
         try:
             if partition.records:
@@ -171,6 +172,8 @@ class ReplicaLifecycle:
                 role.store_held(held)
         if role.ended:
             return
+        if partition.queue_group != own_group:  # a link to NATS was abandoned meanwhile
+            role.set_group(partition.queue_group)
         partition.data.active_at = time.monotonic()
         partition.transition(ReplicaEvent.LEADS)
         if partition.state is ReplicaState.LEADING and partition.records:

@@ -303,10 +303,14 @@ class ReplicaManager:
                 self._nursery = None
 
     def _leave_queue_groups(self) -> None:
-        """Move all leaders to new NATS queue groups, so that they share no messages with a broken link."""
+        """Move all leaders to new NATS queue groups, so that they share no messages with a broken link.
+
+        A leader that is still taking over moves afterwards (`lifecycle.py`). Until then, only the shared
+        group keeps NATS from delivering a message to its predecessor too, and both copies would be stored.
+        """
         self._ingest.abandoned_links += 1
         for partition in self:
-            if partition.leader_role is not None:
+            if partition.leader_role is not None and partition.state is not ReplicaState.OPENING:
                 partition.leader_role.set_group(partition.queue_group)
 
     async def _limit_open_files(self) -> None:
