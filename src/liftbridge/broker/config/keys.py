@@ -104,7 +104,8 @@ class StreamsConfig:
     compact_min_dirty_percent: int = _option(values.integer(0, 100), 50)
     """† Compact a partition when this percentage of it is new since the last compaction."""
     compact_min_lag: int = _option(values.duration(MINUTE), 0)
-    """† Keep messages younger than this, even if a newer one has the same key."""
+    """† Keep messages younger than this, even if a newer one has the same key. Each replica measures
+    the age by its own clock."""
     compact_max_lag: int = _option(values.duration(MINUTE), 0)
     """† Compact a partition when an uncompacted message is older than this. 0 means no limit."""
     compact_tombstones: bool = _default("compact_tombstones", False)
