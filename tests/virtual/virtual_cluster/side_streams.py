@@ -65,10 +65,10 @@ class AgingStream:
                     self._kept_since = world.now()
                     world.log(f"{AGING} keeps its messages from now on", "client")
 
-    async def check(self, client: Client, clock_skew: float) -> list[str]:
-        # Each replica compacts by its own clock, which may be ahead of the one that made the timestamps.
-        limit = AGE_LIMIT - (clock_skew if "compact_enabled" in self._removing else 0)
-        young = {offset for offset, sent in self._sent_at.items() if sent + limit > self._kept_since + 0.1}
+    async def check(self, client: Client) -> list[str]:
+        young = {
+            offset for offset, sent in self._sent_at.items() if sent + AGE_LIMIT > self._kept_since + 0.1
+        }
         replicas = (await client.stream(AGING)).partitions[0].replicas if young else ()
         return [
             f"{name} has removed {sorted(lacking)} from {AGING} with an outdated setting"

@@ -178,8 +178,7 @@ class Workload:
             await self._wait_for_readers(partition.high_watermark)
             _expect_none(self.history.check(replicas, partition.leader))
             _expect_none(self._truncations.check(partition.leader))
-            skew = sum(machine.largest_clock_error for machine in self._cluster.machines.values())
-            _expect_none(await self._aging.check(client, skew) + await self._ordered.check(client))
+            _expect_none(await self._aging.check(client) + await self._ordered.check(client))
             await self._check_jobs(client)
         _expect_none(await self._keyed.finish())
 

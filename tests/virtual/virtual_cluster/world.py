@@ -37,14 +37,12 @@ class Machine:
     name: str
     disk: Disk
     clock_error_ns: int = 0
-    largest_clock_error: float = 0.0  # in seconds
     boots: int = 1
 
     def set_clock(self, seconds_ahead: float) -> None:
         """Let the wall clock jump, so that it is this far ahead of the true time. Negative is behind."""
         world.log(f"set the clock of {self.name} to {seconds_ahead:+g} s")
         self.clock_error_ns = round(seconds_ahead * 1e9)
-        self.largest_clock_error = max(self.largest_clock_error, abs(seconds_ahead))
 
     def time_ns(self) -> int:
         return world.time_ns() + self.clock_error_ns
