@@ -288,7 +288,7 @@ class BatchConfig:
     max_messages: int = _option(values.integer(1), 1024)
     """The maximum number of messages in one append to a log."""
     max_time: int = _option(values.duration(100 * MICROSECOND), 0)
-    """How long an append waits for more messages. 0 takes only those that have arrived."""
+    """How long an append waits for more messages. With 0, it waits only to share a commit."""
 
 
 @dataclass(frozen=True)
