@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from compaction_helpers import compact, open_compacted, stored_segments
-from log_helpers import PREFIX, SHARED, Record, batch, messages, open_log, read_all
+from log_helpers import PREFIX, SHARED, Record, batch, create_log_at, messages, open_log, read_all
 
 from liftbridge.log import BatchBuilder, ReceivedBatches
 from liftbridge.log.clock import ClockSkewHistory
@@ -127,7 +127,7 @@ def left(log) -> list[int]:
 def test_retention_ignores_time_of_a_slow_clock(tmp_path, learn):
     """It was right, fell back by ten days for an hour, and is right again. Messages of that hour are kept as
     long as others, by this log and when it is opened anew."""
-    log = open_log(tmp_path, segment_max_bytes=1, **WEEK)
+    log = create_log_at(NOW - 8 * DAY, tmp_path, segment_max_bytes=1, **WEEK)
     one(log, NOW - 8 * DAY)
     history = ClockSkewHistory().after_jump(NOW, -10 * DAY)
     learn(history)

@@ -372,7 +372,8 @@ def test_records_below_min_lag_are_not_compacted(tmp_path):
         tmp_path, *[Entry(b"a", b"")] * 5, compact_min_lag_ns=100, compact_min_dirty_ratio=0
     )  # at 1, 2, ... 5 ns
     assert compact(log, now_ns=100).bytes_read == 0
-    assert compact(log, now_ns=103).clean_offset == 3
+    assert compact(log, now_ns=103).clean_offset == 2, "the third segment was sealed at 4 ns"
+    assert compact(log, now_ns=104).clean_offset == 3
     assert offsets(log) == [2, 3, 4]
     log.close()
 

@@ -6,6 +6,7 @@ import shutil
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import strategies as st
@@ -64,14 +65,17 @@ class LogMachine(RuleBasedStateMachine):
     )
     def start(self, **options):
         self.options = options
+        self.now = 100
+        self.clock = mock.patch("time.time_ns", lambda: self.now)
+        self.clock.start()
         self.directory = Path(tempfile.mkdtemp(prefix="log-machine-", dir=MEMORY))
         self.log = open_log(self.directory, **options)
         self.segments = [ModelSegment(0)]
-        self.now = 100
         self.epoch = 0
 
     def teardown(self):
         if hasattr(self, "directory"):
+            self.clock.stop()
             shutil.rmtree(self.directory)
 
     # ---- the model ----

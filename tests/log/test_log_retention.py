@@ -8,6 +8,7 @@ import pytest
 from log_helpers import (
     PREFIX,
     SHARED,
+    create_log_at,
     messages,
     numbered,
     numbers,
@@ -19,11 +20,12 @@ from log_helpers import (
 
 from liftbridge.log import LogError
 
+MINUTE = 60 * 10**9
 SIZES = [numbered(n, 2).size for n in range(0, 10, 2)]  # batches of two records, one to a segment
 
 
 def build(directory, count=5, **options):
-    log = open_log(directory, segment_max_bytes=1, **options)
+    log = create_log_at(0, directory, segment_max_bytes=1, **options)
     for n in range(0, 2 * count, 2):
         log.writer.append(numbered(n, 2))
     log.writer.sync()
@@ -68,6 +70,16 @@ def test_age_limit_depends_on_the_last_record_of_a_segment(tmp_path, now, start)
     log.close()
 
 
+@pytest.mark.parametrize(("max_age", "kept_for"), [(MINUTE, MINUTE), (10_000 * MINUTE, 60 * MINUTE)])
+def test_old_timestamps_count_only_once_the_segment_has_been_here_for_a_while(tmp_path, max_age, kept_for):
+    created = 10**18
+    log = create_log_at(created, tmp_path, segment_max_age_ns=max_age, retention_max_age_ns=max_age)
+    log.writer.append(numbered(0, 2))
+    assert log.maintenance.retain(created + kept_for, 2) == 0
+    assert log.maintenance.retain(created + kept_for + 1, 2) == 1
+    log.close()
+
+
 @pytest.mark.parametrize(("limit_offset", "start"), [(0, 0), (1, 0), (2, 2), (5, 4), (100, 8)])
 def test_uncommitted_records_are_not_removed(tmp_path, limit_offset, start):
     log = build(tmp_path, retention_max_messages=1)
@@ -91,7 +103,7 @@ def test_log_start_survives_restart(tmp_path):
 
 
 def test_an_idle_active_segment_is_sealed_by_age_and_then_expires(tmp_path):
-    log = open_log(tmp_path, segment_max_age_ns=1000, retention_max_age_ns=5000)
+    log = create_log_at(0, tmp_path, segment_max_age_ns=1000, retention_max_age_ns=5000)
     log.writer.append(numbered(1, 3))  # the first is at 1000, the last at 3000
     assert log.maintenance.retain(1999, 3) == 0
     assert len(segments(tmp_path)) == 1

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from liftbridge.log import BatchBuilder, CorruptBatchError, Log, LogOptions, SharedLogResources
 from liftbridge.proto import api_pb2
@@ -185,6 +186,12 @@ def open_log(directory: Path, *, power_lost: bool = False, **options: int) -> Lo
         power_lost=power_lost,
         shared=SHARED,
     )
+
+
+def create_log_at(time_ns: int, directory: Path, **options: int) -> Log:
+    """Create a log while the clock shows this time, for tests whose records have invented timestamps."""
+    with mock.patch("time.time_ns", return_value=time_ns):
+        return open_log(directory, **options)
 
 
 def segments(directory: Path) -> list[Path]:

@@ -10,7 +10,9 @@ early, only to erase a record, is kept as if it were still active.
 There are two upper bounds for the time at which a segment's records were stored: its last timestamp, and the
 creation time of any later segment. The creation time helps if the clock was fast, because the timestamp is
 then too late. If the clock was set back, the last timestamp may be inherited from a record before the
-segment, and is ignored.
+segment, and is ignored. Timestamps may also come from another server, whose clock differs. They therefore
+count only once this server has had the segment for the age limit, or for `MIN_SEGMENT_LIFE_NS` if that is
+shorter. Without the second bound, a copy of old messages would stay for another full period.
 
 Threads: all methods that change something block, and belong in worker threads. Appends and reads continue
 meanwhile. Only one of these methods runs at a time.
@@ -61,6 +63,8 @@ from liftbridge.log.throttle import DiskBandwidthThrottle
 from liftbridge.log.truncation import LogTruncationOperation, begin_anew
 from liftbridge.log.writer import LogWriter
 from liftbridge.util.durable_files import sync_directory
+
+MIN_SEGMENT_LIFE_NS = 3600 * 10**9
 
 
 class LogMaintenance:
@@ -253,7 +257,7 @@ class LogMaintenance:
         sealed = segments.sealed
         count = self._count_expired(sealed, now_ns)
         if options.retention_max_age_ns:
-            count = max(count, self._count_old(segments, now_ns - options.retention_max_age_ns))
+            count = max(count, self._count_old(segments, now_ns, options.retention_max_age_ns))
         excess = count_excess(options, segments)
         if excess > count and is_oversized(options, last := sealed[excess - 1]):
             later: list[LogSegment | SealedSegment] = [*sealed[excess:], segments.active]
@@ -266,14 +270,19 @@ class LogMaintenance:
         count = max(count, min(excess, len(sealed) - sealed_early(self._state, segments)))
         return sealed[count - 1].next_offset if count else segments.start
 
-    def _count_old(self, segments: SegmentSnapshot, oldest: int) -> int:
+    def _count_old(self, segments: SegmentSnapshot, now_ns: int, max_age_ns: int) -> int:
         corrected = self._state.shared.clock.corrected
+        oldest, newest_created = now_ns - max_age_ns, now_ns - min(max_age_ns, MIN_SEGMENT_LIFE_NS)
         created = segments.active.created
         for number in range(len(segments.sealed), 0, -1):
             last = segments.sealed[number - 1]
             if corrected(created) < oldest - CLOCK_TOLERANCE_NS:
                 return number
-            if corrected(last.summary.last_timestamp) < oldest and self._reader.has_last_timestamp(last):
+            if (
+                corrected(last.summary.last_timestamp) < oldest
+                and corrected(last.created) < newest_created
+                and self._reader.has_last_timestamp(last)
+            ):
                 return number
             created = last.created
         return 0

@@ -54,6 +54,12 @@ class SegmentSnapshot:
         created = (each.created for each in self.sealed[later:])
         return min(map(clock.corrected, (self.active.created, *created)))
 
+    def end_at(self, time_ns: int, clock: TimestampCorrector) -> int:
+        """Return the offset below which this server had sealed all segments at a time (ns)."""
+        newest_first: list[LogSegment | SealedSegment] = [self.active, *reversed(self.sealed)]
+        offsets = (each.base_offset for each in newest_first if clock.corrected(each.created) <= time_ns)
+        return next(offsets, self.start)
+
     def holder(self, offset: int) -> SealedSegment | None:
         """Return the sealed segment containing `offset`, or None if the active segment contains it.
 

@@ -104,8 +104,7 @@ class StreamsConfig:
     compact_min_dirty_percent: int = _option(values.integer(0, 100), 50)
     """† Compact a partition when this percentage of it is new since the last compaction."""
     compact_min_lag: int = _option(values.duration(MINUTE), 0)
-    """† Keep messages younger than this, even if a newer one has the same key. Each replica measures
-    the age by its own clock."""
+    """† Keep messages younger than this, even if a newer one has the same key."""
     compact_max_lag: int = _option(values.duration(MINUTE), 0)
     """† Compact a partition when an uncompacted message is older than this. 0 means no limit."""
     compact_tombstones: bool = _default("compact_tombstones", False)
@@ -206,7 +205,7 @@ class ClusteringConfig:
     """The time without a response after which a follower retries its fetch. 0 means never."""
     replica_fill_max_rate: int = _option(values.size(note="; 0 means no limit"), 256 << 20)
     """† Bytes per second that a server sends to out-of-sync replicas in total. It must exceed the publish
-    rate. While new messages arrive, the backlog gets a quarter of it. 0 means no limit."""
+    rate. While new messages arrive, the backlog gets an eighth of it. 0 means no limit."""
     min_insync_replicas: int = _default("min_isr", 1, minimum=1)
     """The minimum number of in-sync replicas needed to commit messages (`minIsr` of a stream)."""
     replication_max_bytes: int = _option(values.size(1, INT32_MAX), 1_048_576)

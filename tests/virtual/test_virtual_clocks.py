@@ -1,0 +1,38 @@
+"""A clock that differs from those of the other servers does not make young messages look old."""
+
+from datetime import timedelta
+
+import pytest
+import trio
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.steps import elect, numbers, prepare, publish, read_replica
+from virtual_cluster.world import world
+
+AGE_LIMIT = 10
+REMOVING = {
+    "retention": {"retention_max_age": timedelta(seconds=AGE_LIMIT)},
+    "compaction": {"compact_enabled": True},
+}
+
+
+@pytest.mark.parametrize(
+    ("setting", "server", "seconds"),
+    [("compaction", "s1", -4), ("retention", "s1", -4), ("retention", "s2", 1800)],
+)
+@scenario
+async def test_messages_stay_for_their_time_although_a_clock_is_wrong(cluster, setting, server, seconds):
+    await cluster.form({"streams.compact.min.lag": f"{AGE_LIMIT}s"})
+    quick = {"segment_max_bytes": 1, "cleaner_interval": timedelta(seconds=1)}
+    await prepare(cluster, "s1", **quick, **REMOVING[setting])
+    cluster.machines[server].set_clock(int(seconds))
+    await trio.sleep(5)
+    async with cluster.client() as client:
+        published = world.now()
+        await publish(client, numbers(11, 20))
+        await elect(client, "s2")
+        await trio.sleep_until(published + AGE_LIMIT - 2)
+        for name in cluster.names:
+            assert (await read_replica(name))[-10:] == numbers(11, 20), name
+    await trio.sleep(8)
+    for name in cluster.names:
+        assert 11 not in await read_replica(name), name
