@@ -34,7 +34,7 @@ def test_rate_without_limit_has_no_delay():
 
 @pytest.mark.parametrize(
     ("led_rate", "follows", "expected"),
-    [(0, False, 1000), (0, True, 250), (10, False, 265), (400, False, 850), (900, False, 1000)],
+    [(0, False, 1000), (0, True, 125), (10, False, 142.5), (400, False, 825), (900, False, 1000)],
 )
 def test_the_backlog_yields_to_new_messages_but_two_followers_still_catch_up(led_rate, follows, expected):
     rate, now, sent = CatchUpThrottle(1000_000), 0.0, 0

@@ -3,8 +3,8 @@
 A server with an empty disk fetches everything from all leaders at once. Without a limit, that would leave no
 disk or network bandwidth for clients. In-sync replicas are never throttled, because acks wait for them.
 
-Even within the limit, old messages share syncs and links with new ones and delay their acks. While this
-server appends new messages, the backlog therefore gets only a fraction of the rate.
+Even within the limit, old messages share syncs, links and processors with new ones and delay their acks.
+While this server appends new messages, the backlog therefore gets only a fraction of the rate.
 
 Invariants:
 - A batch is always sent whole. If it exceeds the rate, the next batch is delayed accordingly.
@@ -18,7 +18,7 @@ from math import inf
 # After an idle period, this many seconds' worth of bytes may be sent in one burst.
 _BURST_SECONDS = 0.02
 # The backlog is sent this many times slower until _BUSY_SECONDS after the last append.
-_BUSY_SLOWDOWN = 4
+_BUSY_SLOWDOWN = 8
 _BUSY_SECONDS = 0.1
 # Bytes that were appended long before a catch-up began are part of its backlog.
 _MAX_NEW_BYTES = 8 << 20
