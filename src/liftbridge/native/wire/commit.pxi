@@ -177,6 +177,7 @@ cdef class BatchCommitter:
         cdef bytes released
         cdef size_t publishers = self.sink.count_acks()
         cdef double now, delay
+        cdef bint timed
         self.replica.commit_times.note(high_watermark + 1, wall_clock())
         self.replica.advance(high_watermark)
         if self.sink.count_acks():
@@ -184,11 +185,13 @@ cdef class BatchCommitter:
             if released:
                 self.acks.enqueue(released)
             self.send_refusals()
+        timed = 0 < self.timed_end <= (committed if self.timed_commit else leader)
+        if timed:
+            self.timed_end = 0
         if self.sink.count_acks() >= publishers:
             return 0
         now = time.monotonic()
-        if 0 < self.timed_end <= (committed if self.timed_commit else leader):
-            self.timed_end = 0
+        if timed:
             self.ack_latency.note(now - self.timed_since)
             self.gatherer.measured(now - self.timed_since)
         self.gatherer.acked(publishers, now)
