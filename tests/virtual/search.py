@@ -66,9 +66,11 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
 def source_version() -> str:
     """Return a digest of everything that decides the result of a run."""
     digest = hashlib.sha256()
+    for name in ("test_virtual_matrix.py", "test_virtual_random.py"):
+        digest.update((TESTS / "virtual" / name).read_bytes())
     for folder in (
         line_counts.source_directory(),
-        TESTS / "virtual",
+        TESTS / "virtual/virtual_cluster",
         TESTS / "system/chaos",
         TESTS / "log/disk",
     ):
