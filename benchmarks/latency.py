@@ -29,7 +29,7 @@ from liftbridge.bench import machine
 from liftbridge.client import connect
 
 ALONE_SECONDS = 5.0
-SETTLE_SECONDS = 2.0  # the eviction itself delays messages
+SETTLE_SECONDS = 6.0  # on a virtual machine, the eviction itself can stall the disk for a few seconds
 OLD_MESSAGE_BYTES = 16_384
 DEPLOYMENTS = {
     "Liftbridge": ("liftbridge", Settings(servers=3, sync="always")),
