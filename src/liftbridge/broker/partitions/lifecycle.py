@@ -41,7 +41,7 @@ from liftbridge.broker.partitions.retry_scheduler import ReplicaRetryScheduler
 from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.replication.replica import key_of
-from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, TaskPacer
+from liftbridge.broker.time_slices import TaskPacer
 from liftbridge.log import MasterKeyring, delete_log
 from liftbridge.log.encryption_keys import MasterKeyError
 
@@ -49,6 +49,8 @@ from liftbridge.log.encryption_keys import MasterKeyError
 DRAIN_TIMEOUT = 1.0
 # How long a retry waits for current metadata before it keeps a log that it could replace.
 CATCH_UP_TIMEOUT = 2.0
+# Enough threads to overlap the waits for the disk. More of them only compete for the GIL.
+MAX_OPENING_LOGS = 6
 
 logger = logging.getLogger("liftbridge.partition")
 
@@ -80,7 +82,7 @@ class ReplicaLifecycle:
         self._power_lost = power_lost
         self._retries = ReplicaRetryScheduler()
         self._pacer = TaskPacer()
-        self._opening = trio.Semaphore(PARTITIONS_PER_SLICE)
+        self._opening = trio.Semaphore(MAX_OPENING_LOGS)
 
     async def run(self, partition: PartitionReplica) -> None:
         """Run a replica until `PartitionReplica.stop` or cancellation. Nobody else may use its directory."""
