@@ -1152,12 +1152,14 @@ class Heartbeat(_message.Message):
     def __init__(self, broker: _Optional[str] = ..., broker_epoch: _Optional[int] = ..., leaving: bool = ..., positions: _Optional[_Iterable[_Union[ReplicaPosition, _Mapping]]] = ..., yielding: bool = ..., stalled: _Optional[_Iterable[_Union[StalledLeader, _Mapping]]] = ...) -> None: ...
 
 class StalledLeader(_message.Message):
-    __slots__ = ("partition", "leader_epoch")
+    __slots__ = ("partition", "leader_epoch", "was_in_sync")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    WAS_IN_SYNC_FIELD_NUMBER: _ClassVar[int]
     partition: ReplicaId
     leader_epoch: int
-    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    was_in_sync: bool
+    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., leader_epoch: _Optional[int] = ..., was_in_sync: bool = ...) -> None: ...
 
 class ReplicaPosition(_message.Message):
     __slots__ = ("replica", "last_epoch", "next_offset", "synced_offset", "lost", "damaged")

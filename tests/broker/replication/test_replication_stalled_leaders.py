@@ -20,6 +20,7 @@ class Followed:
         self._began = self.asked
         self._answered_at = self.asked
         self.link = object()
+        self.was_in_sync = False
 
     def begin(self) -> None:
         self.asked = trio.current_time()
@@ -35,7 +36,9 @@ class Followed:
 
 def watched(nursery: trio.Nursery, **times: float) -> tuple[Followed, StalledLeaderDetector]:
     followed = Followed()
-    leaders = StalledLeaderDetector(lambda: [followed], **{"fetch_timeout": 0, "leader_timeout": 0, **times})
+    leaders = StalledLeaderDetector(
+        lambda: [followed], lambda _: False, **{"fetch_timeout": 0, "leader_timeout": 0, **times}
+    )
     nursery.start_soon(leaders.run)
     return followed, leaders
 
@@ -54,7 +57,7 @@ async def test_unresponsive_leader_is_reported_until_it_answers(autojump_clock, 
     await trio.sleep(7)
     assert leaders.stalled == {}
     await trio.sleep(2)
-    assert leaders.stalled == {(STREAM, 0): followed.machine.epoch}
+    assert leaders.stalled == {(STREAM, 0): (followed.machine.epoch, False)}
     followed.answered()
     await trio.sleep(3)
     assert leaders.stalled == {}

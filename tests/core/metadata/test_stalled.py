@@ -9,7 +9,7 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
     WithdrawReplicasOperation,
 )
-from liftbridge.core.metadata.stalled import StalledLeaderTracker
+from liftbridge.core.metadata.stalled import LeaderStall, StalledLeaderTracker
 
 SESSION = 3.0
 
@@ -21,9 +21,9 @@ class Reported(Controlled):
         super().__init__(brokers, replicas=len(brokers))
         self.stalled = StalledLeaderTracker(self.state, session=SESSION)
 
-    def says(self, *names: str, epoch: int | None = None) -> None:
+    def says(self, *names: str, epoch: int | None = None, was_in_sync: bool = True) -> None:
         """These get nothing from the leader, all others of whom this is asked do."""
-        named = {WHERE: self.partition.leader_epoch if epoch is None else epoch}
+        named = {WHERE: LeaderStall(self.partition.leader_epoch if epoch is None else epoch, was_in_sync)}
         for name in self.state.brokers:
             self.stalled.reported(name, self.epoch(name), named if name in names else {}, self.now)
 

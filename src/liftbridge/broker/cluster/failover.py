@@ -7,6 +7,9 @@ NATS may not have noticed that the old leader is gone, and would give it a share
 A stuck server cannot rely on its journal. It passes on the role of the controller and stops sending
 heartbeats, so that the controller fences it like a dead server.
 
+A controller needs links to only a majority, but fences all servers that it cannot reach. If that is more than
+the one whose loss replication tolerates, it passes its role to a voter that reaches more servers.
+
 Invariants:
 - Work moves only to servers that have just proven that they are fit, so nothing moves if all share the
   failure. The exception is a failed journal, after which this server learns nothing until it restarts.
@@ -14,7 +17,8 @@ Invariants:
 - A server that has given up its work declines leaderships until it is fit again. The controller then waits
   some minutes before it moves them back (`core/metadata/controller_decisions.py`).
 
-Tests: tests/virtual/test_virtual_disk_faults.py, tests/system/clustering/test_storage_failover.py.
+Tests: tests/virtual/test_virtual_disk_faults.py, tests/virtual/test_virtual_broken_links.py,
+tests/system/clustering/test_storage_failover.py.
 """
 
 from __future__ import annotations
@@ -29,15 +33,18 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
-from liftbridge.broker.requests import NOTHING, TEXT, PeerRequest
+from liftbridge.broker.requests import NOTHING, TEXT, Codec, NoResponse, PeerRequest
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
+from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # Version 0.4.0 answers this request with the state of its disk alone, and earlier versions do not answer.
 PROVE_FITNESS = PeerRequest("storage.problem", NOTHING, TEXT)
 PROOF_TIMEOUT = 1.0
+# How many servers of the cluster have no link to the one that is asked. Versions up to 0.4.0 do not answer.
+COUNT_UNLINKED = PeerRequest("server.unlinked", NOTHING, Codec[int](lambda count: b"%d" % count, int))
 # How many polls a problem must last before work moves, and be over before this server takes that of others.
 GRACE_POLLS = 5
 MAX_LEADER_CHANGES = 256
@@ -55,9 +62,11 @@ class FailoverService(BaseServerService):
         self._proof = CoalescedCall(self._fitness.prove)
         self._unfit_polls, self._fit_polls = 0, GRACE_POLLS + 1
         self._cluster.requests.serve(PROVE_FITNESS, self._answer)
+        self._cluster.requests.serve(COUNT_UNLINKED, self._count_unlinked)
 
     async def start(self) -> None:
         self.tasks.start_soon(self._run)
+        self.tasks.start_soon(self._yield_to_better_linked)
 
     async def _answer(self, _: None) -> str:
         """Respond with the reason why this server cannot take over from another; empty if it can."""
@@ -131,6 +140,36 @@ class FailoverService(BaseServerService):
             except MetadataError as error:
                 logger.warning("the partitions could not be handed over: %s", error.text)
                 return
+
+    async def _count_unlinked(self, _: None = None) -> int:
+        linked = {self._controller.broker, *self._cluster.peers.linked}
+        brokers = self._controller.state.brokers.values()
+        return sum(each.id not in linked and each.state is not BrokerState.REMOVED for each in brokers)
+
+    async def _yield_to_better_linked(self) -> None:
+        polls = 0
+        while True:
+            await trio.sleep_until(next_check(POLL_INTERVAL))
+            better = await self._better_linked_voters()
+            polls = polls + 1 if better else 0  # the links of a starting server open one after another
+            if polls < GRACE_POLLS:
+                continue
+            polls, fit, brokers = 0, await self._fit_others(), self._controller.state.brokers
+            if nodes := [brokers[each].node_id for each in better if each in fit and each in brokers]:
+                logger.warning("passing on the role of the controller: %s can reach more servers", better[0])
+                await self._controller.consensus.transfer_leadership(nodes)
+
+    async def _better_linked_voters(self) -> list[str]:
+        """Return the voters that should be the controller instead of this server, the best first."""
+        consensus = self._controller.consensus
+        if not consensus.leads or (own := await self._count_unlinked()) < 2:
+            return []
+        brokers = self._controller.state.brokers.values()
+        nodes = consensus.core.members.voters - {consensus.core.node_id}
+        voters = [each.id for each in brokers if each.serves and each.node_id in nodes]
+        responses = await self._cluster.requests.ask_all(voters, COUNT_UNLINKED, None, PROOF_TIMEOUT)
+        counts = {name: count for name, count in responses.items() if not isinstance(count, NoResponse)}
+        return sorted((name for name in counts if counts[name] < own), key=counts.__getitem__)
 
     async def _fit_others(self) -> Collection[str]:
         """Return the other servers that may lead partitions and prove that they are fit."""

@@ -56,7 +56,7 @@ from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.operations import Operation, ResumeStreamOperation
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.core.metadata.replicas import ClusterOperationResult
-from liftbridge.core.metadata.stalled import StalledLeaderTracker
+from liftbridge.core.metadata.stalled import LeaderStall, StalledLeaderTracker
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.proto import internal_pb2
@@ -85,14 +85,14 @@ class LocalPartitionCallbacks:
     Attributes:
         positions: returns where the logs of the given replicas end.
         change_leaders: transfers partitions away from leaders that are alive.
-        stalled: returns the followed partitions whose leaders have stalled, with their leader epochs.
+        stalled: returns the followed partitions whose leaders have stalled.
         proven: returns whether every local replica in an ISR is known to have all committed messages.
         stored: returns a value that changes whenever a replica stores messages.
     """
 
     positions: Positions
     change_leaders: Move
-    stalled: Callable[[], Mapping[PartitionKey, int]]
+    stalled: Callable[[], Mapping[PartitionKey, LeaderStall]]
     proven: Callable[[], bool]
     stored: Callable[[], object]
 
@@ -196,8 +196,8 @@ class BrokerSessionManager:
             leaving=self.leaving,
             yielding=self.yielding or self.declines,
             stalled=[
-                internal_pb2.StalledLeader(partition=encode_key(replica), leader_epoch=leader_epoch)
-                for replica, leader_epoch in islice(self._roles.stalled().items(), STALLED_PER_HEARTBEAT)
+                internal_pb2.StalledLeader(partition=encode_key(replica), **stall._asdict())
+                for replica, stall in islice(self._roles.stalled().items(), STALLED_PER_HEARTBEAT)
             ],
             positions=[_encode(*each) for each in self._roles.positions(self._wanted).items()],
         )
@@ -274,7 +274,10 @@ class BrokerSessionManager:
             broker, epoch, trio.current_time(), leaving=message.leaving, yielding=message.yielding
         )
         if self._stalled is not None:
-            named = {decode_key(each.partition): each.leader_epoch for each in message.stalled}
+            named = {
+                decode_key(each.partition): LeaderStall(each.leader_epoch, each.was_in_sync)
+                for each in message.stalled
+            }
             self._stalled.reported(broker, epoch, named, trio.current_time())
         if message.positions:
             control.stated(broker, epoch, dict(map(_decode, message.positions)))
@@ -329,7 +332,7 @@ class BrokerSessionManager:
                         each.broker,
                         len(each.replicas),
                     )
-                operations = [*control.due(now), *deposed]
+                operations = [*control.due(now), *deposed, *stalled.elections()]
                 if operations:
                     urgent, moves = self._split_transfers(operations)
                     for move in moves:

@@ -54,6 +54,7 @@ class ReplicationService(BaseServerService):
         self.repairer = DamagedLogRepairer(cluster.requests)
         self.stalled_leaders = StalledLeaderDetector(
             self.replicator.fetchers,
+            self._is_in_sync,
             fetch_timeout=config.replica_fetch_timeout / 1e9,
             leader_timeout=config.replica_max_leader_timeout / 1e9,
         )
@@ -63,6 +64,12 @@ class ReplicationService(BaseServerService):
         await self.tasks.start(self.replicator.run)
         self.tasks.start_soon(self.held_messages.run)
         self.tasks.start_soon(self.stalled_leaders.run)
+
+    def _is_in_sync(self, key: PartitionKey) -> bool:
+        cluster, controller = self._metadata.cluster, self._metadata.controller
+        stream = controller.state.stream_by_id(key[0])
+        is_active = cluster.runs and cluster.sessions.active
+        return is_active and stream is not None and controller.broker in stream.partitions[key[1]].isr
 
     def use(
         self, find: Callable[[PartitionKey], RepairableReplica | None], spend: Spend

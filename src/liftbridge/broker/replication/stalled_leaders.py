@@ -19,6 +19,7 @@ import trio
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.stalled import LeaderStall
 
 # How many times leaders are checked per fetch timeout or leader timeout, whichever is shorter.
 CHECKS_PER_TIMEOUT = 4
@@ -29,21 +30,24 @@ class StalledLeaderDetector:
 
     Arguments:
         fetchers: returns the fetchers of all followed partitions.
+        is_in_sync: returns whether this process is active and in the ISR of a partition.
         fetch_timeout, leader_timeout: the timeouts in seconds, 0 for none.
 
     Attributes:
-        stalled: the partitions with stalled leaders, each with its leader epoch.
+        stalled: the partitions with stalled leaders.
     """
 
     def __init__(
         self,
         fetchers: Callable[[], Iterable[ReplicaFetcher]],
+        is_in_sync: Callable[[PartitionKey], bool],
         *,
         fetch_timeout: float,
         leader_timeout: float,
     ) -> None:
-        self.stalled: Mapping[PartitionKey, int] = {}
+        self.stalled: Mapping[PartitionKey, LeaderStall] = {}
         self._fetchers = fetchers
+        self._is_in_sync = is_in_sync
         self._fetch_timeout = fetch_timeout or math.inf
         self._leader_timeout = leader_timeout or math.inf
 
@@ -54,8 +58,9 @@ class StalledLeaderDetector:
             stalled = {}
             async for fetcher in in_slices(self._fetchers()):
                 now = trio.current_time()
+                fetcher.was_in_sync = fetcher.was_in_sync or self._is_in_sync(fetcher.key)
                 if fetcher.stalled_for(now) >= self._leader_timeout:
-                    stalled[fetcher.key] = fetcher.machine.epoch
+                    stalled[fetcher.key] = LeaderStall(fetcher.machine.epoch, fetcher.was_in_sync)
                 if not fetcher.machine.answered and now - fetcher.asked >= self._fetch_timeout:
                     fetcher.begin()
             self.stalled = stalled

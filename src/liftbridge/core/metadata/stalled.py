@@ -5,10 +5,15 @@ In its heartbeat, each broker lists the partitions whose leaders send it nothing
 followers of a partition report its leader, the leader is removed from the ISR. One of the reporting followers
 takes over, because its report shows that it is responsive.
 
+The followers may have left the ISR before they report, so that the leader is alone in it and cannot commit.
+It is then replaced if the reporting replicas are enough to commit without it. An eligible one is elected
+without a comparison of logs, which the old leader would win with its uncommitted messages.
+
 Invariants:
 - A report counts for the leader epoch that it names, and for the run of the broker that sent it.
 - A report counts only while the broker repeats it in every heartbeat.
-- Brokers that are not in sync, or not active, do not count.
+- Brokers that are not active do not count. Those that are not in sync count only if the leader cannot commit.
+- An eligible replica is elected only if its process has been in sync, because a restart may lose messages.
 - The proposed operation names the leader epoch too, so it changes nothing if another replica leads by then.
 """
 
@@ -16,22 +21,42 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
 from liftbridge.core.metadata.elections import LeaderCandidateRanker
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.core.metadata.state import ClusterState
 
 PARTITIONS_AT_ONCE = 256
 
 
+class LeaderStall(NamedTuple):
+    """A follower's report about one partition.
+
+    `was_in_sync` is true if its process has been in the ISR in this leader epoch.
+    """
+
+    leader_epoch: int
+    was_in_sync: bool
+
+
+class _Replacement(NamedTuple):
+    """A proposal to replace the leader of one partition."""
+
+    leader_epoch: int
+    time: float
+    successor: str
+
+
 @dataclass(frozen=True, slots=True)
 class _StallReport:
-    """A broker's latest report of stalled leaders. `stalled` maps each partition to its leader epoch."""
+    """A broker's latest report of stalled leaders."""
 
     broker_epoch: int
     time: float
-    stalled: Mapping[PartitionKey, int]
+    stalled: Mapping[PartitionKey, LeaderStall]
 
 
 class StalledLeaderTracker:
@@ -46,10 +71,10 @@ class StalledLeaderTracker:
         self._state = state
         self._session = session
         self._reports: dict[str, _StallReport] = {}
-        self._proposed: dict[PartitionKey, tuple[int, float]] = {}  # leader epoch and time of proposal
+        self._proposed: dict[PartitionKey, _Replacement] = {}
 
     def reported(
-        self, broker: str, broker_epoch: int, stalled: Mapping[PartitionKey, int], now: float
+        self, broker: str, broker_epoch: int, stalled: Mapping[PartitionKey, LeaderStall], now: float
     ) -> bool:
         """Record the stalled leaders that a broker's heartbeat reports. Return whether there are any."""
         if stalled:
@@ -73,12 +98,23 @@ class StalledLeaderTracker:
             partition = self._partition(where)
             if partition is None or not self._is_due(where, partition, now):
                 continue
-            successor = electorate.best(partition, self._witnesses(where, partition))
+            successor = electorate.best(partition, self._candidates(where, partition))
             if successor:
                 led[successor] += 1
-                self._proposed[where] = partition.leader_epoch, now
+                self._proposed[where] = _Replacement(partition.leader_epoch, now, successor)
                 found.setdefault(partition.leader, []).append((where, partition.leader_epoch, successor))
         return [self._operation(leader, moves[:PARTITIONS_AT_ONCE]) for leader, moves in found.items()]
+
+    def elections(self) -> list[ChangeLeadersOperation]:
+        """Return the elections of partitions that `due` has left without a leader. Call this after `due`."""
+        changes = []
+        for where, (leader_epoch, _, successor) in [*self._proposed.items()]:
+            partition = self._partition(where)
+            if partition is not None and not partition.leader and len(changes) < PARTITIONS_AT_ONCE:
+                del self._proposed[where]
+                if self._stall(successor, where) == LeaderStall(leader_epoch, was_in_sync=True):
+                    changes.append(LeaderChange(*where, partition.epoch, successor))
+        return [ChangeLeadersOperation(tuple(changes))] if changes else []
 
     def _operation(
         self, leader: str, moves: list[tuple[PartitionKey, int, str]]
@@ -101,20 +137,32 @@ class StalledLeaderTracker:
 
     def _is_due(self, where: PartitionKey, partition: PartitionRecord, now: float) -> bool:
         """Whether a partition's leader is alive, and no replacement was proposed recently."""
-        epoch, when = self._proposed.get(where, (0, now))
+        epoch, when, _ = self._proposed.get(where, (0, now, ""))
         waits = epoch == partition.leader_epoch and now - when < self._session
         return self._state.registry.alive(partition.leader) and not waits
 
-    def _witnesses(self, where: PartitionKey, partition: PartitionRecord) -> list[str]:
-        """Return the live in-sync followers that report the leader as stalled, or [] without a majority."""
+    def _stall(self, broker: str, where: PartitionKey) -> LeaderStall | None:
+        return self._reports[broker].stalled.get(where) if broker in self._reports else None
+
+    def _candidates(self, where: PartitionKey, partition: PartitionRecord) -> list[str]:
+        """Return the reporting replicas that can take over, or [] if too few report the leader."""
         followers = [
             broker
-            for broker in partition.isr
+            for broker in partition.replicas
             if broker != partition.leader and self._state.registry.alive(broker)
         ]
-        witnesses = [
-            broker
+        witnesses = {
+            broker: stall
             for broker in followers
-            if broker in self._reports and self._reports[broker].stalled.get(where) == partition.leader_epoch
-        ]
-        return witnesses if 2 * len(witnesses) > len(followers) else []
+            if (stall := self._stall(broker, where)) and stall.leader_epoch == partition.leader_epoch
+        }
+        if len(partition.isr) > 1:
+            in_sync = [broker for broker in followers if broker in partition.isr]
+            reporting = [broker for broker in in_sync if broker in witnesses]
+            return reporting if 2 * len(reporting) > len(in_sync) else []
+        stream = self._state.stream_by_id(where[0])
+        assert stream is not None
+        if len(witnesses) < partition.required_isr(stream.guarantees):
+            return []
+        # There are eligible replicas only while the leader cannot commit.
+        return [broker for broker in partition.elr if broker in witnesses and witnesses[broker].was_in_sync]
