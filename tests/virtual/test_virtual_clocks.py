@@ -36,3 +36,19 @@ async def test_messages_stay_for_their_time_although_a_clock_is_wrong(cluster, s
     await trio.sleep(8)
     for name in cluster.names:
         assert 11 not in await read_replica(name), name
+
+
+@pytest.mark.parametrize(("server", "seconds"), [("s1", "-1800"), ("s2", "1800")])
+@scenario
+async def test_young_messages_in_an_old_segment_stay_although_a_clock_is_wrong(cluster, server, seconds):
+    cluster.machine(server).set_clock(int(seconds))
+    await cluster.form()
+    await prepare(cluster, "s1", cleaner_interval=timedelta(seconds=1), **REMOVING["retention"])
+    await trio.sleep(AGE_LIMIT - 3)
+    async with cluster.client() as client:
+        await publish(client, numbers(11, 20))
+        await elect(client, "s2")
+    await trio.sleep(AGE_LIMIT - 2)
+    assert (await read_replica("s2"))[-10:] == numbers(11, 20)
+    await trio.sleep(8)
+    assert await read_replica("s2") == []

@@ -199,7 +199,7 @@ class CompactionRun:
         limit = min(limit_offset, self.sealed[-1].next_offset) if self.sealed else 0
         if lag := self.options.compact_min_lag_ns:
             # Timestamps cannot tell how long this replica has had a record: they are from the leader's clock.
-            limit = min(limit, self.log.segments.end_at(now_ns - lag, self.log.shared.clock))
+            limit = min(limit, self.log.segments.sealed_end_at(now_ns - lag, self.log.shared.clock))
         return limit
 
     def _offset_since(self, time_ns: int) -> int:

@@ -10,9 +10,10 @@ early, only to erase a record, is kept as if it were still active.
 There are two upper bounds for the time at which a segment's records were stored: its last timestamp, and the
 creation time of any later segment. The creation time helps if the clock was fast, because the timestamp is
 then too late. If the clock was set back, the last timestamp may be inherited from a record before the
-segment, and is ignored. Timestamps may also come from another server, whose clock differs. They therefore
-count only once this server has had the segment for the age limit, or for `MIN_SEGMENT_LIFE_NS` if that is
-shorter. Without the second bound, a copy of old messages would stay for another full period.
+segment, and is ignored. Timestamps may also come from another server, so their age is measured by the slowest
+clock of the cluster. That server may be gone, so they also count only once this one has had the segment for
+the age limit, or for `MIN_SEGMENT_LIFE_NS` if that is shorter. Without the second bound, a copy of old
+messages would stay for another full period.
 
 Threads: all methods that change something block, and belong in worker threads. Appends and reads continue
 meanwhile. Only one of these methods runs at a time.
@@ -136,10 +137,12 @@ class LogMaintenance:
         options, active = self._state.options, self._state.segments.active
         return exceeds(options, *amounts(active)) and is_oversized(options, active)
 
-    def retain(self, now_ns: int, limit_offset: int) -> int:
+    def retain(self, now_ns: int, limit_offset: int, *, lead_ns: int = 0) -> int:
         """Remove the segments below `limit_offset` that exceed the retention limits, and return how many.
 
         An active segment that is too old or too large is sealed first, so that an idle log shrinks too.
+        `lead_ns` is how far this machine's clock may be ahead of the one that wrote the timestamps.
+
         Raises LogFailedError, LogClosedError, or OSError if a file cannot be deleted; the next call retries
         the deletion.
         """
@@ -151,7 +154,7 @@ class LogMaintenance:
                 if is_old or self._active_exceeds_limits():
                     self._writer.roll(now_ns)
             self._writer.sync_sealed()
-            return self._remove_before(min(self._retained_start(now_ns), limit_offset))
+            return self._remove_before(min(self._retained_start(now_ns, lead_ns), limit_offset))
 
     def ends_before(self, offset: int) -> bool:
         """Return whether `drop_before` may have something to do. Does not block."""
@@ -251,13 +254,13 @@ class LogMaintenance:
             finally:
                 self._removed = self._removed[deleted:]
 
-    def _retained_start(self, now_ns: int) -> int:
+    def _retained_start(self, now_ns: int, lead_ns: int) -> int:
         """Return the start offset that retention calls for at `now_ns`. Blocks. Raises OSError, LogError."""
         segments, options = self._state.segments, self._state.options
         sealed = segments.sealed
-        count = self._count_expired(sealed, now_ns)
+        count = self._count_expired(sealed, now_ns - lead_ns)
         if options.retention_max_age_ns:
-            count = max(count, self._count_old(segments, now_ns, options.retention_max_age_ns))
+            count = max(count, self._count_old(segments, now_ns, lead_ns, options.retention_max_age_ns))
         excess = count_excess(options, segments)
         if excess > count and is_oversized(options, last := sealed[excess - 1]):
             later: list[LogSegment | SealedSegment] = [*sealed[excess:], segments.active]
@@ -270,7 +273,7 @@ class LogMaintenance:
         count = max(count, min(excess, len(sealed) - sealed_early(self._state, segments)))
         return sealed[count - 1].next_offset if count else segments.start
 
-    def _count_old(self, segments: SegmentSnapshot, now_ns: int, max_age_ns: int) -> int:
+    def _count_old(self, segments: SegmentSnapshot, now_ns: int, lead_ns: int, max_age_ns: int) -> int:
         corrected = self._state.shared.clock.corrected
         oldest, newest_created = now_ns - max_age_ns, now_ns - min(max_age_ns, MIN_SEGMENT_LIFE_NS)
         created = segments.active.created
@@ -279,7 +282,7 @@ class LogMaintenance:
             if corrected(created) < oldest - CLOCK_TOLERANCE_NS:
                 return number
             if (
-                corrected(last.summary.last_timestamp) < oldest
+                corrected(last.summary.last_timestamp) < oldest - lead_ns
                 and corrected(last.created) < newest_created
                 and self._reader.has_last_timestamp(last)
             ):

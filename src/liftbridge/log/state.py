@@ -54,7 +54,7 @@ class SegmentSnapshot:
         created = (each.created for each in self.sealed[later:])
         return min(map(clock.corrected, (self.active.created, *created)))
 
-    def end_at(self, time_ns: int, clock: TimestampCorrector) -> int:
+    def sealed_end_at(self, time_ns: int, clock: TimestampCorrector) -> int:
         """Return the offset below which this server had sealed all segments at a time (ns)."""
         newest_first: list[LogSegment | SealedSegment] = [self.active, *reversed(self.sealed)]
         offsets = (each.base_offset for each in newest_first if clock.corrected(each.created) <= time_ns)

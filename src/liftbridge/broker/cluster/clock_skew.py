@@ -5,7 +5,7 @@ whichever server leads later, so a clock that is far off makes them act too earl
 
 It is unknown which clock is right. A server reports a problem if its clock differs from the clocks of more
 than half of the servers that responded. With three or more servers only the outlier reports a problem; with
-two, both do.
+two, both do. Retention allows for the slowest clock, because any server may have written the timestamps.
 
 Invariant: a slow response cannot cause a report. Only the part of a difference that the round trip does not
 explain counts.
@@ -49,12 +49,14 @@ class ClockSkewMonitor:
 
     Attributes:
         problem: the result of the last check. None if the clocks agree or no server responded.
+        lead_ns: how far this clock was ahead of the slowest one at that check.
     """
 
     def __init__(self, requests: RequestRouter, clock: Callable[[], int] = time.time_ns) -> None:
         self._requests = requests
         self._clock = clock
         self.problem: ServerProblem | None = None
+        self.lead_ns = 0
         requests.serve(CLOCK, self._answer)
 
     async def _answer(self, _: None) -> int:
@@ -79,6 +81,7 @@ class ClockSkewMonitor:
         async with trio.open_nursery() as nursery:
             for server in self._requests.linked():
                 nursery.start_soon(measure, server)
+        self.lead_ns = max([0, *ahead.values()])
         before, self.problem = self.problem, _problem(ahead)
         if self.problem is not None and before is None:
             logger.warning("this server has a problem: %s", self.problem)

@@ -35,17 +35,17 @@ class ClusterHealthService(BaseServerService):
         self._services = services
         self._cluster = services[MetadataService].cluster
         self._controller = services[MetadataService].controller
-        self._clocks = ClockSkewMonitor(self._cluster.requests)
+        self.clocks = ClockSkewMonitor(self._cluster.requests)
         self._polls_down: dict[str, int] = {}
         self._active_epochs: dict[str, int] = {}  # the broker epoch in which each server was last seen alive
 
     async def start(self) -> None:
-        self.tasks.start_soon(self._clocks.run)
+        self.tasks.start_soon(self.clocks.run)
         self.tasks.start_soon(self._run)
 
     def problems(self) -> Iterable[ServerProblem]:
-        if self._clocks.problem is not None:
-            yield self._clocks.problem
+        if self.clocks.problem is not None:
+            yield self.clocks.problem
 
     async def _run(self) -> None:
         while not self._services.stopping:

@@ -99,6 +99,7 @@ class LogCleaner:
         throttle: limits the bytes per second of all compactions.
         wait_current: waits until the metadata is current.
         clock: returns ns since the epoch.
+        clock_lead: returns how many ns that clock is ahead of the slowest one in the cluster.
     """
 
     def __init__(
@@ -109,8 +110,9 @@ class LogCleaner:
         throttle: DiskBandwidthThrottle,
         wait_current: Callable[[], Awaitable[None]],
         clock: Callable[[], int] = time.time_ns,
+        clock_lead: Callable[[], int] = lambda: 0,
     ) -> None:
-        self._clock = clock
+        self._clock, self._clock_lead = clock, clock_lead
         self._throttle = throttle
         self._wait_current = wait_current
         self._removers = trio.CapacityLimiter(workers)
@@ -275,7 +277,7 @@ class LogCleaner:
         log, committed = partition.data.log.maintenance, partition.data.high_watermark + 1
         # Purged messages are already unreadable. This removes the segments that contain nothing else.
         start = min(partition.model.purged, committed)
-        now = self._clock()
+        now, lead = self._clock(), self._clock_lead()
         retains = partition.state is ReplicaState.LEADING and log.needs_retention(now)
         if partition.state is ReplicaState.FOLLOWING:
             start = max(start, partition.leader_start)
@@ -284,7 +286,7 @@ class LogCleaner:
 
         def remove() -> int:
             removed = log.drop_before(start) if log.ends_before(start) else 0
-            return removed + (log.retain(now, committed) if retains else 0)
+            return removed + (log.retain(now, committed, lead_ns=lead) if retains else 0)
 
         return remove
 

@@ -17,6 +17,7 @@ from operator import attrgetter
 import trio
 
 from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
+from liftbridge.broker.cluster.health import ClusterHealthService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.cluster.sessions import LocalPartitionCallbacks
 from liftbridge.broker.connections.service import ConnectionService
@@ -77,6 +78,7 @@ class PartitionService(BaseServerService):
             throttle=cleaner_rate,
             wait_current=controller.wait_current,
             clock=storage.clock.now,
+            clock_lead=lambda: services[ClusterHealthService].clocks.lead_ns,
         )
         self.publisher = NatsPublisher(
             connections.publishes, config.clustering.namespace, services.read_cycle
