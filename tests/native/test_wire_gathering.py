@@ -91,3 +91,14 @@ def test_messages_whose_acks_need_no_commit_do_not_wait():
     gatherer.acked(5, 0.0)
     gatherer.appended(5, 0, 0.0)
     assert gatherer.delay(1, 0.0) == 0
+
+
+def test_a_partition_waits_only_while_it_gets_a_large_share_of_the_batches():
+    gatherer, number = BatchGatherer(), 0
+    gatherer.measured(COMMIT)
+    gatherer.appended(1, 1, 0.0)
+    for interval, waits in ((1, True), (100, False), (3, True)):
+        for _ in range(20):
+            number += interval
+            gatherer.numbered(number)
+        assert (gatherer.delay(1, 0.0) > 0) == waits

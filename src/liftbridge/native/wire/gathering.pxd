@@ -6,8 +6,11 @@ cdef class BatchGatherer:
     cdef bint waits  # whether the current batch has waited for publishers
     cdef bint gathered  # whether a batch that has waited for all publishers is being committed
     cdef int skipped, backoff
+    cdef uint64_t number
+    cdef double interval  # the moving average of the differences of `number`
 
     cpdef void measured(self, double seconds) noexcept
+    cpdef void numbered(self, uint64_t number) noexcept
     cpdef void appended(self, size_t count, size_t unacked, double now) noexcept
     cpdef void acked(self, size_t publishers, double now) noexcept
     cpdef double delay(self, size_t count, double now) noexcept

@@ -8,6 +8,9 @@
 # The second wait would only delay other publishers, such as one with a steady rate. Their messages either come too late
 # or continue to arrive during the commit, and the leader then skips that wait more and more often.
 #
+# A partition that gets only a small share of the server's batches does not wait at all. Its syncs run together with
+# those of the others, and publishers that use many partitions send their next message elsewhere.
+#
 # Invariant: each wait has a deadline, so a commit that is stuck delays a later batch by milliseconds at most.
 #
 # Uses: nothing
@@ -15,6 +18,7 @@
 cdef enum:
     MAX_PUBLISHERS = 64  # with more messages in flight, batches are large anyway, and commits should overlap
     MAX_SKIPPED_COMMITS = 255
+    MAX_INTERVAL = 8  # a partition waits only if it gets at least one in this many of the server's batches
 
 cdef double PUBLISHER_SECONDS = 50e-6  # about the time that a client needs to handle an ack and send again
 cdef double MAX_COMMIT_SECONDS = 0.01
@@ -27,6 +31,11 @@ cdef class BatchGatherer:
     cpdef void measured(self, double seconds) noexcept:
         """Note how long a batch has needed from its arrival to its acks."""
         self.commit_seconds = min(seconds, MAX_COMMIT_SECONDS)
+
+    cpdef void numbered(self, uint64_t number) noexcept:
+        """Note the number of this partition's latest batch among all batches of the server."""
+        self.interval += (<double> (number - self.number) - self.interval) / 4
+        self.number = number
 
     cpdef void appended(self, size_t count, size_t unacked, double now) noexcept:
         """Note that a batch of `count` messages was appended, and that `unacked` messages now wait for acks."""
@@ -52,7 +61,7 @@ cdef class BatchGatherer:
         """Return for how long a batch of `count` messages should still wait, or 0 if it should be appended now."""
         if self.gathered and count:
             self.back_off()
-        if 0 < count < self.expected and now < self.deadline:
+        if 0 < count < self.expected and now < self.deadline and self.interval <= MAX_INTERVAL:
             self.waits = self.after_acks
             return self.deadline - now
         return 0
