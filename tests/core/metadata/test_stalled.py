@@ -5,6 +5,7 @@ from __future__ import annotations
 from controller_cases import STREAM, WHERE, Controlled
 
 from liftbridge.core.metadata.broker_operations import (
+    AdmitBrokerOperation,
     FenceBrokerOperation,
     UnfenceBrokerOperation,
     WithdrawReplicasOperation,
@@ -17,8 +18,8 @@ SESSION = 3.0
 class Reported(Controlled):
     """A partition on all brokers, led by a, and the reports about it."""
 
-    def __init__(self, brokers: str = "abc") -> None:
-        super().__init__(brokers, replicas=len(brokers))
+    def __init__(self, brokers: str = "abc", **guarantees) -> None:
+        super().__init__(brokers, replicas=len(brokers), **guarantees)
         self.stalled = StalledLeaderTracker(self.state, session=SESSION)
 
     def says(self, *names: str, epoch: int | None = None, was_in_sync: bool = True) -> None:
@@ -104,3 +105,38 @@ def test_operation_against_an_earlier_leader_has_no_effect():
     before = cluster.partition
     cluster.apply(operation)
     assert cluster.partition == before
+
+
+def alone_in_sync(min_isr: int) -> Reported:
+    cluster = Reported(min_isr=min_isr)
+    cluster.isr("a", "c")
+    cluster.isr("a")
+    cluster.apply(AdmitBrokerOperation("b", cluster.epoch("b")))  # from now on, elections compare logs
+    return cluster
+
+
+def test_leader_that_cannot_commit_is_replaced_by_an_eligible_replica():
+    cluster = alone_in_sync(min_isr=2)
+    cluster.says("c")
+    assert cluster.decided() == [], "c could not commit either"
+    cluster.says("b", "c", was_in_sync=False)
+    assert cluster.decided() == []
+    cluster.says("b", "c")
+    cluster.apply(*cluster.decided())
+    assert cluster.decided() == []
+    cluster.apply(*cluster.stalled.elections())
+    assert (cluster.partition.leader, cluster.partition.unclean_epoch) == ("c", 0)
+
+
+def test_replica_that_restarts_before_its_election_is_not_elected():
+    cluster = alone_in_sync(min_isr=2)
+    cluster.says("b", "c")
+    cluster.apply(*cluster.decided())
+    cluster.register("c")
+    assert cluster.decided() == cluster.stalled.elections() == []
+
+
+def test_leader_that_commits_alone_is_not_replaced():
+    cluster = alone_in_sync(min_isr=1)
+    cluster.says("b", "c")
+    assert cluster.decided() == []

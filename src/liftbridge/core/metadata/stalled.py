@@ -48,6 +48,7 @@ class _Replacement(NamedTuple):
     leader_epoch: int
     time: float
     successor: str
+    successor_epoch: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +86,10 @@ class StalledLeaderTracker:
 
     def due(self, now: float) -> list[WithdrawReplicasOperation]:
         """Return the operations that the caller must propose, one per stalled broker, and remember them."""
+        self._proposed = {
+            where: each for where, each in self._proposed.items() if now - each.time < self._session
+        }
         if not self._reports:
-            self._proposed.clear()
             return []
         for broker, report in [*self._reports.items()]:
             if now - report.time > self._session or not self._is_run(broker, report.broker_epoch):
@@ -96,24 +99,26 @@ class StalledLeaderTracker:
         found: dict[str, list[tuple[PartitionKey, int, str]]] = {}
         for where in dict.fromkeys(each for report in self._reports.values() for each in report.stalled):
             partition = self._partition(where)
-            if partition is None or not self._is_due(where, partition, now):
+            if partition is None or not self._is_due(where, partition):
                 continue
             successor = electorate.best(partition, self._candidates(where, partition))
             if successor:
                 led[successor] += 1
-                self._proposed[where] = _Replacement(partition.leader_epoch, now, successor)
+                self._proposed[where] = _Replacement(
+                    partition.leader_epoch, now, successor, self._state.brokers[successor].epoch
+                )
                 found.setdefault(partition.leader, []).append((where, partition.leader_epoch, successor))
         return [self._operation(leader, moves[:PARTITIONS_AT_ONCE]) for leader, moves in found.items()]
 
     def elections(self) -> list[ChangeLeadersOperation]:
         """Return the elections of partitions that `due` has left without a leader. Call this after `due`."""
-        changes = []
-        for where, (leader_epoch, _, successor) in [*self._proposed.items()]:
+        changes: list[LeaderChange] = []
+        for where, proposed in [*self._proposed.items()]:
             partition = self._partition(where)
             if partition is not None and not partition.leader and len(changes) < PARTITIONS_AT_ONCE:
                 del self._proposed[where]
-                if self._stall(successor, where) == LeaderStall(leader_epoch, was_in_sync=True):
-                    changes.append(LeaderChange(*where, partition.epoch, successor))
+                if self._is_run(proposed.successor, proposed.successor_epoch):
+                    changes.append(LeaderChange(*where, partition.epoch, proposed.successor))
         return [ChangeLeadersOperation(tuple(changes))] if changes else []
 
     def _operation(
@@ -135,14 +140,10 @@ class StalledLeaderTracker:
         stream = self._state.stream_by_id(where[0])
         return None if stream is None or where[1] >= len(stream.partitions) else stream.partitions[where[1]]
 
-    def _is_due(self, where: PartitionKey, partition: PartitionRecord, now: float) -> bool:
+    def _is_due(self, where: PartitionKey, partition: PartitionRecord) -> bool:
         """Whether a partition's leader is alive, and no replacement was proposed recently."""
-        epoch, when, _ = self._proposed.get(where, (0, now, ""))
-        waits = epoch == partition.leader_epoch and now - when < self._session
+        waits = where in self._proposed and self._proposed[where].leader_epoch == partition.leader_epoch
         return self._state.registry.alive(partition.leader) and not waits
-
-    def _stall(self, broker: str, where: PartitionKey) -> LeaderStall | None:
-        return self._reports[broker].stalled.get(where) if broker in self._reports else None
 
     def _candidates(self, where: PartitionKey, partition: PartitionRecord) -> list[str]:
         """Return the reporting replicas that can take over, or [] if too few report the leader."""
@@ -154,7 +155,9 @@ class StalledLeaderTracker:
         witnesses = {
             broker: stall
             for broker in followers
-            if (stall := self._stall(broker, where)) and stall.leader_epoch == partition.leader_epoch
+            if broker in self._reports
+            and (stall := self._reports[broker].stalled.get(where))
+            and stall.leader_epoch == partition.leader_epoch
         }
         if len(partition.isr) > 1:
             in_sync = [broker for broker in followers if broker in partition.isr]
