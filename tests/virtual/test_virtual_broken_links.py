@@ -4,6 +4,7 @@ import pytest
 import trio
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
+    STREAM,
     controller_of,
     leaderships,
     move,
@@ -12,6 +13,7 @@ from virtual_cluster.steps import (
     publish_until_acked,
     read_all,
     wait_healthy,
+    wait_line,
     within,
 )
 from virtual_cluster.world import world
@@ -30,6 +32,14 @@ async def start(cluster, leader):
     return leader, followers
 
 
+async def expect_recovery(cluster, *names):
+    async with cluster.client(*names) as client:
+        with within(25, "a message is acked"):
+            await publish_until_acked(client, 11)
+    stored = await read_all(cluster, *names)
+    assert (stored[:10], set(stored[10:])) == (numbers(1, 10), {11})
+
+
 @pytest.mark.parametrize(("leader", "interval"), [("controller", "0"), ("other", "0"), ("other", "20")])
 @scenario
 async def test_followers_replace_a_leader_that_reaches_neither(cluster, leader, interval):
@@ -37,10 +47,7 @@ async def test_followers_replace_a_leader_that_reaches_neither(cluster, leader, 
     cluster.network.cut(leader, followers[0])
     await trio.sleep(int(interval))
     cluster.network.cut(leader, followers[1])
-    async with cluster.client(*cluster.others(leader)) as client:
-        with within(25, "a message is acked"):
-            await publish_until_acked(client, 11)
-    assert await read_all(cluster, *followers) == numbers(1, 11)
+    await expect_recovery(cluster, *followers)
     cluster.network.heal()
     await wait_healthy(cluster)
 
@@ -51,7 +58,7 @@ async def test_leadership_does_not_circle_among_replicas_that_reach_no_other(clu
     began = world.now()
     cluster.network.cut(leader, *followers)
     cluster.network.cut(*followers)
-    await trio.sleep(45)
+    await trio.sleep(60)
     assert len(leaderships(since=began)) <= 2
 
 
@@ -66,3 +73,15 @@ async def test_restarted_follower_does_not_replace_a_leader_that_it_has_not_reac
         cluster.start(follower)
     await trio.sleep(25)
     assert leaderships(since=began) == []
+
+
+@scenario
+async def test_followers_replace_a_leader_that_they_have_never_followed(cluster):
+    leader, (first, last) = await start(cluster, "other")
+    cluster.cut_off(first)
+    await trio.sleep(5)
+    cluster.cut_off(leader)
+    await wait_line(f"{STREAM}/0 leads at")
+    cluster.network.heal()
+    cluster.network.cut(last, leader, first)
+    await expect_recovery(cluster, leader, first)

@@ -20,7 +20,6 @@ class Followed:
         self._began = self.asked
         self._answered_at = self.asked
         self.link = object()
-        self.was_in_sync = False
 
     def begin(self) -> None:
         self.asked = trio.current_time()
@@ -37,7 +36,7 @@ class Followed:
 def watched(nursery: trio.Nursery, **times: float) -> tuple[Followed, StalledLeaderDetector]:
     followed = Followed()
     leaders = StalledLeaderDetector(
-        lambda: [followed], lambda _: False, **{"fetch_timeout": 0, "leader_timeout": 0, **times}
+        lambda: [followed], set, **{"fetch_timeout": 0, "leader_timeout": 0, **times}
     )
     nursery.start_soon(leaders.run)
     return followed, leaders
@@ -57,7 +56,7 @@ async def test_unresponsive_leader_is_reported_until_it_answers(autojump_clock, 
     await trio.sleep(7)
     assert leaders.stalled == {}
     await trio.sleep(2)
-    assert leaders.stalled == {(STREAM, 0): (followed.machine.epoch, False)}
+    assert leaders.stalled == {(STREAM, 0): (followed.machine.epoch, True)}
     followed.answered()
     await trio.sleep(3)
     assert leaders.stalled == {}

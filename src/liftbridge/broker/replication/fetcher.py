@@ -65,7 +65,6 @@ class ReplicaFetcher:
         "link",
         "machine",
         "partition",
-        "was_in_sync",
     )
 
     def __init__(
@@ -85,7 +84,6 @@ class ReplicaFetcher:
         self.link: LinkToLeader | None = None
         self.asked = trio.current_time()  # when the last session was started
         self._answered_at = self.asked  # when `stalled_for` last found the leader responsive
-        self.was_in_sync = False  # maintained by `StalledLeaderDetector`
         self._stopped = False
         self._idle: trio.Event | None = None  # set when the running truncation ends; otherwise None
         self._rejected = False  # whether a rejection of the leader's data has been logged

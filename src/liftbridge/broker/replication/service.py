@@ -54,7 +54,7 @@ class ReplicationService(BaseServerService):
         self.repairer = DamagedLogRepairer(cluster.requests)
         self.stalled_leaders = StalledLeaderDetector(
             self.replicator.fetchers,
-            self._is_in_sync,
+            self._eligible,
             fetch_timeout=config.replica_fetch_timeout / 1e9,
             leader_timeout=config.replica_max_leader_timeout / 1e9,
         )
@@ -65,11 +65,16 @@ class ReplicationService(BaseServerService):
         self.tasks.start_soon(self.held_messages.run)
         self.tasks.start_soon(self.stalled_leaders.run)
 
-    def _is_in_sync(self, key: PartitionKey) -> bool:
+    def _eligible(self) -> set[PartitionKey] | None:
         cluster, controller = self._metadata.cluster, self._metadata.controller
-        stream = controller.state.stream_by_id(key[0])
-        is_active = cluster.runs and cluster.sessions.active
-        return is_active and stream is not None and controller.broker in stream.partitions[key[1]].isr
+        if not (cluster.runs and cluster.sessions.active):
+            return None
+        return {
+            (stream.stream_id, partition.id)
+            for stream in controller.state.streams.values()
+            for partition in stream.partitions
+            if controller.broker in partition.elr
+        }
 
     def use(
         self, find: Callable[[PartitionKey], RepairableReplica | None], spend: Spend

@@ -30,7 +30,7 @@ class StalledLeaderDetector:
 
     Arguments:
         fetchers: returns the fetchers of all followed partitions.
-        is_in_sync: returns whether this process is active and in the ISR of a partition.
+        eligible: returns the partitions that have this broker in their ELR, or None while it is not active.
         fetch_timeout, leader_timeout: the timeouts in seconds, 0 for none.
 
     Attributes:
@@ -40,14 +40,16 @@ class StalledLeaderDetector:
     def __init__(
         self,
         fetchers: Callable[[], Iterable[ReplicaFetcher]],
-        is_in_sync: Callable[[PartitionKey], bool],
+        eligible: Callable[[], set[PartitionKey] | None],
         *,
         fetch_timeout: float,
         leader_timeout: float,
     ) -> None:
         self.stalled: Mapping[PartitionKey, LeaderStall] = {}
         self._fetchers = fetchers
-        self._is_in_sync = is_in_sync
+        self._eligible = eligible
+        # The replicas that have been eligible since the start, so that no leader has checked their logs.
+        self._unchecked: set[PartitionKey] | None = None
         self._fetch_timeout = fetch_timeout or math.inf
         self._leader_timeout = leader_timeout or math.inf
 
@@ -55,12 +57,14 @@ class StalledLeaderDetector:
         """Check leaders until cancelled."""
         while True:
             await trio.sleep(min(self._fetch_timeout, self._leader_timeout) / CHECKS_PER_TIMEOUT)
+            if self._unchecked != set() and (eligible := self._eligible()) is not None:
+                self._unchecked = eligible if self._unchecked is None else eligible & self._unchecked
             stalled = {}
             async for fetcher in in_slices(self._fetchers()):
                 now = trio.current_time()
-                fetcher.was_in_sync = fetcher.was_in_sync or self._is_in_sync(fetcher.key)
                 if fetcher.stalled_for(now) >= self._leader_timeout:
-                    stalled[fetcher.key] = LeaderStall(fetcher.machine.epoch, fetcher.was_in_sync)
+                    was_in_sync = self._unchecked is not None and fetcher.key not in self._unchecked
+                    stalled[fetcher.key] = LeaderStall(fetcher.machine.epoch, was_in_sync)
                 if not fetcher.machine.answered and now - fetcher.asked >= self._fetch_timeout:
                     fetcher.begin()
             self.stalled = stalled

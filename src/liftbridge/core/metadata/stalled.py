@@ -14,6 +14,7 @@ Invariants:
 - A report counts only while the broker repeats it in every heartbeat.
 - Brokers that are not active do not count. Those that are not in sync count only if the leader cannot commit.
 - An eligible replica is elected only if its process has been in sync, because a restart may lose messages.
+- A replaced leader does not return this way until a follower is in sync, so the leadership cannot circle.
 - The proposed operation names the leader epoch too, so it changes nothing if another replica leads by then.
 """
 
@@ -35,7 +36,7 @@ PARTITIONS_AT_ONCE = 256
 class LeaderStall(NamedTuple):
     """A follower's report about one partition.
 
-    `was_in_sync` is true if its process has been in the ISR in this leader epoch.
+    `was_in_sync` tells for an eligible replica whether it has been in the ISR since its server started.
     """
 
     leader_epoch: int
@@ -45,6 +46,7 @@ class LeaderStall(NamedTuple):
 class _Replacement(NamedTuple):
     """A proposal to replace the leader of one partition."""
 
+    leader: str
     leader_epoch: int
     time: float
     successor: str
@@ -73,6 +75,7 @@ class StalledLeaderTracker:
         self._session = session
         self._reports: dict[str, _StallReport] = {}
         self._proposed: dict[PartitionKey, _Replacement] = {}
+        self._replaced: dict[PartitionKey, set[str]] = {}  # the earlier leaders, while no follower is in sync
 
     def reported(
         self, broker: str, broker_epoch: int, stalled: Mapping[PartitionKey, LeaderStall], now: float
@@ -88,6 +91,11 @@ class StalledLeaderTracker:
         """Return the operations that the caller must propose, one per stalled broker, and remember them."""
         self._proposed = {
             where: each for where, each in self._proposed.items() if now - each.time < self._session
+        }
+        self._replaced = {
+            where: leaders
+            for where, leaders in self._replaced.items()
+            if (record := self._partition(where)) is not None and len(record.isr) < 2
         }
         if not self._reports:
             return []
@@ -105,7 +113,11 @@ class StalledLeaderTracker:
             if successor:
                 led[successor] += 1
                 self._proposed[where] = _Replacement(
-                    partition.leader_epoch, now, successor, self._state.brokers[successor].epoch
+                    partition.leader,
+                    partition.leader_epoch,
+                    now,
+                    successor,
+                    self._state.brokers[successor].epoch,
                 )
                 found.setdefault(partition.leader, []).append((where, partition.leader_epoch, successor))
         return [self._operation(leader, moves[:PARTITIONS_AT_ONCE]) for leader, moves in found.items()]
@@ -117,6 +129,7 @@ class StalledLeaderTracker:
             partition = self._partition(where)
             if partition is not None and not partition.leader and len(changes) < PARTITIONS_AT_ONCE:
                 del self._proposed[where]
+                self._replaced.setdefault(where, set()).add(proposed.leader)
                 if self._is_run(proposed.successor, proposed.successor_epoch):
                     changes.append(LeaderChange(*where, partition.epoch, proposed.successor))
         return [ChangeLeadersOperation(tuple(changes))] if changes else []
@@ -168,4 +181,5 @@ class StalledLeaderTracker:
         if len(witnesses) < partition.required_isr(stream.guarantees):
             return []
         # There are eligible replicas only while the leader cannot commit.
-        return [broker for broker in partition.elr if broker in witnesses and witnesses[broker].was_in_sync]
+        eligible = [broker for broker in partition.elr if broker not in self._replaced.get(where, ())]
+        return [broker for broker in eligible if broker in witnesses and witnesses[broker].was_in_sync]
