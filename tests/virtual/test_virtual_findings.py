@@ -38,7 +38,7 @@ from virtual_cluster.steps import (
 
 from liftbridge.broker.datadir.format_version import FORMAT_FILE, read_format_version
 from liftbridge.broker.datadir.revision import REVISION_FILE
-from liftbridge.client import StatusCode
+from liftbridge.client import StatusCode, UnavailableError
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import api_pb2
 
@@ -291,3 +291,22 @@ async def test_leader_that_abandons_its_link_to_nats_during_a_transfer_stores_ea
     stored = await read_all(cluster)
     assert stored[-100:] == numbers(1400, 1499)
     assert len(stored) == len(set(stored))
+
+
+@pytest.mark.parametrize("min_isr", ["1", "2"])
+@scenario
+async def test_cursors_after_the_last_running_server_loses_its_disk(cluster, min_isr):
+    await cluster.form({"clustering.min.insync.replicas": int(min_isr)})
+    await prepare(cluster)
+    async with cluster.client() as client:
+        await client.set_cursor("c", STREAM, 0, 7)
+    await stop(cluster, "s1", "s2")
+    cluster.kill("s3")
+    shutil.rmtree(cluster.directories["s3"])
+    await start(cluster, *cluster.names)
+    async with cluster.client() as client:
+        if min_isr == "1":
+            with pytest.raises(UnavailableError, match="cluster elect STREAM --unclean"):
+                await client.fetch_cursor("c", STREAM, 0)
+            await client.cluster.elect("__cursors", unclean=True)
+        assert await client.fetch_cursor("c", STREAM, 0) == 7

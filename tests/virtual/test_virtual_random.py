@@ -26,6 +26,7 @@ SETTINGS = {
     "cursors.stream.partitions": (1, 1, 2),
     "clustering.secret": ("", "a secret of the whole cluster"),
     "activity.stream.enabled": (False, False, True),
+    "clustering.min.insync.replicas": (1, 2),
 }
 # Most failures of a cluster involve a restart, so faults of processes are drawn more often.
 FAMILIES = (
@@ -41,10 +42,12 @@ MOMENTS = ("calm", "election", "transfer", "drain", "reassignment", "snapshot", 
 
 
 class Episode:
-    """The faults that are in effect together. `synced` is whether acks wait for the disk."""
+    """The faults that are in effect together."""
 
-    def __init__(self, cluster, workload, *, synced):
-        self._cluster, self._workload, self._synced = cluster, workload, synced
+    def __init__(self, cluster, workload, settings):
+        self._cluster, self._workload = cluster, workload
+        self._synced = settings["streams.sync.policy"] == "always"
+        self._cursors_need_two = settings["clustering.min.insync.replicas"] == 2
         self._families = (*FAMILIES, MIRROR_FAMILY) if workload.has_mirror else FAMILIES
         self._faulty = {}  # the fault of each server
         self._has_lost_data = False
@@ -53,11 +56,17 @@ class Episode:
         return FAULTS[name].loses_data or (name == "power-loss" and not self._synced)
 
     def strike(self, *servers):
-        """Cause the same fault on these servers. At most one server of an episode loses data."""
+        """Cause the same fault on these servers. At most one server of an episode loses data.
+
+        It is never the last in-sync replica of the cursors, whose loss needs an unclean election.
+        """
+        has_another_copy = self._cursors_need_two or len(self._faulty) < 2
         while True:
             (family,) = world.choices.choices(*zip(*self._families, strict=True))
             name = world.choices.choice(list(family))
-            if not self._loses_data(name) or (len(servers) == 1 and not self._has_lost_data):
+            if not self._loses_data(name) or (
+                len(servers) == 1 and has_another_copy and not self._has_lost_data
+            ):
                 break
         self._has_lost_data |= self._loses_data(name)
         world.log(f"fault {name} of {', '.join(servers)}")
@@ -121,5 +130,5 @@ async def test_random_faults(cluster):
             victim = world.choices.choice([*roles, world.choices.choice(cluster.names)])
             moment = "upgrade" if upgrading and not number else world.choices.choice(MOMENTS)
             victim = await getattr(Moments(cluster, client), moment)() or victim
-            await Episode(cluster, workload, synced=settings["streams.sync.policy"] == "always").run(victim)
+            await Episode(cluster, workload, settings).run(victim)
         await workload.finish()

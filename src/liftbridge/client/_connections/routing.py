@@ -350,7 +350,8 @@ class RpcRouter:
             raise NoLeaderError.of(
                 Reason.NO_LEADER,
                 f"partition {info.id} of stream {stream!r} has no leader: start the servers that have its "
-                f"replicas ({', '.join(info.replicas)})",
+                f"replicas ({', '.join(info.replicas)}). If it stays so although all are running, "
+                "`liftbridge cluster elect STREAM --unclean` elects one that may lack messages",
             )
         return await self.server(server, lasting=lasting)
 
