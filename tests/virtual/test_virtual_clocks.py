@@ -52,3 +52,19 @@ async def test_young_messages_in_an_old_segment_stay_although_a_clock_is_wrong(c
     assert (await read_replica("s2"))[-10:] == numbers(11, 20)
     await trio.sleep(8)
     assert await read_replica("s2") == []
+
+
+@pytest.mark.parametrize("setting", REMOVING)
+@scenario
+async def test_messages_stay_although_clocks_are_set_back_for_a_moment(cluster, setting):
+    await cluster.form({"streams.compact.min.lag": f"{AGE_LIMIT}s"})
+    quick = {"segment_max_bytes": 1, "cleaner_interval": timedelta(seconds=1)}
+    await prepare(cluster, "s1", **quick, **REMOVING[setting])
+    async with cluster.client() as client:
+        for seconds, number in ((-60, 11), (0, 12)):
+            for machine in cluster.machines.values():
+                machine.set_clock(seconds)
+            await publish(client, [number])
+    await trio.sleep(3)
+    for name in cluster.names:
+        assert await read_replica(name) == numbers(1, 12), name

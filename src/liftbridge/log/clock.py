@@ -17,7 +17,7 @@ while, but never a message.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from liftbridge._log import CLOCK_TOLERANCE_NS, MAX_CLOCK_ERRORS, ClockSkewPeriodTable
@@ -48,8 +48,11 @@ class ClockSkewHistory:
     since: int = 0
     errors: tuple[ClockSkewPeriod, ...] = ()
 
-    def after_jump(self, last: int, by: int, *, certain: bool = True) -> ClockSkewHistory:
-        """Return the history after the clock jumped `by` ns from `last`, its last reading before the jump."""
+    def after_jump(self, last: int, by: int, *, certain: bool = True, unnoticed: int = 0) -> ClockSkewHistory:
+        """Return the history after the clock jumped `by` ns from `last`, its last reading before the jump.
+
+        The jump may also have happened up to `unnoticed` ns earlier.
+        """
         moved = [
             ClockSkewPeriod(each.first, each.last, each.behind + by, each.certain and certain)
             for each in self.errors
@@ -58,7 +61,7 @@ class ClockSkewHistory:
         errors = [each for each in errors if abs(each.behind) > CLOCK_TOLERANCE_NS]
         while len(errors) > MAX_CLOCK_ERRORS:
             errors[:2] = [_merge_errors(*errors[:2])]
-        return ClockSkewHistory(last + by, tuple(errors))
+        return ClockSkewHistory(last + by - unnoticed, tuple(errors))
 
     def smallest_since(self, time_ns: int) -> int:
         """Return a lower bound on the timestamps of records that were stored at or after `time_ns`.
@@ -83,9 +86,13 @@ def _merge_errors(one: ClockSkewPeriod, other: ClockSkewPeriod) -> ClockSkewPeri
 
 
 class TimestampCorrector:
-    """The clock history that corrects timestamps. `certain_errors` is the part that corrects expiry times."""
+    """The clock history that corrects timestamps. `certain_errors` is the part that corrects expiry times.
+
+    `check` makes the owner of the history look for a jump now. Any thread may call it.
+    """
 
     def __init__(self) -> None:
+        self.check: Callable[[], object] = lambda: None
         self.history = ClockSkewHistory()
         self._errors = self.certain_errors = ClockSkewPeriodTable()
 

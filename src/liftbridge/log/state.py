@@ -125,6 +125,8 @@ class LogState(LogAppendState):
         self.replacements = 0
 
     def header(self, base_offset: int, created: int, end_offset: int = -1) -> SegmentHeader:
+        # If the clock is wrong only between two of its periodic checks, earlier segments would seem old.
+        self.shared.clock.check()
         return SegmentHeader(self.stream_id, self.partition, base_offset, created, end_offset)
 
     def try_write_index(self, segment: LogSegment) -> None:

@@ -159,3 +159,14 @@ def test_downtime_counts_from_the_last_write_without_a_clock_file(machine, clock
         age = machine.time - machine.corrector.corrected(written)
         assert age == (UNRECORDED_NS if rebooted else 10 * DAY)
     assert not [each for each in machine.corrector.history.errors if each.certain]
+
+
+def test_time_that_was_read_before_the_jump_was_noticed_is_corrected(machine):
+    watch = machine.watch()
+    machine.go_on(0.5, jump=-DAY)
+    stored = machine.time
+    machine.go_on(0.1)
+    machine.corrector.check()
+    machine.go_on(0.1, jump=DAY)
+    watch.now()
+    assert machine.corrector.corrected(stored) == stored + DAY

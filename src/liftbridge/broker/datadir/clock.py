@@ -10,6 +10,7 @@ from a clock change. All that is known then is when a server last ran, which is 
 If the file is damaged, or missing as in a directory of version 0.1.0, the last write to a segment is used.
 
 Invariant: every time-based decision reads the time through `now`, which first checks the clock for a jump.
+The creation of a segment checks it too.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -84,7 +86,8 @@ class ClockJumpDetector:
         self._steady = steady
         self._boot = boot_id() if boot is None else boot
         self._history = ClockSkewHistory()
-        self._ahead = 0
+        self._ahead = self._checked_at = 0
+        self._lock = threading.Lock()
         self._noted: _StoredClockState | None = None
         self.jumps = 0
         self.last_jump_ns = 0
@@ -99,6 +102,7 @@ class ClockJumpDetector:
     def begin(self) -> None:
         """Load the file `clock`, and detect jumps since it was written. This blocks."""
         now, self._ahead = self._read_clocks()
+        self._checked_at = now - self._ahead
         noted = _read(self._path)
         if noted is not None:
             self._history = noted.history
@@ -109,13 +113,16 @@ class ClockJumpDetector:
         elif power_may_be_lost(self._path.parent) and (written := _last_segment_write(self._path.parent)):
             self._notice_pause(written, now)
         self._corrector.learn(self._history)
+        self._corrector.check = self.now
         self.note()
 
     def now(self) -> int:
-        """Return the time in ns since the epoch, after checking the clock for a jump."""
-        before = self._ahead
-        now, self._ahead = self._read_clocks()
-        self._notice(before)
+        """Return the time in ns since the epoch, after checking the clock for a jump. Thread-safe."""
+        with self._lock:
+            before = self._ahead
+            now, self._ahead = self._read_clocks()
+            previous, self._checked_at = self._checked_at, now - self._ahead
+            self._notice(before, unnoticed=self._checked_at - previous)
         return now
 
     async def run(self) -> None:
@@ -165,12 +172,12 @@ class ClockJumpDetector:
             if after - before < CLOCK_TOLERANCE_NS // 10:  # otherwise this thread was suspended in between
                 return now, now - after
 
-    def _notice(self, before: int) -> None:
+    def _notice(self, before: int, unnoticed: int = 0) -> None:
         """Record a jump if the wall clock's offset from the boot clock has changed from `before`."""
         by = self._ahead - before
         if abs(by) <= CLOCK_TOLERANCE_NS:
             return
-        self._learn(self._steady() + before, by)
+        self._learn(self._steady() + before, by, unnoticed)
         logger.warning(
             "the clock of this machine was set %s by %s. Messages keep their timestamps; retention and time "
             "to live use the time that has really passed since they were stored. Synchronize the clock",
@@ -201,10 +208,10 @@ class ClockJumpDetector:
                 _duration(downtime),
             )
 
-    def _learn(self, last: int, by: int) -> None:
+    def _learn(self, last: int, by: int, unnoticed: int = 0) -> None:
         self.jumps += 1
         self.last_jump_ns = by
-        self._history = self._history.after_jump(last, by)
+        self._history = self._history.after_jump(last, by, unnoticed=unnoticed)
         self._corrector.learn(self._history)
 
 
