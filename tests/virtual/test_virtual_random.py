@@ -81,6 +81,9 @@ class Episode:
             if healthy := self._cluster.others(*self._faulty):
                 self.strike(*world.choices.choice((healthy, [world.choices.choice(healthy)])))
         await let_time_pass()
+        if not self._cluster.others(*self._faulty):
+            # A seed with an empty disk that finds no other server is meant to create a cluster.
+            self._cluster.configure({"clustering.raft.bootstrap.seed": False})
         for server in world.choices.sample(list(self._faulty), len(self._faulty)):
             fault = self._faulty.pop(server)
             if world.choices.random() < 0.5:

@@ -85,6 +85,10 @@ class Cluster:
             self.start(name)
         await self.wait_serving(*self.names)
 
+    def configure(self, settings: dict[str, object]) -> None:
+        """Change settings for all later starts."""
+        self._settings |= settings
+
     def machine(self, name: str) -> Machine:
         """Return the machine of a server, which is new if the server has not started before."""
         if name not in self.machines:
