@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 import trio
 from chaos.progress import CUT_OFF_SECONDS, DISK_SECONDS
-from virtual_cluster import calls
+from virtual_cluster import calls, raw_rpc
 from virtual_cluster.disk import JOURNAL, LOGS
 from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.nats_client import nats_subscriber
@@ -310,3 +310,16 @@ async def test_cursors_after_the_last_running_server_loses_its_disk(cluster, min
                 await client.fetch_cursor("c", STREAM, 0)
             await client.cluster.elect("__cursors", unclean=True)
         assert await client.fetch_cursor("c", STREAM, 0) == 7
+
+
+@scenario
+async def test_server_that_waits_for_nats_at_its_start_refuses_calls(cluster):
+    await cluster.form()
+    await stop(cluster, "s1")
+    cluster.lose_nats("s1", "silent")
+    cluster.start("s1")
+    await trio.sleep(1)
+    with within(1, "s1 responds"):
+        assert await cluster.health("s1") == "NOT_SERVING"
+        with pytest.raises(CallEndedError, match="is starting"):
+            await raw_rpc.call("s1", "FetchMetadata")

@@ -4,7 +4,8 @@ There are three connections to NATS, so that a slow one delays no other: `stream
 partitions, `acks` sends acks, and `publishes` sends what clients publish by gRPC.
 
 The port opens before this server has joined a cluster, because other servers must reach it for the join.
-Clients get a temporary error until the API service has registered its gRPC methods.
+Clients get a temporary error until the API service has registered its gRPC methods, also while the server
+waits for NATS, so that they try another one.
 
 Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_server_exposed_nats.py.
 """
@@ -113,7 +114,7 @@ class ConnectionService(BaseServerService):
         )
 
     async def start(self) -> None:
-        """Connect to NATS, and accept connections on the port. Raises ServerStartError."""
+        """Accept connections on the port, and connect to NATS. Raises ServerStartError."""
         if self._config.busy_polling:
             allow_spinning()
         self.tasks.start_soon(self._access.certificates.run)
@@ -122,11 +123,11 @@ class ConnectionService(BaseServerService):
         self.tasks.start_soon(self.publishes.watch_max_payload)
         listeners, host = await listen(self._config)
         self.bound = listeners[0].socket.getsockname()[:2]
+        await self.tasks.start(self.rpc.serve, listeners)
         for connection in self._to_nats:
             await connection.wait_connected()
         self._warn_without_login()
         self.addresses = await self._find_addresses(host)
-        await self.tasks.start(self.rpc.serve, listeners)
 
     async def _find_addresses(self, host: str) -> AdvertisedAddresses:
         """Find out how others reach this server, which listens on `host`."""
