@@ -25,6 +25,7 @@ from virtual_cluster.servers import (
 from virtual_cluster.steps import (
     FREQUENT_SNAPSHOTS,
     STREAM,
+    leaderships,
     move,
     numbers,
     prepare,
@@ -33,8 +34,10 @@ from virtual_cluster.steps import (
     read_replica,
     take_snapshot,
     wait_healthy,
+    wait_line,
     within,
 )
+from virtual_cluster.world import world
 
 from liftbridge.broker.datadir.format_version import FORMAT_FILE, read_format_version
 from liftbridge.broker.datadir.revision import REVISION_FILE
@@ -323,3 +326,24 @@ async def test_server_that_waits_for_nats_at_its_start_refuses_calls(cluster):
         assert await cluster.health("s1") == "NOT_SERVING"
         with pytest.raises(CallEndedError, match="is starting"):
             await raw_rpc.call("s1", "FetchMetadata")
+
+
+@scenario
+async def test_eligible_replica_that_replaces_its_log_lets_no_stale_replica_lead(cluster):
+    await cluster.form()
+    await prepare(cluster, "s2")
+    await stop(cluster, "s1")
+    async with cluster.client("s2") as client:
+        await publish(client, numbers(11, 20))
+    await stop(cluster, "s3")  # it stays eligible, because s2 cannot commit alone
+    for segment in cluster.directories["s3"].glob(f"streams/*/0/{0:020}.log"):
+        shutil.copy(segment, segment.with_name(f"{10**9:020}.log"))
+    cluster.start("s3")
+    await wait_line(f"{STREAM}/0: its log is deleted")
+    cluster.kill("s2")
+    await start(cluster, "s1")
+    await trio.sleep(12)
+    assert leaderships(since=world.now() - 12) == []
+    await start(cluster, "s2")
+    await wait_healthy(cluster)
+    assert await read_all(cluster) == numbers(1, 20)

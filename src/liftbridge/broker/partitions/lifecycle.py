@@ -249,7 +249,7 @@ class ReplicaLifecycle:
         end, committed = data.log.next_offset, data.high_watermark
         if committed >= end:
             partition.withdraw(lost=True)
-            if partition.is_named_leader and partition.successors:
+            if partition.is_candidate and partition.successors:
                 reason = (
                     f"its log ends at offset {end} after a disk failure, but messages up to "
                     f"offset {committed} were committed; another replica has to lead"

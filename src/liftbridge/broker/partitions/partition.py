@@ -333,6 +333,11 @@ class PartitionReplica:
         """The brokers that could lead instead of this one, according to the metadata."""
         return {*self.model.isr, *self.model.elr} - {self._broker}
 
+    @property
+    def is_candidate(self) -> bool:
+        """Whether an automatic election may rely on this replica's log."""
+        return self.model.is_candidate(self._broker)
+
     def has_contact_since(self, since: float) -> bool:
         """Return whether this replica has had contact with all that could lead, at or after the time
         `since`. It then needs no controller to know the leader."""
@@ -395,13 +400,13 @@ class PartitionReplica:
         )
 
     def withdraw(self, *, lost: bool) -> None:
-        """Ask the controller to remove this replica from the ISR. `lost` means that it may have
-        lost messages.
+        """Ask the controller to remove this replica from the ISR. `lost` means that it may have lost
+        messages, so that it must not stay eligible either.
 
         This does nothing if no other replica could lead, because the controller would only elect
         this one again.
         """
-        if self.successors and self._broker in self.model.isr:
+        if self.successors and (self.is_candidate if lost else self._broker in self.model.isr):
             self._services.replicator.withdraw(self.data, lost=lost)
 
     def _problem_changed(self) -> None:

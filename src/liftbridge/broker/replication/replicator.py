@@ -367,8 +367,8 @@ class PartitionReplicator:
     # -- for partitions
 
     def is_replaceable(self, model: PartitionRecord) -> bool:
-        """Whether a local log may be discarded: it is not in sync, and another server has a complete one."""
-        others = model.leader not in ("", self.broker) and self.broker not in model.isr
+        """Whether a local log may be discarded: no election relies on it, and another one is complete."""
+        others = model.leader not in ("", self.broker) and not model.is_candidate(self.broker)
         return others and held_elsewhere(model, self._controller.state.brokers, self.broker)
 
     def withdraw(self, partition: ReplicatedLog, *, lost: bool) -> None:

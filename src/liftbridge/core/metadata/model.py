@@ -148,6 +148,10 @@ class PartitionRecord(NamedTuple):
         """The replicas that the partition will have once any reassignment in progress has completed."""
         return tuple(broker for broker in self.replicas if broker not in self.removing)
 
+    def is_candidate(self, broker: str) -> bool:
+        """Whether an automatic election may rely on the log of this broker."""
+        return broker in self.isr or broker in self.elr or broker in self.last_known
+
     def required_isr(self, guarantees: DurabilitySettings) -> int:
         """Return the ISR size needed to commit: the stream's minimum ISR, capped by the replica count.
 
