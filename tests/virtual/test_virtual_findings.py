@@ -347,3 +347,13 @@ async def test_eligible_replica_that_replaces_its_log_lets_no_stale_replica_lead
     await start(cluster, "s2")
     await wait_healthy(cluster)
     assert await read_all(cluster) == numbers(1, 20)
+
+
+@scenario
+async def test_client_creates_a_stream_although_its_server_is_cut_off(cluster):
+    await cluster.form()
+    await wait_healthy(cluster)
+    async with cluster.client("s1") as client:
+        cluster.cut_off("s1")
+        await trio.sleep(2)
+        await client.create_stream("new", timeout=20)

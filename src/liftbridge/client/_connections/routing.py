@@ -370,7 +370,7 @@ class RpcRouter:
         the RpcError of the last attempt.
         """
         retries, left = RetryBudget(timeout, self._options.retry_pause, self.tasks.now()), timeout
-        cut_off = False
+        cut_off, tried_another = False, len(self._brokers) < 2
         last: RpcError | None = None
         while True:
             try:
@@ -395,7 +395,11 @@ class RpcRouter:
                 has_moved = (
                     error.code is StatusCode.FAILED_PRECONDITION and error.reason != Reason.PARTITION_PAUSED
                 )
-                if error.code is not StatusCode.UNAVAILABLE and not (has_moved and stream is not None):
+                if error.reason == Reason.NO_CONTROLLER and stream is None and not tried_another:
+                    # The server may be stuck or cut off, and may have passed the request on before.
+                    self.prefer_another()
+                    cut_off = tried_another = True
+                elif error.code is not StatusCode.UNAVAILABLE and not (has_moved and stream is not None):
                     raise
                 cut_off = cut_off or error.may_have_run
                 last = error
