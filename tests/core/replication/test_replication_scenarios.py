@@ -17,7 +17,7 @@ from liftbridge.core.metadata.broker_operations import ShutdownKind
 from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker
 from liftbridge.core.metadata.replica_operations import ElectionMode
 from liftbridge.core.metadata.replicas import PartitionChangeRefusal
-from liftbridge.core.metadata.stalled import StalledLeaderTracker
+from liftbridge.core.metadata.stalled import LeaderStall, StalledLeaderTracker
 from liftbridge.core.replication.follower import (
     BatchRejectReason,
     FollowerStateMachine,
@@ -391,7 +391,9 @@ def test_r12_reports_about_earlier_leader_do_not_depose_the_next():
     stalled = StalledLeaderTracker(world.state, session=3.0)
 
     def says(name: str, leader_epoch: int) -> None:
-        stalled.reported(name, world.nodes[name].epoch, {(STREAM, 0): leader_epoch}, world.now)
+        stalled.reported(
+            name, world.nodes[name].epoch, {(STREAM, 0): LeaderStall(leader_epoch, True)}, world.now
+        )
 
     first = world.partition.leader_epoch
     says("b", first)
