@@ -8,12 +8,14 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
     KEY,
     STREAM,
+    controller_of,
     elect,
     follow,
     numbers,
     prepare,
     publish,
     publish_until_acked,
+    read_replica,
     until,
     within,
 )
@@ -55,6 +57,23 @@ async def test_subscription_ends_with_unavailable(cluster, reader, leader, nats)
             await assert_unavailable(call.receive())
     with within(10, "a new subscription is refused"):
         await assert_unavailable(raw_rpc.call(server, "Subscribe", **request))
+
+
+@scenario
+async def test_follower_that_reaches_only_the_controller_ends_its_subscriptions(cluster):
+    await cluster.form()
+    leader = await prepare(cluster, "other")
+    async with cluster.client() as client:
+        (follower,) = cluster.others(leader, await controller_of(client))
+    request = {"stream": STREAM, "startPosition": api_pb2.NEW_ONLY, "readISRReplica": True}
+    async with raw_rpc.open_call(follower, "Subscribe", **request) as call:
+        await call.receive()
+        cluster.network.cut(leader, follower)
+        with within(10, "the subscription ends"):
+            await assert_unavailable(call.receive())
+    cluster.network.heal()
+    await trio.sleep(3)
+    assert await read_replica(follower) == numbers(1, 10)
 
 
 @scenario

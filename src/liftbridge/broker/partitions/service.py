@@ -84,7 +84,7 @@ class PartitionService(BaseServerService):
             connections.publishes, config.clustering.namespace, services.read_cycle
         )
         self.retentions = self.publisher.routes.retentions = RetentionMaxAgeCache(config, controller)
-        self._fitness, self._lease_seconds = services[FitnessService], cluster.timeouts.lease
+        self._fitness, self._cluster = services[FitnessService], cluster
         self.confirmer = LeaderConfirmer(controller, cluster.timeouts.session)
         self.streams = ReplicaManager(
             config,
@@ -145,19 +145,36 @@ class PartitionService(BaseServerService):
         await self._remember_boot()
 
     async def _mark_cut_off(self) -> None:
-        """While this server is cut off, send away the clients of all partitions that another one may lead."""
-        before = None
+        """Send away the clients of partitions about which this server learns nothing new.
+
+        While it is cut off, those are all that another server may lead. Otherwise they are those whose leader
+        has been out of reach for as long, because a follower learns from its leader what is committed.
+        """
+        timeouts, has_marked = self._cluster.timeouts, False
+        polls: dict[str, int] = {}  # for how long each active server has had no link to this one
         while True:
             await trio.sleep_until(next_check(POLL_INTERVAL))
+            polls = {name: polls.get(name, 0) + 1 for name in self._unlinked()}
+            away = {
+                name for name in polls if polls[name] * POLL_INTERVAL >= timeouts.cut_off + timeouts.lease
+            }
             problem = self._fitness.cut_off
-            if problem is None and before is None:
+            if problem is None and not away and not has_marked:
                 continue
-            before, since = problem, trio.current_time() - self._lease_seconds
+            has_marked, since = problem is not None or bool(away), trio.current_time() - timeouts.lease
             async for partition in in_slices(self.streams):
-                reason = "" if problem is None or partition.has_contact_since(since) else str(problem)
+                leader = partition.model.leader
+                reason = f"this server has no connection to {leader}" if leader in away else ""
+                if problem is not None and not partition.has_contact_since(since):
+                    reason = str(problem)
                 if reason != partition.cut_off:
                     partition.cut_off = reason
                     partition.waiters.wake()
+
+    def _unlinked(self) -> list[str]:
+        controller = self._cluster.controller
+        linked = {controller.broker, *self._cluster.peers.linked}
+        return [each.id for each in controller.state.brokers.values() if each.alive and each.id not in linked]
 
     def start_scrubbing(self) -> None:
         """Start verifying stored messages in the background."""
