@@ -79,7 +79,13 @@ REVERTED_FIXES = (
     ),
     Bug(
         "cut-off-server-keeps-subscriptions",
-        [Edit("broker/partitions/service.py", "if problem is None and before is None:", "if True:")],
+        [
+            Edit(
+                "broker/partitions/service.py",
+                "if problem is None and not away and not has_marked:",
+                "if True:",
+            )
+        ],
     ),
     Bug(
         "cut-off-server-serves-groups",
