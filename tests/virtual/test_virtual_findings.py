@@ -41,7 +41,7 @@ from virtual_cluster.world import world
 
 from liftbridge.broker.datadir.format_version import FORMAT_FILE, read_format_version
 from liftbridge.broker.datadir.revision import REVISION_FILE
-from liftbridge.client import StatusCode, UnavailableError
+from liftbridge.client import NotFoundError, StatusCode, UnavailableError
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import api_pb2
 
@@ -357,3 +357,14 @@ async def test_client_creates_a_stream_although_its_server_is_cut_off(cluster):
         cluster.cut_off("s1")
         await trio.sleep(2)
         await client.create_stream("new", timeout=20)
+
+
+@scenario
+async def test_second_server_reports_a_misspelled_stream(cluster):
+    await cluster.form()
+    await wait_healthy(cluster)
+    async with cluster.client("s1") as client:
+        cluster.cut_off("s1")
+        await trio.sleep(2)
+        with pytest.raises(NotFoundError):
+            await client.delete_stream("misspelled", timeout=20)

@@ -257,7 +257,8 @@ class MetadataController:
         """Commit an operation. On return it is durable and applied here, and all subscribers were called.
 
         Returns the result of `ClusterState.apply`. Raises MetadataError when a precondition fails. Its code
-        is INTERNAL when there is no controller or the operation could not be stored.
+        is INTERNAL when there is no controller or the operation could not be stored. The reason
+        NO_CONTROLLER means that the operation was not committed, and will not be.
         """
         outcome = await self.change(lambda _: operation)
         assert outcome is not None
@@ -281,9 +282,7 @@ class MetadataController:
         operation: Operation | None = None
         begun: Operation | None = None  # the operation, if an earlier attempt may have committed it
         since = 0  # the last index that was applied before the first attempt
-        while True:
-            if self._closed:
-                raise _no_leader()
+        while not self._closed:
             role, leads = self.consensus.role, self.is_leader
             try:
                 if decide is None:
@@ -310,7 +309,8 @@ class MetadataController:
                     index = await self._client.ask(PROPOSE, operation.encode())
                     await self.consensus.wait_applied(index)
                     return self._metadata.outcome_at(index)
-                break  # there was no answer in time
+                begun = operation  # there was no answer in time
+                break
             except NotRaftLeaderError as error:
                 if error.begun:
                     begun = operation
@@ -322,7 +322,10 @@ class MetadataController:
                 if refusal.code is Reason.RESOURCE_EXHAUSTED:
                     break  # this refusal does not show whether an earlier attempt succeeded
                 # The operation may be refused because an earlier attempt succeeded.
-                await self.refresh(deadline - trio.current_time())
+                try:
+                    await self.refresh(deadline - trio.current_time())
+                except MetadataError:
+                    break
                 outcome = self._metadata.outcome_of(begun, since)
                 if outcome is None:
                     raise
@@ -332,8 +335,8 @@ class MetadataController:
             with pause, suppress(NotRaftLeaderError):
                 await self.consensus.wait_role_change(role)
             if trio.current_time() >= deadline:
-                raise _no_leader()
-        raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+                break
+        raise _no_leader() if begun is None else MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
 
     def _needs_upgrade(self, operation: Operation) -> bool:
         """Whether an operation needs a feature level that all brokers support but that is not yet in

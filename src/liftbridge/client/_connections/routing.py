@@ -8,7 +8,8 @@ Connections report their failures here, so callers only have to retry. After any
 fetches its metadata from another server, because one that is cut off from its cluster names the old leaders.
 
 Invariants:
-- A call is retried only after UNAVAILABLE or, if it is for a leader, FAILED_PRECONDITION.
+- A call is retried only after UNAVAILABLE or, if it is for a leader, FAILED_PRECONDITION. Otherwise it is
+  retried once after NO_CONTROLLER, because that server may be stuck or cut off.
 - Every call has a deadline that covers all its attempts. If all fail, the last attempt's error is raised.
 """
 
@@ -350,7 +351,7 @@ class RpcRouter:
             raise NoLeaderError.of(
                 Reason.NO_LEADER,
                 f"partition {info.id} of stream {stream!r} has no leader: start the servers that have its "
-                f"replicas ({', '.join(info.replicas)}). If it stays so although all are running, "
+                f"replicas ({', '.join(info.replicas)}). If they are all running and none is elected, "
                 "`liftbridge cluster elect STREAM --unclean` elects one that may lack messages",
             )
         return await self.server(server, lasting=lasting)
@@ -370,7 +371,7 @@ class RpcRouter:
         the RpcError of the last attempt.
         """
         retries, left = RetryBudget(timeout, self._options.retry_pause, self.tasks.now()), timeout
-        cut_off, tried_another = False, len(self._brokers) < 2
+        cut_off, may_try_another = False, stream is None and len(self._brokers) > 1
         last: RpcError | None = None
         while True:
             try:
@@ -395,13 +396,13 @@ class RpcRouter:
                 has_moved = (
                     error.code is StatusCode.FAILED_PRECONDITION and error.reason != Reason.PARTITION_PAUSED
                 )
-                if error.reason == Reason.NO_CONTROLLER and stream is None and not tried_another:
-                    # The server may be stuck or cut off, and may have passed the request on before.
+                if error.reason == Reason.NO_CONTROLLER and may_try_another:
                     self.prefer_another()
-                    cut_off = tried_another = True
-                elif error.code is not StatusCode.UNAVAILABLE and not (has_moved and stream is not None):
+                    may_try_another = False
+                elif error.code is StatusCode.UNAVAILABLE or (has_moved and stream is not None):
+                    cut_off = cut_off or error.may_have_run
+                else:
                     raise
-                cut_off = cut_off or error.may_have_run
                 last = error
             except TimeoutError:
                 if last is None:
