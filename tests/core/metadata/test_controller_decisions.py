@@ -23,6 +23,7 @@ from liftbridge.core.metadata.controller_decisions import (
     HeartbeatResult,
 )
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, ElectionMode, LeaderChange
+from liftbridge.core.metadata.stalled import LeaderStall
 
 # -- sessions
 
@@ -443,8 +444,11 @@ def test_stalled_leader_does_not_lead_again_soon():
     """If it is still unreachable, each new attempt would interrupt the partition."""
     cluster = Controlled()
     cluster.run(13)
-    cluster.control.stalled("a", cluster.now)
-    cluster.apply(ChangeLeadersOperation((LeaderChange(STREAM, 0, cluster.partition.epoch, "b"),)))
+    report = {(STREAM, 0): LeaderStall(cluster.partition.leader_epoch, True)}
+    for name in "bc":
+        cluster.control.stalls.reported(name, cluster.epoch(name), report, cluster.now)
+    cluster.apply(*cluster.control.due(cluster.now))
+    cluster.isr("a", "b", "c")
     assert cluster.run(590) == []
     cluster.run(15)
     assert cluster.partition.leader == "a"

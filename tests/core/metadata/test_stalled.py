@@ -10,7 +10,7 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
     WithdrawReplicasOperation,
 )
-from liftbridge.core.metadata.stalled import LeaderStall, StalledLeaderTracker
+from liftbridge.core.metadata.stalled import LeaderStall
 
 SESSION = 3.0
 
@@ -20,7 +20,7 @@ class Reported(Controlled):
 
     def __init__(self, brokers: str = "abc", **guarantees) -> None:
         super().__init__(brokers, replicas=len(brokers), **guarantees)
-        self.stalled = StalledLeaderTracker(self.state, session=SESSION)
+        self.stalled = self.control.stalls
 
     def says(self, *names: str, epoch: int | None = None, was_in_sync: bool = True) -> None:
         """These get nothing from the leader, all others of whom this is asked do."""
@@ -124,7 +124,7 @@ def test_leader_that_cannot_commit_is_replaced_by_an_eligible_replica():
     cluster.says("b", "c")
     cluster.apply(*cluster.decided())
     assert cluster.decided() == []
-    cluster.apply(*cluster.stalled.elections())
+    cluster.apply(*cluster.control.due(cluster.now))
     assert (cluster.partition.leader, cluster.partition.unclean_epoch) == ("c", 0)
 
 
@@ -133,7 +133,8 @@ def test_replica_that_restarts_before_its_election_is_not_elected():
     cluster.says("b", "c")
     cluster.apply(*cluster.decided())
     cluster.register("c")
-    assert cluster.decided() == cluster.stalled.elections() == []
+    assert cluster.decided() == []
+    assert cluster.stalled.successor(WHERE) == ""
 
 
 def test_leader_that_commits_alone_is_not_replaced():

@@ -48,7 +48,7 @@ from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, TooManyWait
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import NoResponse, PeerRequest
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
-from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, WithdrawReplicasOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import FORCED, ControllerDecisionMaker, HeartbeatResult
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
@@ -56,7 +56,7 @@ from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.operations import Operation, ResumeStreamOperation
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.core.metadata.replicas import ClusterOperationResult
-from liftbridge.core.metadata.stalled import LeaderStall, StalledLeaderTracker
+from liftbridge.core.metadata.stalled import LeaderStall
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.proto import internal_pb2
@@ -134,7 +134,6 @@ class BrokerSessionManager:
         self._registration = registration
         self._links = links
         self._control: ControllerDecisionMaker | None = None
-        self._stalled: StalledLeaderTracker | None = None
         self._wanted: Collection[PartitionKey] = ()
         self._beat_now = trio.Event()
         self._wakeup = trio.Event()
@@ -273,12 +272,11 @@ class BrokerSessionManager:
         result = control.heartbeat(
             broker, epoch, trio.current_time(), leaving=message.leaving, yielding=message.yielding
         )
-        if self._stalled is not None:
-            named = {
-                decode_key(each.partition): LeaderStall(each.leader_epoch, each.was_in_sync)
-                for each in message.stalled
-            }
-            self._stalled.reported(broker, epoch, named, trio.current_time())
+        stalled = {
+            decode_key(each.partition): LeaderStall(each.leader_epoch, each.was_in_sync)
+            for each in message.stalled
+        }
+        control.stalls.reported(broker, epoch, stalled, trio.current_time())
         if message.positions:
             control.stated(broker, epoch, dict(map(_decode, message.positions)))
         self._wake()
@@ -317,23 +315,11 @@ class BrokerSessionManager:
         control = self._control = ControllerDecisionMaker(
             state, trio.current_time(), session=session, rebalance_leaders=self._rebalance_leaders
         )
-        stalled = self._stalled = StalledLeaderTracker(state, session=session)
         self._beat_now.set()
         try:
             while self._consensus.leads and self._consensus.core.term == term:
                 self._wakeup = trio.Event()
-                now = trio.current_time()
-                deposed = stalled.due(now)
-                for each in deposed:
-                    control.stalled(each.broker, now)
-                    logger.warning(
-                        "stalled leader: %s is alive, but its followers receive nothing from it; moving %d "
-                        "of its partitions to other leaders",
-                        each.broker,
-                        len(each.replicas),
-                    )
-                operations = [*control.due(now), *deposed, *stalled.elections()]
-                if operations:
+                if operations := control.due(trio.current_time()):
                     urgent, moves = self._split_transfers(operations)
                     for move in moves:
                         nursery.start_soon(self._propose, control, [move], self._roles.change_leaders)
@@ -342,7 +328,7 @@ class BrokerSessionManager:
                 with trio.move_on_at(control.next_due()):
                     await self._wakeup.wait()
         finally:
-            self._control = self._stalled = None
+            self._control = None
 
     def _split_transfers(
         self, operations: Iterable[Operation]
@@ -376,6 +362,13 @@ class BrokerSessionManager:
         carry_out: Callable[[Any], Awaitable[object]],
     ) -> None:
         for operation in operations:
+            if isinstance(operation, WithdrawReplicasOperation):
+                logger.warning(
+                    "stalled leader: %s is alive, but its followers receive nothing from it; moving %d of "
+                    "its partitions to other leaders",
+                    operation.broker,
+                    len(operation.replicas),
+                )
             try:
                 await carry_out(operation)
             except MetadataError as error:

@@ -11,6 +11,7 @@ The decisions:
   Applying these operations changes its partitions (`replicas.py`).
 - A broker that shuts down is drained: other brokers take over its partitions, and then it is fenced, so that
   commits do not wait for its replicas.
+- A leader that its followers report as stalled is replaced (`stalled.py`).
 - A partition without a leader gets one as soon as a replica with every committed message is available.
   If it has several replicas, their logs are compared first (`comparison.py`), and the election waits a
   limited time for replicas that are down.
@@ -57,6 +58,7 @@ from liftbridge.core.metadata.operations import ChangeCoordinatorOperation, Oper
 from liftbridge.core.metadata.pending_work import LeaderChangeBacklog
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, ElectionMode, LeaderChange
 from liftbridge.core.metadata.replicas import preferred_leaders
+from liftbridge.core.metadata.stalled import StalledLeaderTracker
 from liftbridge.core.metadata.state import ClusterState
 
 # The following durations are multiples of the broker session timeout.
@@ -154,6 +156,9 @@ class ControllerDecisionMaker:
         now: the time of a monotonic clock.
         session: the session timeout, in the unit of all times here.
         rebalance_leaders: whether preferred leaders take over again without a request of an operator.
+
+    Attributes:
+        stalls: takes the followers' reports of stalled leaders.
     """
 
     def __init__(
@@ -174,6 +179,7 @@ class ControllerDecisionMaker:
         self._leaderless_since: dict[PartitionKey, float] = {}
         self._forced: dict[PartitionKey, float] = {}
         self._moved = now
+        self.stalls = StalledLeaderTracker(state, session=session)
         self._refresh_partitions(now)
         self._refresh_sessions(now)
 
@@ -206,12 +212,6 @@ class ControllerDecisionMaker:
             return HeartbeatResult.CONFIRMED
         self._due_now = self._due_now or not leaving
         return HeartbeatResult.FENCED
-
-    def stalled(self, broker: str, now: float) -> None:
-        """Record that followers report a broker as stalled. No leadership moves back to it for a while."""
-        session = self._sessions.get(broker)
-        if session is not None:
-            session.stalled = now
 
     def stated(
         self, broker: str, broker_epoch: int, positions: Mapping[PartitionKey, LogEndPosition]
@@ -321,6 +321,9 @@ class ControllerDecisionMaker:
                 type(operation), record.epoch, self._retry_time(now)
             )
             found.append(operation)
+        for deposed in self.stalls.due(now):
+            self._sessions[deposed.broker].stalled = now
+            found.append(deposed)
         changes = self._leader_changes(now)
         for change in changes:
             proposed = _PendingProposal(ChangeLeadersOperation, change.epoch, self._retry_time(now))
@@ -515,7 +518,9 @@ class ControllerDecisionMaker:
             if where in self._leader_proposals:
                 continue
             eligible = [each for each in partition.elr if self._may_lead(each, now)]
-            if eligible:
+            if (leader := self.stalls.successor(where)) in eligible:
+                mode = ElectionMode.CLEAN
+            elif eligible:
                 leader, mode = self._compared(where, partition, eligible, electorate, now)
             else:
                 leader, mode = self._most_complete(where, stream, partition, now)

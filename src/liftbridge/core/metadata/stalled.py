@@ -27,7 +27,6 @@ from typing import NamedTuple
 from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
 from liftbridge.core.metadata.elections import LeaderCandidateRanker
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
-from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.core.metadata.state import ClusterState
 
 PARTITIONS_AT_ONCE = 256
@@ -122,17 +121,13 @@ class StalledLeaderTracker:
                 found.setdefault(partition.leader, []).append((where, partition.leader_epoch, successor))
         return [self._operation(leader, moves[:PARTITIONS_AT_ONCE]) for leader, moves in found.items()]
 
-    def elections(self) -> list[ChangeLeadersOperation]:
-        """Return the elections of partitions that `due` has left without a leader. Call this after `due`."""
-        changes: list[LeaderChange] = []
-        for where, proposed in [*self._proposed.items()]:
-            partition = self._partition(where)
-            if partition is not None and not partition.leader and len(changes) < PARTITIONS_AT_ONCE:
-                del self._proposed[where]
-                self._replaced.setdefault(where, set()).add(proposed.leader)
-                if self._is_run(proposed.successor, proposed.successor_epoch):
-                    changes.append(LeaderChange(*where, partition.epoch, proposed.successor))
-        return [ChangeLeadersOperation(tuple(changes))] if changes else []
+    def successor(self, where: PartitionKey) -> str:
+        """Return the replica to elect for a partition that `due` has left without a leader, or ""."""
+        proposed = self._proposed.get(where)
+        if proposed is None:
+            return ""
+        self._replaced.setdefault(where, set()).add(proposed.leader)
+        return proposed.successor if self._is_run(proposed.successor, proposed.successor_epoch) else ""
 
     def _operation(
         self, leader: str, moves: list[tuple[PartitionKey, int, str]]
