@@ -82,7 +82,7 @@ REVERTED_FIXES = (
         [
             Edit(
                 "broker/partitions/service.py",
-                "if problem is None and not away and not has_marked:",
+                "if problem is None and not unlinked and not has_marked:",
                 "if True:",
             )
         ],

@@ -72,7 +72,7 @@ from liftbridge.broker.requests import RequestRouter, UnreachableError
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
-from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionKey, StreamRecord, StreamSettings
 from liftbridge.core.metadata.recovery import recoveries_of, replaces
@@ -196,6 +196,11 @@ class ClusterMembershipManager:
         metadata may be older than its logs.
         """
         return 0 if self._registration is None else self._registration.epoch or 0
+
+    def unlinked(self) -> list[RegisteredBroker]:
+        """Return the other servers of the cluster to which there is no link."""
+        linked, brokers = {self.controller.broker, *self.peers.linked}, self.controller.state.brokers.values()
+        return [each for each in brokers if each.id not in linked and each.state is not BrokerState.REMOVED]
 
     # -- start-up
 

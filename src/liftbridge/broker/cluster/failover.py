@@ -36,7 +36,6 @@ from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, TEXT, Codec, NoResponse, PeerRequest
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
-from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.protocol.metadata_errors import MetadataError
 
@@ -141,10 +140,8 @@ class FailoverService(BaseServerService):
                 logger.warning("the partitions could not be handed over: %s", error.text)
                 return
 
-    async def _count_unlinked(self, _: None = None) -> int:
-        linked = {self._controller.broker, *self._cluster.peers.linked}
-        brokers = self._controller.state.brokers.values()
-        return sum(each.id not in linked and each.state is not BrokerState.REMOVED for each in brokers)
+    async def _count_unlinked(self, _: None) -> int:
+        return len(self._cluster.unlinked())
 
     async def _yield_to_better_linked(self) -> None:
         polls = 0
@@ -162,7 +159,7 @@ class FailoverService(BaseServerService):
     async def _better_linked_voters(self) -> list[str]:
         """Return the voters that should be the controller instead of this server, the best first."""
         consensus = self._controller.consensus
-        if not consensus.leads or (own := await self._count_unlinked()) < 2:
+        if not consensus.leads or (own := len(self._cluster.unlinked())) < 2:
             return []
         brokers = self._controller.state.brokers.values()
         nodes = consensus.core.members.voters - {consensus.core.node_id}

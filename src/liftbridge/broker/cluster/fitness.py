@@ -129,7 +129,8 @@ class FitnessService(BaseServerService):
     def _no_controller(self) -> ServerProblem:
         reason = "this server cannot change metadata, because it can reach no controller with a majority"
         advice = "check the network between the servers"
-        if names := ", ".join(self._missing_voters()):
+        voters = self._controller.consensus.core.members.voters
+        if names := ", ".join(sorted(each.id for each in self._cluster.unlinked() if each.node_id in voters)):
             reason += f": there is no connection to {names}"
             advice = f"start {names}, or check the network between the servers"
         if self._polls_without_lease * POLL_INTERVAL >= LONG_OUTAGE_SECONDS:
@@ -138,13 +139,3 @@ class FitnessService(BaseServerService):
                 "on the data directory of a survivor"
             )
         return ServerProblem("no_controller", reason, advice)
-
-    def _missing_voters(self) -> list[str]:
-        voters = self._controller.consensus.core.members.voters
-        return sorted(
-            broker.id
-            for broker in self._controller.state.brokers.values()
-            if broker.node_id in voters
-            and broker.id != self._controller.broker
-            and broker.id not in self._cluster.peers.linked
-        )

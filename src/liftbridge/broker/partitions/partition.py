@@ -87,8 +87,8 @@ class PartitionReplica:
         prefix: the encoded stream name and partition id, which are part of each message to subscribers.
         predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
         checked: whether the log has been opened once, and so has been verified after any power loss.
-        cut_off: why clients must use another server, because this one has lost its cluster and another
-            replica may lead. Empty while they may stay.
+        cut_off: why clients must use another server, as the rest of a sentence about the partition. Empty
+            while they may stay.
         closing, closed: whether `stop` was called, and whether the task has closed the log since.
     """
 
@@ -344,6 +344,10 @@ class PartitionReplica:
         if (fetcher := self._fetcher) is not None:
             return fetcher.is_served and self.data.rivals <= {fetcher.leader}
         return self.data.followed_at >= since
+
+    def stalled_for(self, now: float) -> float:
+        """Return for how many seconds this replica has followed a leader that does not serve it."""
+        return 0.0 if self._fetcher is None else self._fetcher.stalled_for(now)
 
     # -- problems ----------------------------------------------------------------------------------------
 

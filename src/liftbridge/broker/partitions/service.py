@@ -151,30 +151,22 @@ class PartitionService(BaseServerService):
         has been out of reach for as long, because a follower learns from its leader what is committed.
         """
         timeouts, has_marked = self._cluster.timeouts, False
-        polls: dict[str, int] = {}  # for how long each active server has had no link to this one
         while True:
             await trio.sleep_until(next_check(POLL_INTERVAL))
-            polls = {name: polls.get(name, 0) + 1 for name in self._unlinked()}
-            away = {
-                name for name in polls if polls[name] * POLL_INTERVAL >= timeouts.cut_off + timeouts.lease
-            }
             problem = self._fitness.cut_off
-            if problem is None and not away and not has_marked:
+            unlinked = {each.id for each in self._cluster.unlinked() if each.alive}
+            if problem is None and not unlinked and not has_marked:
                 continue
-            has_marked, since = problem is not None or bool(away), trio.current_time() - timeouts.lease
+            has_marked, now = problem is not None or bool(unlinked), trio.current_time()
             async for partition in in_slices(self.streams):
-                leader = partition.model.leader
-                reason = f"this server has no connection to {leader}" if leader in away else ""
-                if problem is not None and not partition.has_contact_since(since):
-                    reason = str(problem)
+                leader, reason = partition.model.leader, ""
+                if problem is not None and not partition.has_contact_since(now - timeouts.lease):
+                    reason = f"may have another leader: {problem}"
+                elif leader in unlinked and partition.stalled_for(now) >= timeouts.cut_off + timeouts.lease:
+                    reason = f"is led by {leader}, to which this server has no connection"
                 if reason != partition.cut_off:
                     partition.cut_off = reason
                     partition.waiters.wake()
-
-    def _unlinked(self) -> list[str]:
-        controller = self._cluster.controller
-        linked = {controller.broker, *self._cluster.peers.linked}
-        return [each.id for each in controller.state.brokers.values() if each.alive and each.id not in linked]
 
     def start_scrubbing(self) -> None:
         """Start verifying stored messages in the background."""

@@ -556,7 +556,7 @@ def ended(partition: PartitionReplica) -> RpcFailedError:
     if partition.state is ReplicaState.DELETED:
         return rpc_error(Reason.STREAM_DELETED, f"stream {partition.stream.name!r} was deleted")
     if partition.cut_off:
-        return rpc_error(Reason.UNAVAILABLE, f"{name} may have another leader: {partition.cut_off}")
+        return rpc_error(Reason.UNAVAILABLE, f"{name} {partition.cut_off}")
     leader = partition.model.leader
     if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
         partition.state is ReplicaState.OFFLINE and leader in partition.successors
