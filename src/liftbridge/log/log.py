@@ -83,6 +83,7 @@ class Log:
         state = LogState(
             directory, stream_id, partition, options, codecs, segments, shared or SharedLogResources()
         )
+        state.shared.clock.check()  # recovery may have created a segment
         learn_known(state)
         log = cls(state, found)
         log.maintenance.index_keys()
