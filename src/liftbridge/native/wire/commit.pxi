@@ -126,8 +126,8 @@ cdef class BatchCommitter:
         self.note_appended(count, size)
         if sink.count_acks():
             self.ingest.acks_awaited = True
-            self.ingest.acked_batches += 1
-            self.gatherer.numbered(self.ingest.acked_batches)
+            self.ingest.batches_for_acks += 1
+            self.gatherer.note_position(self.ingest.batches_for_acks)
             if not self.timed_end:
                 self.timed_end, self.timed_since = end, replica.active_at
                 self.timed_commit = sink.commit_acks.data.length > 0
