@@ -368,3 +368,22 @@ async def test_second_server_reports_a_misspelled_stream(cluster):
         await trio.sleep(2)
         with pytest.raises(NotFoundError):
             await client.delete_stream("misspelled", timeout=20)
+
+
+@scenario
+async def test_new_leader_that_cannot_commit_says_why_it_delivers_nothing(cluster):
+    await cluster.form(size=5)
+    async with cluster.client() as client:
+        await client.create_stream(STREAM, replication_factor=2, min_isr=2)
+        await move(client, "s4", "s5")
+        await publish(client, numbers(1, 10))
+    cluster.kill("s4", "s5")
+    await wait_state("s1", "s5", "FENCED")
+    await start(cluster, "s4")
+    await calls.poll_for("s4", lambda: leader(cluster))
+    with within(10, "the subscription ends"), calls.refused(StatusCode.UNAVAILABLE, "cannot tell which"):
+        async with raw_rpc.open_call("s1", "Subscribe", stream=STREAM, startPosition="EARLIEST") as call:
+            while True:
+                await call.receive()
+    await start(cluster, "s5")
+    assert await read_all(cluster) == numbers(1, 10)

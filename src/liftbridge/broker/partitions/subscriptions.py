@@ -54,6 +54,8 @@ READ_BYTES = 262144
 # The maximum number of bytes that a commit callback sends to one subscriber. Larger amounts are left to the
 # subscription's task, so that commits stay short.
 MAX_SERVED_BYTES = 65536
+# How long a reader waits for a new leader's followers before it is told why it gets nothing.
+ESTABLISH_TIMEOUT = 3.0
 
 _logger = logging.getLogger("liftbridge.subscriptions")
 
@@ -116,12 +118,35 @@ async def confirm_leader(partition: PartitionReplica, *, established: bool = Fal
         if partition.cut_off:
             raise ended(partition)
         if len(partition.model.isr) < partition.model.required_isr(partition.stream.guarantees):
-            text = (
-                f"the new leader of {partition} cannot tell which messages are committed until enough "
-                "replicas are in sync; start the servers that `liftbridge cluster status` names"
-            )
-            raise rpc_error(Reason.UNAVAILABLE, text)
+            raise _not_established(partition)
         await partition.waiters.wait()
+
+
+async def _wait_established(partition: PartitionReplica) -> None:
+    """Wait until a new leader knows which messages are committed, or stops serving. Raises RpcFailedError.
+
+    Until then it withholds messages that may have been acked, and after a restart all of them.
+    """
+    with trio.move_on_after(ESTABLISH_TIMEOUT):
+        while _may_be_read(partition, replica=False) and not partition.established:
+            await partition.waiters.wait()
+        return
+    raise _not_established(partition)
+
+
+def _not_established(partition: PartitionReplica) -> RpcFailedError:
+    text = (
+        f"the new leader of {partition} cannot tell which messages are committed until enough "
+        "replicas are in sync; start the servers that `liftbridge cluster status` names"
+    )
+    return rpc_error(Reason.UNAVAILABLE, text)
+
+
+def _withholds(partition: PartitionReplica, offset: int) -> bool:
+    """Whether a leader has this offset, but cannot tell yet whether an earlier leader has committed it."""
+    return (
+        partition.serves_as_leader and not partition.established and offset < partition.data.log.next_offset
+    )
 
 
 async def resolve(
@@ -170,7 +195,7 @@ async def wait_committed(partition: PartitionReplica, offset: int, *, replica: b
     while _may_be_read(partition, replica=replica):
         if partition.data.high_watermark >= offset:
             return
-        await partition.waiters.wait()
+        await (_wait_established(partition) if _withholds(partition, offset) else partition.waiters.wait())
     raise ended(partition)
 
 
@@ -322,7 +347,9 @@ async def forward(
         if offset >= limit:
             if partition.sealed and offset > partition.data.written_offset:
                 raise _readonly_end()
-            if scan is not None:
+            if _withholds(partition, offset):
+                await _wait_established(partition)
+            elif scan is not None:
                 offset = await _wait_filtered(partition, scan, tail, offset)
             elif tail is None:
                 await partition.waiters.wait()
