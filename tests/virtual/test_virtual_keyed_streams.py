@@ -150,3 +150,22 @@ async def test_batch_that_waits_is_stored_before_its_stream_becomes_keyed(cluste
         await client.cluster.edit_stream(STREAM, keyed=True)
         await trio.sleep(1)
         assert [each.value for each in await client.history(STREAM, KEY)] == [b"waiting"]
+
+
+@pytest.mark.parametrize("segment_bytes", ["1", "1000000"])
+@scenario
+async def test_damage_that_keeps_the_index_incomplete_is_repaired_without_a_reader(cluster, segment_bytes):
+    await servers.form_quiet(cluster)
+    leader = await prepare(cluster, keyed=True, segment_max_bytes=int(segment_bytes))
+    follower, _ = cluster.others(leader)
+    async with cluster.client(leader) as client:
+        offset = (await client.append(STREAM, b"other", [b"damaged"])).offset
+        await client.append(STREAM, KEY, [b"later"])
+        await servers.stop(cluster, follower)
+        (path,) = servers.files_with(cluster, follower, b"damaged")
+        servers.flip_bit(path, path.read_bytes().index(b"damaged"))
+        path.with_suffix(".keys").unlink(missing_ok=True)
+        await servers.start(cluster, follower)
+        await wait_healthy(cluster)
+        await elect(client, follower)
+        await expect_conflict(client, b"other", None, offset)

@@ -52,8 +52,13 @@ class KeyIndexer:
         self._start = self._losses = 0
 
     def is_outdated(self) -> bool:
-        """Return whether `refresh` has something to do."""
-        return self._merged != self._state.segments.sealed or self._losses != self.table.losses
+        """Return whether `refresh` has something to do, which includes naming damage again."""
+        table = self.table
+        return (
+            not table.is_complete
+            or self._merged != self._state.segments.sealed
+            or self._losses != table.losses
+        )
 
     def refresh(self, *, everything: bool = False) -> list[int]:
         """Update the table after segments were sealed, replaced or removed, and write the missing files.

@@ -127,14 +127,13 @@ class LogCleaner:
 
     def add(self, partition: PartitionReplica) -> None:
         """Register a partition, which is then cleaned once per `cleaner_interval` of its settings."""
-        if partition in self._entries:
-            return
-        entry = self._entries[partition] = _PartitionCleaningState(partition)
-        # A bound method needs half the memory of `functools.partial`, and every replica has one.
-        partition.data.on_segment_full = MethodType(self._on_segment_full, partition)
-        self._schedule(entry, random.random() * _interval(partition))  # noqa: S311 # jitter
+        if partition not in self._entries:
+            entry = self._entries[partition] = _PartitionCleaningState(partition)
+            # A bound method needs half the memory of `functools.partial`, and every replica has one.
+            partition.data.on_segment_full = MethodType(self._on_segment_full, partition)
+            self._schedule(entry, random.random() * _interval(partition))  # noqa: S311 # jitter
         if partition.data.is_open and (keys := partition.data.log.keys) is not None and not keys.is_complete:
-            self.hasten(partition)
+            self.hasten(partition)  # the job reports any damage, which is then repaired
 
     def _on_segment_full(self, partition: PartitionReplica) -> None:
         if _has_urgent_size_limit(partition) or partition.settings.log.keyed:
