@@ -387,3 +387,23 @@ async def test_new_leader_that_cannot_commit_says_why_it_delivers_nothing(cluste
                 await call.receive()
     await start(cluster, "s5")
     assert await read_all(cluster) == numbers(1, 10)
+
+
+@pytest.mark.parametrize("fault", ["kill", "lost-disk"])
+@scenario
+async def test_drained_server_keeps_the_majority_while_the_others_fail_in_turn(cluster, fault):
+    await cluster.form()
+    await prepare(cluster)
+    async with cluster.client() as client:
+        await client.cluster.drain("s2")
+    await stop(cluster, "s1")
+    await trio.sleep(5)
+    cluster.kill("s3")
+    if fault == "lost-disk":
+        shutil.rmtree(cluster.directories["s3"])
+        cluster.start("s3")
+    cluster.start("s1")
+    async with cluster.client("s2") as client:
+        await trio.sleep(10)
+        await client.create_stream("new")
+    assert await read_all(cluster) == numbers(1, 10)

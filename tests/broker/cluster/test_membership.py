@@ -41,6 +41,10 @@ def drained(**nodes: int) -> dict[str, RegisteredBroker]:
     return {name: replace(broker, drained=True) for name, broker in found.items()}
 
 
+def removing(**nodes: int) -> dict[str, RegisteredBroker]:
+    return {name: replace(broker, removing=True) for name, broker in drained(**nodes).items()}
+
+
 THREE = brokers(a=(1, ACTIVE), b=(2, ACTIVE), c=(3, ACTIVE))
 
 
@@ -91,8 +95,21 @@ THREE = brokers(a=(1, ACTIVE), b=(2, ACTIVE), c=(3, ACTIVE))
         (members([1, 2]), brokers(b=(2, ACTIVE)) | drained(a=1), 0, []),
         # The only voter has a successor whatever the limit is.
         (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 1, [PromoteLearnerAction(2)]),
-        # Without the drained one, the dead one would cost the majority.
-        (members([1, 2, 3]), brokers(a=(1, ACTIVE), c=(3, FENCED)) | drained(b=2), 0, [DemoteVoterAction(3)]),
+        # Without the one that leaves, the dead one would cost the majority.
+        (
+            members([1, 2, 3]),
+            brokers(a=(1, ACTIVE), c=(3, FENCED)) | removing(b=2),
+            0,
+            [DemoteVoterAction(3)],
+        ),
+        (
+            members([1, 2, 3, 4, 5]),
+            brokers(a=(1, ACTIVE), c=(3, FENCED), d=(4, ACTIVE)) | drained(b=2, e=5),
+            0,
+            [DemoteVoterAction(3)],
+        ),
+        # A drain does not leave a single voter.
+        (members([1, 2, 3]), brokers(a=(1, ACTIVE), c=(3, FENCED)) | drained(b=2), 0, []),
     ],
 )
 def test_next_membership_change_depends_on_registered_brokers(who, registered, most, wanted):

@@ -131,6 +131,8 @@ def _vote_changes(
         active = 1 + sum(present[node].state is BrokerState.ACTIVE for node in others)
         if 2 * active <= count:
             return []
+        if count == 3:  # a drained broker may keep running, and a single voter would tolerate no failure
+            leaving = {node for node in leaving if present[node].removing}
         if dead and ((waiting and count == limit) or 2 * len(leaving.union(dead)) > count):
             return [DemoteVoterAction(node) for node in dead]
         # Promote a learner that is further apart than a voter. The next change demotes that voter.
