@@ -16,6 +16,7 @@ from virtual_cluster.servers import (
     choose_leader,
     form_quiet,
     leader,
+    log_of,
     restart,
     start,
     stop,
@@ -385,7 +386,12 @@ async def test_new_leader_that_cannot_commit_says_why_it_delivers_nothing(cluste
         async with raw_rpc.open_call("s1", "Subscribe", stream=STREAM, startPosition="EARLIEST") as call:
             while True:
                 await call.receive()
-    await start(cluster, "s5")
+    async with cluster.client("s1") as client, client.subscribe(STREAM, start="earliest") as messages:
+        with trio.move_on_after(45):  # longer than the client's timeout for retries
+            pytest.fail(f"the leader has delivered {await anext(messages)}")
+        assert "delivers nothing, subscribing again: the new leader" in log_of("client")
+        await start(cluster, "s5")
+        assert (await anext(messages)).offset == 0
     assert await read_all(cluster) == numbers(1, 10)
 
 

@@ -54,8 +54,9 @@ READ_BYTES = 262144
 # The maximum number of bytes that a commit callback sends to one subscriber. Larger amounts are left to the
 # subscription's task, so that commits stay short.
 MAX_SERVED_BYTES = 65536
-# How long a reader waits for a new leader's followers before it is told why it gets nothing.
-ESTABLISH_TIMEOUT = 3.0
+# How long a reader waits for a new leader's followers before it is told why it gets nothing. This must exceed
+# 5 s, because Python clients give up on calls that keep failing sooner.
+ESTABLISH_TIMEOUT = 6.0
 
 _logger = logging.getLogger("liftbridge.subscriptions")
 

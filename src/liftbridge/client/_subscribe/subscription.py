@@ -218,6 +218,7 @@ class Subscription:
         self._skip_backoff = False  # whether to resubscribe without an initial backoff
         self._retries: RetryBudget | None = None
         self._live_since = 0.0
+        self._previous_fault: tuple[str, int | None] | None = None  # its message, and `_last` at that time
         self._check_truncation = False
         self._ended = False
         self._failure: LiftbridgeError | None = None  # raised by every further read
@@ -618,6 +619,9 @@ class Subscription:
         self._skip_backoff = self._retries is None or anyio.current_time() - self._live_since > _STABLE_UPTIME
         if self._skip_backoff:
             self._retries = RetryBudget(self._options.retry_timeout, self._options.retry_pause)
+            if self._previous_fault == (error.message, self._last):
+                logger.warning("%s delivers nothing, subscribing again: %s", self._name, error.message)
+            self._previous_fault = error.message, self._last
         await self._resubscribe(error)
 
     def _finish(self, end: RpcError) -> None:
