@@ -40,7 +40,10 @@ async def expect_recovery(cluster, *names):
     assert (stored[:10], set(stored[10:])) == (numbers(1, 10), {11})
 
 
-@pytest.mark.parametrize(("leader", "interval"), [("controller", "0"), ("other", "0"), ("other", "20")])
+@pytest.mark.parametrize(
+    ("leader", "interval"),
+    [("controller", "0"), ("other", "0"), pytest.param("other", "20", marks=pytest.mark.long)],
+)
 @scenario
 async def test_followers_replace_a_leader_that_reaches_neither(cluster, leader, interval):
     leader, followers = await start(cluster, leader)
@@ -52,6 +55,7 @@ async def test_followers_replace_a_leader_that_reaches_neither(cluster, leader, 
     await wait_healthy(cluster)
 
 
+@pytest.mark.long
 @scenario
 async def test_leadership_does_not_circle_among_replicas_that_reach_no_other(cluster):
     leader, followers = await start(cluster, "other")
@@ -75,6 +79,7 @@ async def test_restarted_follower_does_not_replace_a_leader_that_it_has_not_reac
     assert leaderships(since=began) == []
 
 
+@pytest.mark.long
 @scenario
 async def test_followers_replace_a_leader_that_they_have_never_followed(cluster):
     leader, (first, last) = await start(cluster, "other")

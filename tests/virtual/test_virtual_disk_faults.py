@@ -95,7 +95,7 @@ async def test_slow_disk_moves_no_leadership(cluster, whose):
     assert await read_all(cluster) == numbers(1, value)
 
 
-@pytest.mark.parametrize("whose", ["controller", "leader"])
+@pytest.mark.parametrize("whose", [pytest.param("controller", marks=pytest.mark.long), "leader"])
 @scenario
 async def test_slow_disk_moves_no_leadership_during_snapshots_and_new_segments(cluster, whose):
     """These steps need several syncs in a row."""
