@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+import zlib
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from journals import CLUSTER
 
 from liftbridge.broker.metadata import raft_node as consensus_module
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
+from liftbridge.broker.metadata.journal_format import snapshot_path
 from liftbridge.broker.metadata.raft_node import (
     MembershipChangeError,
     NotRaftLeaderError,
@@ -28,6 +30,8 @@ from liftbridge.core.raft import (
     RaftMembership,
     RaftNodeOptions,
     RaftStateSnapshot,
+    SnapshotChunk,
+    SnapshotMeta,
     decode_message,
     encode_members,
     encode_message,
@@ -444,3 +448,24 @@ async def test_number_of_waiting_proposals_is_limited(tmp_path, monkeypatch):
         await nodes.propose(b"second")  # without it, the old leader could be elected again with its entries
         nodes.cut.clear()
         assert await nodes.agree() == [b"first", b"second"]
+
+
+async def test_older_snapshot_of_the_leader_is_not_installed_after_an_interrupted_snapshot(tmp_path):
+    """A crash after a snapshot has begun its journal leaves that journal ahead of the latest snapshot."""
+    members = RaftMembership(frozenset({1, 2, 3}))
+    entries = [RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(members))]
+    entries += [RaftLogEntry(index, 1, EntryKind.COMMAND, b"%d" % index) for index in range(2, 6)]
+    journal = MetadataJournal.create(tmp_path / "1", CLUSTER, 1, entries=entries)
+    journal.write_snapshot(RaftStateSnapshot(SnapshotMeta(4, 1, members), b"2 3 4"))
+    journal.close()
+    snapshot_path(tmp_path / "1", 4).unlink()
+
+    words, sent = Words(), []
+    node = RaftNode(*MetadataJournal.open(tmp_path / "1"), words, sent.append, OPTIONS)
+    await node.start()
+    meta, state = SnapshotMeta(3, 1, members), b"2 3"
+    node.deliver(SnapshotChunk(2, 1, 2, 1, 1, meta, 0, len(state), zlib.crc32(state), state))
+    await node.drain()
+    await node.close()
+    assert (sent[-1].index, sent[-1].installed) == (3, True)
+    assert words.words == [b"2", b"3", b"4"]

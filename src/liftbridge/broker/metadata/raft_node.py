@@ -536,7 +536,11 @@ class RaftNode:
         self._fatal_error = self.journal.failed
 
     def _begin(self, recovered: RecoveredJournal) -> RaftStateMachine:
-        stored = StoredRaftState(recovered.hard_state, recovered.snapshot, recovered.entries)
+        # A journal begins at a committed index, even if the snapshot of that index is missing or damaged. The
+        # core must know this, because the journal cannot go back to an older snapshot of the leader.
+        stored = StoredRaftState(
+            recovered.hard_state, recovered.snapshot, recovered.entries, self.journal.base
+        )
         incarnation, jitter = secrets.randbits(63), secrets.randbits(31)
         return RaftStateMachine(
             self.journal.node_id, incarnation, stored, self._options, jitter, applied=self.applied

@@ -109,7 +109,7 @@ class RaftStateMachine:
         self._pending: list[PendingWrite] = []
         self._token = 0
         self._applied = max(self.log.base_index, applied)  # the last entry handed to the caller to apply
-        self.log.commit = max(self.log.commit, applied)
+        self.log.commit = max(self.log.commit, applied, stored.committed)
         if self.log.members.voters == {node_id}:
             # A sole voter is a majority by itself, so every entry on its disk is committed.
             self.log.commit = self.log.last_index

@@ -36,11 +36,15 @@ _NEW = RaftHardState()
 
 @dataclass(frozen=True, slots=True)
 class StoredRaftState:
-    """The state that a Raft node loads from disk at startup: term, vote, snapshot and later entries."""
+    """The state that a Raft node loads from disk at startup: term, vote, snapshot and later entries.
+
+    `committed` is an index that is known to be committed, if that is beyond the snapshot.
+    """
 
     hard_state: RaftHardState = _NEW
     snapshot: RaftStateSnapshot | None = None
     entries: Sequence[RaftLogEntry] = ()
+    committed: int = 0
 
 
 @dataclass(slots=True)
