@@ -9,7 +9,7 @@ import pytest
 from rounds import soak
 from test_wire_ingest import NOW, Receiver, envelope, published_acks
 
-from liftbridge._log import DeduplicationState
+from liftbridge._log import BatchBuilder, DeduplicationState
 from liftbridge.log import Log, LogOptions
 from liftbridge.proto import api_pb2
 
@@ -142,6 +142,23 @@ def test_full_table_forgets_the_oldest_ids_first(tmp_path):
     assert len(ids) + ids.dropped == 10_000
     assert publish(receiver, b"b", b"%d" % (10_000 - len(ids))).duplicate
     assert not publish(receiver, b"b", b"%d" % (9_999 - len(ids))).duplicate
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_merged_table_has_the_ids_of_both_in_the_order_of_their_offsets(seed):
+    draw, own, other = random.Random(seed), known(), known()
+    offsets = [set(draw.sample(range(3_000), draw.choice((0, 10, 2_000)))) for _ in (own, other)]
+    for ids, each in zip((own, other), offsets, strict=True):
+        for offset in sorted(each):
+            builder = BatchBuilder()
+            headers = api_pb2.Message(headers={"Nats-Msg-Id": b"%d" % offset}).SerializeToString()
+            builder.add_record(value=b"v", timestamp=NOW, headers=headers)
+            ids.learn_ids(builder, offset)
+    own.merge_ids(other, 100, 2_900)
+    expected = offsets[0] | (offsets[1] & set(range(100, 2_900)))
+    assert {offset for offset in range(3_000) if own.id_at(offset)} == expected
+    own.truncate(1_500)
+    assert len(own) == sum(offset < 1_500 for offset in expected)
 
 
 class Model:

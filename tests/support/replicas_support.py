@@ -56,7 +56,7 @@ class Cluster:
             leader.writer.append(numbered(first, 3, size=size), epoch=1)
         logs = {"s0": leader, **{name: follow(leader, directory / name) for name in ("s1", "s2")}}
         self.model = SimpleNamespace(
-            id=3, replicas=("s0", "s1", "s2"), isr=("s0", "s1", "s2"), leader="s0", leader_epoch=1
+            purged=0, id=3, replicas=("s0", "s1", "s2"), isr=("s0", "s1", "s2"), leader="s0", leader_epoch=1
         )
         self.replicas = {name: Replica(log, self.model) for name, log in logs.items()}
         self.routers = Routers(*logs)

@@ -14,6 +14,8 @@ from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
     choose_leader,
+    files_with,
+    flip_bit,
     form_quiet,
     leader,
     log_of,
@@ -413,3 +415,30 @@ async def test_drained_server_keeps_the_majority_while_the_others_fail_in_turn(c
         await trio.sleep(10)
         await client.create_stream("new")
     assert await read_all(cluster) == numbers(1, 10)
+
+
+@pytest.mark.parametrize("segment_bytes", ["1", "1000000"])
+@pytest.mark.parametrize("replicas", ["1", "3"])
+@scenario
+async def test_message_ids_in_and_after_damage_are_known_after_a_restart(cluster, replicas, segment_bytes):
+    await form_quiet(cluster)
+    values = [b"<before>", b"<damaged>", b"<after>"]
+    async with cluster.client() as client:
+        await client.create_stream(
+            STREAM, replication_factor=int(replicas), segment_max_bytes=int(segment_bytes)
+        )
+        await wait_healthy(cluster)
+        for value in values:
+            await client.publish(STREAM, value, headers={"Nats-Msg-Id": value})
+    name = await leader(cluster)
+    await stop(cluster, name)
+    (path,) = files_with(cluster, name, b"<damaged>")
+    flip_bit(path, path.read_bytes().index(b"<damaged>"))
+    await start(cluster, name)
+    if replicas == "3":
+        await wait_healthy(cluster)
+        await choose_leader(cluster, name)
+    async with cluster.client() as client:
+        acks = [await client.publish(STREAM, each, headers={"Nats-Msg-Id": each}) for each in values]
+    # Without another replica the damaged message is lost, so its copy has to be stored.
+    assert [ack.offset for ack in acks] == ([0, 1, 2] if replicas == "3" else [0, 3, 2])

@@ -52,7 +52,7 @@ class KeyIndexer:
         self._start = self._losses = 0
 
     def is_outdated(self) -> bool:
-        """Return whether `refresh` has something to do, which includes naming damage again."""
+        """Return whether `refresh` has something to do, which includes reporting damage again."""
         table = self.table
         return (
             not table.is_complete

@@ -1,8 +1,12 @@
 """Rebuilds a log's deduplication state when it opens: recent message ids and producer sequence numbers.
 
-Invariant: the state knows every producer that has stored a message since the time `complete_since`. A damaged
-range may have held the last messages of any producer. All producers that last wrote before the end of that
-range therefore count as forgotten, and a message that they retry is refused rather than stored twice.
+Invariants:
+
+- The state knows every producer that has stored a message since the time `complete_since`. A damaged range
+  may have held the last messages of any producer. All producers that last wrote before the end of that range
+  therefore count as forgotten, and a message that they retry is refused rather than stored twice.
+- It knows the ids of all intact messages in the deduplication window. Those of a damaged range are added when
+  the range is repaired.
 
 Tests: tests/native/test_wire_producer_numbers.py, tests/native/test_wire_message_ids.py.
 """
@@ -10,8 +14,20 @@ Tests: tests/native/test_wire_producer_numbers.py, tests/native/test_wire_messag
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Iterable
+from functools import partial
 
-from liftbridge._log import ATTRIBUTE_MESSAGE_IDS, ATTRIBUTE_NUMBERS, LogError
+from liftbridge._log import (
+    ATTRIBUTE_MESSAGE_IDS,
+    ATTRIBUTE_NUMBERS,
+    CorruptBatchError,
+    DeduplicationState,
+    LogError,
+    LogSegment,
+)
+from liftbridge.log.range_repair import ReplicaBatchRange, damage_of
+from liftbridge.log.recovery import DamagedLogRange
+from liftbridge.log.segments import scan_again
 from liftbridge.log.state import LogState
 from liftbridge.util.quantities import INT64_MAX
 
@@ -20,10 +36,10 @@ from liftbridge.util.quantities import INT64_MAX
 _PRODUCERS_READ_NS = 120 * 10**9
 
 
-def learn_known(state: LogState) -> None:
+def learn_known(state: LogState) -> list[DamagedLogRange]:
     """Load the message ids of the deduplication window, the last message's id, and recent producers.
 
-    Blocks. Ids in damaged parts stay unknown. Reads of those parts report the damage.
+    Blocks. Returns the damage that the index files have hidden from recovery.
     """
     segments, known, window = state.segments, state.known, state.options.dedup_window_ns
     now, newest = time.time_ns(), segments.active.last_timestamp
@@ -32,23 +48,44 @@ def learn_known(state: LogState) -> None:
     # in the future and more recent messages have lower ones, so the period ends at the current time instead.
     known.complete_since = max(min(newest, now) - _PRODUCERS_READ_NS, 0)
     numbers_since = state.shared.clock.history.smallest_since(known.complete_since)
+    damage: list[DamagedLogRange] = []
+
+    def learn(open_segment: Callable[[], LogSegment], scan: Callable[[], LogSegment]) -> bool:
+        """Load the intact batches of a segment, and return whether those are all."""
+        try:
+            try:
+                segment = open_segment()
+                segment.learn_known(known, ids_since, numbers_since)
+            except CorruptBatchError:
+                segment = scan()
+                damage.extend(damage_of(segment))
+                segment.learn_known(known, ids_since, numbers_since)
+        except (LogError, OSError):
+            return False
+        return not segment.holes
+
     for sealed in segments.sealed:
         summary = sealed.summary
         wanted = summary.last_timestamp >= min(ids_since, numbers_since)
         complete = not sealed.damaged
         if wanted and summary.attributes & (ATTRIBUTE_MESSAGE_IDS | ATTRIBUTE_NUMBERS):
-            try:
-                opened = sealed.open()
-                opened.learn_known(known, ids_since, numbers_since)
-                complete = not opened.holes
-            except (LogError, OSError):
-                complete = False
+            complete = learn(sealed.open, partial(sealed.open, believe_index=False))
         if not complete:
             # The segment is damaged, so its last messages and their timestamps may be lost. Use the latest
             # time at which they can have been stored.
             end = max(segments.stored_until(sealed, state.shared.clock), summary.last_timestamp + 1)
             known.complete_since = max(known.complete_since, end)
-    try:
-        segments.active.learn_known(known, ids_since, numbers_since)
-    except (LogError, OSError):
+    if not learn(lambda: segments.active, partial(scan_again, segments.active)):
         known.complete_since = max(now, newest + 1)
+    return damage
+
+
+def ids_of(state: LogState, copied: Iterable[ReplicaBatchRange]) -> DeduplicationState:
+    """Return the unexpired message ids of batches that another replica has sent for a repair."""
+    ids, opener = DeduplicationState(), state.codecs.plain()
+    ids.configure(state.options.dedup_window_ns, state.options.dedup_max_bytes)
+    for each in copied:
+        if each.batches is not None:
+            each.batches.learn(ids, None, 0, len(each.batches), opener)
+    ids.expire(time.time_ns())
+    return ids

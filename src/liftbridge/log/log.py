@@ -12,15 +12,17 @@ Each component documents which threads may call it. The attributes of `Log` can 
 from __future__ import annotations
 
 import uuid
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, DeduplicationState, KeyTable
 from liftbridge.core.epochs import epochs_of
 from liftbridge.log.encryption_keys import MasterKeyring
-from liftbridge.log.known import learn_known
+from liftbridge.log.known import ids_of, learn_known
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.options import LogOptions
+from liftbridge.log.range_repair import ReplicaBatchRange
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange, RecoveredLog, begin_encryption, recover
 from liftbridge.log.resources import SharedLogResources
@@ -84,7 +86,7 @@ class Log:
             directory, stream_id, partition, options, codecs, segments, shared or SharedLogResources()
         )
         state.shared.clock.check()  # recovery may have created a segment
-        learn_known(state)
+        found.damage = sorted([*found.damage, *learn_known(state)], key=lambda each: each.first_offset)
         log = cls(state, found)
         log.maintenance.index_keys()
         return log
@@ -126,6 +128,10 @@ class Log:
         if self._state.keys is not None:
             self._state.keys.hide(purged, offsets)
 
+    def ids_of(self, copied: Iterable[ReplicaBatchRange]) -> DeduplicationState:
+        """Return the message ids of repaired batches, for `known.merge_ids`. Any thread may call this."""
+        return ids_of(self._state, copied)
+
     @property
     def replacements(self) -> int:
         """A counter of truncations and repairs, either of which may bring erased records back."""
@@ -146,7 +152,7 @@ class Log:
 
     @property
     def damage(self) -> tuple[DamagedLogRange, ...]:
-        """The damage that recovery found and that has not been repaired since."""
+        """The damage that opening the log found and that has not been repaired since."""
         return self.maintenance.damage
 
     @property

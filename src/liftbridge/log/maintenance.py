@@ -69,7 +69,7 @@ MIN_SEGMENT_LIFE_NS = 3600 * 10**9
 
 
 class LogMaintenance:
-    """The maintenance operations of one log. `damage` lists unrepaired damage that recovery found."""
+    """The maintenance operations of one log. `damage` lists unrepaired damage that opening it found."""
 
     __slots__ = (
         "_expiries",

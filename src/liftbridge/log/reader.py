@@ -45,7 +45,7 @@ from liftbridge.log.segments import (
     PreviousBatchInfo,
     SealedSegment,
     open_segment,
-    scan_to,
+    scan_again,
 )
 from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.summaries import CandidateOffsetRanges, ChunkSummaryStore
@@ -131,7 +131,7 @@ class LogReader:
                 ) from None
             sealed = segments.holder(offset)
             if sealed is None:
-                return read(_scan_active(segment))
+                return read(scan_again(segment))
             try:
                 scanned = sealed.open(believe_index=False)
             except FileNotFoundError:
@@ -391,7 +391,7 @@ class LogReader:
             sealed = segments.holder(offset)
             if sealed is None:
                 active = self._open_segment_at(segments, offset, nowait=False)
-                found = None if active is None else damage_of(_scan_active(active))
+                found = None if active is None else damage_of(scan_again(active))
             else:
                 found = examine(sealed, segments.before(sealed).last_crc)[1]
             if found is not None and (sealed is None or sealed in self._state.segments.sealed):
@@ -485,11 +485,3 @@ def _find_time(timestamp_ns: int, strict: bool, segment: LogSegment) -> int:
 def _missing_file_error(sealed: SealedSegment) -> CorruptBatchError:
     reason = "the file is missing"
     return CorruptBatchError(sealed.path, 0, reason, sealed.base_offset, sealed.next_offset)
-
-
-def _scan_active(active: LogSegment) -> LogSegment:
-    """Rescan the active segment's file, and return a new `LogSegment` that lists its damaged ranges."""
-    end, following = active.end, active.next_offset
-    scanned = LogSegment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)
-    scan_to(scanned, end, following)
-    return scanned

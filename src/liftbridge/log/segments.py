@@ -179,6 +179,14 @@ def open_segment(
     return segment, header
 
 
+def scan_again(active: LogSegment) -> LogSegment:
+    """Rescan the active segment's file, and return a new `LogSegment` that lists its damaged ranges."""
+    end, following = active.end, active.next_offset
+    scanned = LogSegment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)
+    scan_to(scanned, end, following)
+    return scanned
+
+
 def has_valid_header(segment: LogSegment) -> bool:
     """Return whether the header block of a segment is undamaged.
 

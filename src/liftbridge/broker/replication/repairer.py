@@ -275,6 +275,8 @@ class DamagedLogRepairer:
         alone = len(partition.model.replicas) < 2
         if fetched.copied or (not alone and any(each.first_offset == each.next_offset for each in damage)):
             left = await self._in_thread(partition, partial(log.maintenance.fill, offset, fetched.copied))
+            ids = await trio.to_thread.run_sync(log.ids_of, fetched.copied)
+            log.known.merge_ids(ids, partition.model.purged, log.next_offset)
             self._log_repaired(partition, damage, left, fetched)
         # The repair may have uncovered more damage. Other replicas have not been asked for those offsets yet,
         # so they do not count as lost.

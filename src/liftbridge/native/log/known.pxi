@@ -32,6 +32,7 @@ cdef extern from "native/log/message_ids.h" nogil:
     void ids_truncate(known_ids* ids, int64_t offset)
     void ids_purge(known_ids* ids, int64_t offset)
     void ids_expire(known_ids* ids, int64_t now)
+    int ids_merge(known_ids* ids, const id_table* other)
     void ids_note(known_ids* ids, const message_id* message, int64_t offset, int64_t timestamp)
 
 cdef extern from "native/log/producers.h" nogil:
@@ -140,6 +141,13 @@ cdef class DeduplicationState:
         for offset, timestamp, hash, crc in entries:
             if id_add(erased, hash, crc, offset, timestamp) < 0:
                 raise MemoryError
+
+    def merge_ids(self, DeduplicationState other not None, int64_t first, int64_t next_offset):
+        """Add the ids that `other` has for the offsets in [`first`, `next_offset`). It forgets the rest."""
+        other.purge(first)
+        other.truncate(next_offset)
+        if self.window and ids_merge(<known_ids*> self.ids, &(<known_ids*> other.ids).table) < 0:
+            raise MemoryError
 
     def learn_ids(self, BatchBuilder builder not None, int64_t offset):
         """Record the message ids in a batch that is about to be appended at `offset`.

@@ -359,6 +359,31 @@ static void ids_expire(known_ids *ids, int64_t now)
         ids_forget_first(ids);
 }
 
+/* Adds the entries of another table at their offsets. Returns -1 if out of memory, and then changes nothing. */
+static int ids_merge(known_ids *ids, const id_table *other)
+{
+    id_table merged = {0}, *own = &ids->table;
+    const id_entry *entry = NULL;
+    if (other->count == 0)
+        return 0;
+    for (uint32_t i = 0, j = 0; i < own->count || j < other->count;) {
+        const id_entry *left = i < own->count ? id_at(own, own->first + i) : NULL;
+        const id_entry *right = j < other->count ? id_at(other, other->first + j) : NULL;
+        entry = right == NULL || (left != NULL && left->offset <= right->offset) ? left : right;
+        i += entry == left;
+        j += right != NULL && right->offset == entry->offset;
+        if (id_add(&merged, entry->hash, entry->crc, entry->offset, entry->timestamp) < 0) {
+            id_free(&merged);
+            return -1;
+        }
+    }
+    if (entry->offset >= ids->after_newest)
+        ids_set_newest(ids, entry->hash, entry->crc, entry->offset);
+    id_free(own);
+    *own = merged;
+    return 0;
+}
+
 /* Adds the id of the newest message. If the table is full, the oldest ids are evicted. */
 static void ids_note(known_ids *ids, const message_id *id, int64_t offset, int64_t timestamp)
 {
