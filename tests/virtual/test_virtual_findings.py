@@ -27,6 +27,7 @@ from virtual_cluster.servers import (
 )
 from virtual_cluster.steps import (
     FREQUENT_SNAPSHOTS,
+    KEY,
     STREAM,
     leaderships,
     move,
@@ -377,7 +378,7 @@ async def test_second_server_reports_a_misspelled_stream(cluster):
 async def test_new_leader_that_cannot_commit_says_why_it_delivers_nothing(cluster):
     await cluster.form(size=5)
     async with cluster.client() as client:
-        await client.create_stream(STREAM, replication_factor=2, min_isr=2)
+        await client.create_stream(STREAM, replication_factor=2, min_isr=2, keyed=True)
         await move(client, "s4", "s5")
         await publish(client, numbers(1, 10))
     cluster.kill("s4", "s5")
@@ -388,6 +389,8 @@ async def test_new_leader_that_cannot_commit_says_why_it_delivers_nothing(cluste
         async with raw_rpc.open_call("s1", "Subscribe", stream=STREAM, startPosition="EARLIEST") as call:
             while True:
                 await call.receive()
+    with within(10, "the read of a key ends"), calls.refused(StatusCode.UNAVAILABLE, "cannot tell which"):
+        await calls.rpc("s1", "FetchKey", stream=STREAM, key=KEY)
     async with cluster.client("s1") as client, client.subscribe(STREAM, start="earliest") as messages:
         with trio.move_on_after(45):  # longer than the client's timeout for retries
             pytest.fail(f"the leader has delivered {await anext(messages)}")

@@ -48,7 +48,7 @@ from liftbridge.broker.internal_streams.cursor_positions import (
 from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher, MessageNotStoredError
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.partition import PartitionReplica
-from liftbridge.broker.partitions.subscriptions import ended
+from liftbridge.broker.partitions.subscriptions import ended, wait_established
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
@@ -256,7 +256,7 @@ class CursorStore:
         while True:
             leader = await self._leading(number)
             if not leader.established:
-                await leader.waiters.wait()
+                await wait_established(leader)
                 continue
             try:
                 return await use(self._index(leader))

@@ -115,21 +115,21 @@ async def confirm_leader(partition: PartitionReplica, *, established: bool = Fal
     ):
         text = f"this server cannot confirm that it still leads {partition}; try again"
         raise rpc_error(Reason.UNAVAILABLE, text)
-    while established and partition.serves_as_leader and not partition.established:
-        if partition.cut_off:
-            raise ended(partition)
+    if established and partition.serves_as_leader and not partition.established:
         if len(partition.model.isr) < partition.model.required_isr(partition.stream.guarantees):
             raise _not_established(partition)
-        await partition.waiters.wait()
+        await wait_established(partition)
 
 
-async def _wait_established(partition: PartitionReplica) -> None:
-    """Wait until a new leader knows which messages are committed, or stops serving. Raises RpcFailedError.
+async def wait_established(partition: PartitionReplica) -> None:
+    """Wait until a new leader knows which messages are committed, or stops leading. Raises RpcFailedError.
 
     Until then it withholds messages that may have been acked, and after a restart all of them.
     """
     with trio.move_on_after(ESTABLISH_TIMEOUT):
-        while _may_be_read(partition, replica=False) and not partition.established:
+        while partition.serves_as_leader and not partition.established:
+            if partition.cut_off:
+                raise ended(partition)
             await partition.waiters.wait()
         return
     raise _not_established(partition)
@@ -196,7 +196,7 @@ async def wait_committed(partition: PartitionReplica, offset: int, *, replica: b
     while _may_be_read(partition, replica=replica):
         if partition.data.high_watermark >= offset:
             return
-        await (_wait_established(partition) if _withholds(partition, offset) else partition.waiters.wait())
+        await (wait_established(partition) if _withholds(partition, offset) else partition.waiters.wait())
     raise ended(partition)
 
 
@@ -349,7 +349,7 @@ async def forward(
             if partition.sealed and offset > partition.data.written_offset:
                 raise _readonly_end()
             if _withholds(partition, offset):
-                await _wait_established(partition)
+                await wait_established(partition)
             elif scan is not None:
                 offset = await _wait_filtered(partition, scan, tail, offset)
             elif tail is None:

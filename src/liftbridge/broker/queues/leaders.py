@@ -19,7 +19,7 @@ from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere
+from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere, wait_established
 from liftbridge.broker.requests import Answer, Codec, NoResponse, PeerRequest, Question
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError
@@ -124,8 +124,7 @@ class PartitionLeaderClient:
         if partition is None:
             leader = self.state.partition(name, number).leader
             raise led_elsewhere(leader, f"partition {number} of stream {name!r}")
-        while partition.state is ReplicaState.LEADING and not (partition.established or partition.cut_off):
-            await partition.waiters.wait()
+        await wait_established(partition)
         if partition.cut_off or partition.state in (
             ReplicaState.FOLLOWING,
             ReplicaState.MOVED,
