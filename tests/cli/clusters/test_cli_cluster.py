@@ -60,6 +60,15 @@ def test_brokers_lists_state_address_and_vote_of_each_server(three):
     assert [row[:4] for row in rows] == [[f"s{n}", three[n].address, "-", "active"] for n in range(3)]
 
 
+def test_drain_says_that_the_majority_needs_the_server(tmp_path):
+    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
+        wait_formed(servers)
+        assert servers[2].stop() == 0
+        assert cli(servers[0], "cluster", "drain", "s1", "--wait").out == (
+            "s1 is drained, but the majority needs its vote; start s2 before you stop it\n"
+        )
+
+
 def test_drained_server_leads_again_after_the_drain(three):
     api = three.any_api()
     name = create(api, partitions=6, replicationFactor=3, minIsr=api_pb2.NullableInt32(value=2))
