@@ -100,5 +100,5 @@ def test_a_partition_waits_only_while_it_gets_a_large_share_of_the_batches():
     for interval, waits in ((1, True), (100, False), (3, True)):
         for _ in range(20):
             number += interval
-            gatherer.note_position(number)
+            gatherer.record_batch_number(number)
         assert (gatherer.delay(1, 0.0) > 0) == waits

@@ -33,7 +33,7 @@ class IngestConnection:
     Attributes:
         acks_awaited: whether a message in the last read needs an ack, in which case the next read
             is not delayed.
-        batches_for_acks: how many batches with messages that need an ack all partitions have appended.
+        batch_count: how many batches with messages that need an ack all partitions have appended.
         abandoned_links: how often a link has broken without NATS closing it. NATS may still count such a link
             as a member of its queue groups.
         ack_latency: a histogram of the time from receiving a message to sending its ack.
@@ -46,7 +46,7 @@ class IngestConnection:
         self._paused_by: set[object] = set()
         self._released = trio.Event()
         self.acks_awaited = False
-        self.batches_for_acks = 0
+        self.batch_count = 0
         self.ack_latency = DurationHistogram(LATENCY_BOUNDS)
         self.abandoned_links = 0
         self._messages = 0

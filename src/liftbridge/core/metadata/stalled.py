@@ -45,7 +45,6 @@ class LeaderStall(NamedTuple):
 class _Replacement(NamedTuple):
     """A proposal to replace the leader of one partition."""
 
-    leader: str
     leader_epoch: int
     time: float
     successor: str
@@ -111,23 +110,19 @@ class StalledLeaderTracker:
             successor = electorate.best(partition, self._candidates(where, partition))
             if successor:
                 led[successor] += 1
-                self._proposed[where] = _Replacement(
-                    partition.leader,
-                    partition.leader_epoch,
-                    now,
-                    successor,
-                    self._state.brokers[successor].epoch,
-                )
+                epoch = self._state.brokers[successor].epoch
+                self._proposed[where] = _Replacement(partition.leader_epoch, now, successor, epoch)
+                if len(partition.isr) < 2:
+                    self._replaced.setdefault(where, set()).add(partition.leader)
                 found.setdefault(partition.leader, []).append((where, partition.leader_epoch, successor))
         return [self._operation(leader, moves[:PARTITIONS_AT_ONCE]) for leader, moves in found.items()]
 
     def successor(self, where: PartitionKey) -> str:
         """Return the replica to elect for a partition that `due` has left without a leader, or ""."""
         proposed = self._proposed.get(where)
-        if proposed is None:
+        if proposed is None or not self._is_run(proposed.successor, proposed.successor_epoch):
             return ""
-        self._replaced.setdefault(where, set()).add(proposed.leader)
-        return proposed.successor if self._is_run(proposed.successor, proposed.successor_epoch) else ""
+        return proposed.successor
 
     def _operation(
         self, leader: str, moves: list[tuple[PartitionKey, int, str]]

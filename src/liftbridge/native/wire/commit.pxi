@@ -126,8 +126,8 @@ cdef class BatchCommitter:
         self.note_appended(count, size)
         if sink.count_acks():
             self.ingest.acks_awaited = True
-            self.ingest.batches_for_acks += 1
-            self.gatherer.note_position(self.ingest.batches_for_acks)
+            self.ingest.batch_count += 1
+            self.gatherer.record_batch_number(self.ingest.batch_count)
             if not self.timed_end:
                 self.timed_end, self.timed_since = end, replica.active_at
                 self.timed_commit = sink.commit_acks.data.length > 0

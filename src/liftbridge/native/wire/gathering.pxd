@@ -10,7 +10,7 @@ cdef class BatchGatherer:
     cdef double interval  # the moving average of the differences of `number`
 
     cpdef void measured(self, double seconds) noexcept
-    cpdef void note_position(self, uint64_t number) noexcept
+    cpdef void record_batch_number(self, uint64_t number) noexcept
     cpdef void appended(self, size_t count, size_t unacked, double now) noexcept
     cpdef void acked(self, size_t publishers, double now) noexcept
     cpdef double delay(self, size_t count, double now) noexcept

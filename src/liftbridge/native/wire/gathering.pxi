@@ -32,7 +32,7 @@ cdef class BatchGatherer:
         """Note how long a batch has needed from its arrival to its acks."""
         self.commit_seconds = min(seconds, MAX_COMMIT_SECONDS)
 
-    cpdef void note_position(self, uint64_t number) noexcept:
+    cpdef void record_batch_number(self, uint64_t number) noexcept:
         """Note the number of this partition's latest batch among all batches of the server."""
         self.interval += (<double> (number - self.number) - self.interval) / 4
         self.number = number
