@@ -4,7 +4,19 @@ import os
 import shutil
 
 import pytest
-from virtual_cluster.calls import create, own_values, poll, rpc, send, send_all, values
+import trio
+from virtual_cluster.calls import (
+    all_values,
+    create,
+    own_values,
+    poll,
+    reassign,
+    rpc,
+    send,
+    send_all,
+    values,
+    wait_moved,
+)
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
     choose_leader,
@@ -12,6 +24,7 @@ from virtual_cluster.servers import (
     flip_bit,
     form_quiet,
     leader,
+    log_of,
     restart,
     segments,
     start,
@@ -123,6 +136,42 @@ async def test_server_without_its_logs_does_not_lead(cluster):
     await wait_log("s1", "has lost the logs of 1 partitions")
     assert await values(await leader(cluster), len(VALUES)) == VALUES
     await poll(lambda: len(segments(cluster, "s1")) == 1)
+
+
+@pytest.mark.parametrize("loss", ["directory", "power"])
+@scenario
+async def test_loss_is_reported_after_an_interrupted_start(cluster, loss):
+    """The first start opens the logs that its snapshot names, and ends before it can tell the cluster."""
+    await form_quiet(cluster, {"clustering.raft.snapshot.threshold": 1, "streams.sync.policy": "never"})
+    await create("s1", replicationFactor=2, minIsr={"value": 2})
+    await reassign("s1", ["s1", "s2"])
+    await wait_moved("s1")
+    await send_all("s1", VALUES)
+    await trio.sleep(10)
+    cluster.kill("s1", power_lost=loss == "power")
+    cluster.kill("s2", "s3")
+    if loss == "directory":
+        shutil.rmtree(cluster.directories["s1"] / "streams")
+    cluster.start("s1")
+    await trio.sleep(5)
+    cluster.kill("s1")
+    await start(cluster, "s1", "s3")
+    await trio.sleep(20)
+    await start(cluster, "s2")
+    await wait_healthy(cluster)
+    assert await all_values(await leader(cluster)) == VALUES
+    await restart(cluster, "s1")
+    assert log_of("s1").count("has lost the logs") == (loss == "directory")
+
+
+@scenario
+async def test_stop_right_after_a_deletion_is_not_reported_as_a_loss(cluster):
+    await form_filled(cluster)
+    await trio.sleep(10)
+    await rpc("s1", "DeleteStream", name=STREAM)
+    await restart(cluster, "s2")
+    await trio.sleep(1)
+    assert "has lost the logs" not in log_of("s2")
 
 
 # Damaged metadata.

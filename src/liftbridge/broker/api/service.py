@@ -103,6 +103,7 @@ class ApiService(BaseServerService):
         await partitions.streams.clean_up()
         for stream in list(metadata.controller.state.streams.values()):
             await partitions.streams.wait_ready(stream)
+        await self._services[StorageService].remember_boot()
         await create_internal_streams(config, metadata.controller, partitions.streams, partitions.readiness)
         await self.tasks.start(self._groups.run)
         self._add_services(publisher)

@@ -89,7 +89,7 @@ PROMOTION_TIMEOUT = 5.0
 # How long a stopping server waits until others lead its partitions.
 TRANSFER_TIMEOUT = 5.0
 # How often the server checks whether new replicas have their files.
-INVENTORY_INTERVAL = 5.0
+INVENTORY_INTERVAL = 1.0
 # After its registration is refused, a server waits this long to learn whether it was removed.
 REMOVAL_NOTICE_SECONDS = 5.0
 # How long servers of earlier versions need to answer a discovery request.
@@ -273,7 +273,11 @@ class ClusterMembershipManager:
         self._known.state = self._former.state = self._controller.state
         self.refill = await trio.to_thread.run_sync(expected_refill, self._data)
         await self._exchange.renew()
-        self._inventory = await trio.to_thread.run_sync(self._take_inventory)
+        # Find the replicas that have lost their files, before empty ones are created.
+        streams = tuple(self._controller.state.streams.values())
+        self._inventory = await trio.to_thread.run_sync(
+            ReplicaFileInventory, self._data.path, self._data.server_id, streams
+        )
         return self._controller
 
     async def _start_discovery(self) -> None:
@@ -329,21 +333,6 @@ class ClusterMembershipManager:
             guarantees=self._guarantees,
             reaches=lambda broker: broker in self.peers.linked,
         )
-
-    def _take_inventory(self) -> ReplicaFileInventory:
-        """Find the replicas that have lost their files, before empty ones are created."""
-        streams = self.controller.state.streams.values()
-        inventory = ReplicaFileInventory(self._data.path, self._data.server_id, tuple(streams))
-        if inventory.lost:
-            named = [f"{stream_id}/{number}" for stream_id, number in inventory.lost]
-            logger.error(
-                "%s has lost the logs of %d partitions: %s. They are copied from other servers. To recover "
-                "messages that no other server has, stop this server and restore the directory",
-                self._data.path / "streams",
-                len(named),
-                _first_of(named),
-            )
-        return inventory
 
     async def run(
         self,
@@ -476,6 +465,14 @@ class ClusterMembershipManager:
         inventory, state, seen = self._inventory, self.controller.state, 0
         assert inventory is not None, "open() must be called first"
         await self.sessions.wait_active()  # before that, the replicas of this server are not known
+        if lost := inventory.lost_of(state.streams.values()):
+            logger.error(
+                "%s has lost the logs of %d partitions: %s. They are copied from other servers. To recover "
+                "messages that no other server has, stop this server and restore the directory",
+                self._data.path / "streams",
+                len(lost),
+                _first_of([f"{stream_id}/{number}" for stream_id, number in lost]),
+            )
         while True:
             if state.changed_since(seen):
                 index = state.applied_index
@@ -484,7 +481,7 @@ class ClusterMembershipManager:
                         seen = index
                 except OSError as error:
                     logger.warning("the list of partitions with files cannot be stored: %s", error)
-            await trio.sleep(INVENTORY_INTERVAL)
+            await trio.sleep_until(next_check(INVENTORY_INTERVAL))
 
     async def _note_refill(self) -> None:
         """Finish the startup bookkeeping once this server is active.

@@ -5,7 +5,8 @@ lost, and recovery has to know that. The file `boot` holds the kernel's id of th
 last opened.
 
 Invariant: the id is written only after every log has been opened during that boot, because opening a log
-syncs it. An unknown boot id counts as a reboot, which is harmless for an intact log.
+syncs it, and after the server has registered, which tells the cluster that unsynced messages may be lost. An
+unknown boot id counts as a reboot, which is harmless for an intact log.
 """
 
 from __future__ import annotations

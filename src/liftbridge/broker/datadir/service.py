@@ -46,7 +46,7 @@ class StorageService(BaseServerService):
         self.power_lost = await trio.to_thread.run_sync(power_may_be_lost, self._path)
 
     async def remember_boot(self) -> None:
-        """Record that every log has been opened, and thereby synced, since the machine booted."""
+        """Record that since the machine booted, this server has registered and has opened every log."""
         try:
             await trio.to_thread.run_sync(remember_boot, self._path)
         except OSError as error:

@@ -66,7 +66,6 @@ class PartitionService(BaseServerService):
         controller, cluster = services[MetadataService].controller, services[MetadataService].cluster
         replication = services[ReplicationService]
         self._max_listed = config.http.metrics_max_partitions
-        self._remember_boot = storage.remember_boot
         self._sync_progress = storage.flusher.progress
         self._acks = connections.acks
         self._autopause = IdlePartitionPauser()
@@ -142,7 +141,6 @@ class PartitionService(BaseServerService):
         self.tasks.start_soon(self._progress.run)
         self.tasks.start_soon(self._mark_cut_off)
         self.tasks.start_soon(self._autopause.run, self.pausing.pause_idle)
-        await self._remember_boot()
 
     async def _mark_cut_off(self) -> None:
         """Send away the clients of partitions about which this server learns nothing new.
