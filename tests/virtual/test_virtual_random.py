@@ -55,17 +55,20 @@ class Episode:
     def _loses_data(self, name):
         return FAULTS[name].loses_data or (name == "power-loss" and not self._synced)
 
-    def strike(self, *servers):
-        """Cause the same fault on these servers. At most one server of an episode loses data.
+    def _keeps_cursors(self, more_faults):
+        """Whether a server that loses data cannot become the last in-sync replica of the cursors.
 
-        It is never the last in-sync replica of the cursors, whose loss needs an unclean election.
+        Their loss would need an unclean election.
         """
-        has_another_copy = self._cursors_need_two or len(self._faulty) < 2
+        return self._cursors_need_two or len(self._faulty) + more_faults < 3
+
+    def strike(self, *servers):
+        """Cause the same fault on these servers. At most one server of an episode loses data."""
         while True:
             (family,) = world.choices.choices(*zip(*self._families, strict=True))
             name = world.choices.choice(list(family))
             if not self._loses_data(name) or (
-                len(servers) == 1 and has_another_copy and not self._has_lost_data
+                len(servers) == 1 and self._keeps_cursors(1) and not self._has_lost_data
             ):
                 break
         self._has_lost_data |= self._loses_data(name)
@@ -79,7 +82,9 @@ class Episode:
         for _ in range(world.choices.choice((0, 1, 1, 2))):
             await world.choices.choice((self._wait_for_new_roles, self._wait_for_recovery, let_time_pass))()
             if healthy := self._cluster.others(*self._faulty):
-                self.strike(*world.choices.choice((healthy, [world.choices.choice(healthy)])))
+                victims = world.choices.choice((healthy, [world.choices.choice(healthy)]))
+                if not self._has_lost_data or self._keeps_cursors(len(victims)):
+                    self.strike(*victims)
         await let_time_pass()
         if not self._cluster.others(*self._faulty):
             # A seed with an empty disk that finds no other server is meant to create a cluster.

@@ -14,6 +14,7 @@ from pathlib import Path
 import trio
 from chaos.progress import DISK_SECONDS, NATS_SECONDS
 
+from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.disk import JOURNAL, LOGS
 from virtual_cluster.world import world
@@ -86,6 +87,16 @@ def _lose_disk(cluster: Cluster, name: str) -> None:
     cluster.kill(name)
     world.log(f"delete the data directory of {name}")
     shutil.rmtree(cluster.directories[name])
+
+
+def _lose_logs(cluster: Cluster, name: str) -> None:
+    """The server cannot notice the loss of a log that is less than a second old, so those stay."""
+    cluster.kill(name)
+    world.log(f"delete the logs of {name}")
+    directory = cluster.directories[name]
+    for line in (directory / INVENTORY_FILE).read_text().splitlines():
+        if (log := directory.joinpath("streams", *line.split()[:2])).exists():
+            shutil.rmtree(log)
 
 
 def _restore_old_copy(cluster: Cluster, name: str) -> None:
@@ -215,6 +226,7 @@ PROCESS_FAULTS = {
 }
 FILE_FAULTS = {
     "lost-disk": Fault(_lose_disk, _restart, loses_data=True),
+    "lost-logs": Fault(_lose_logs, _restart, loses_data=True),
     "old-copy": Fault(_restore_old_copy, _restart_supervised, loses_data=True),
     "damaged-log": Fault(_damage("streams/*/*/*.log"), _restart, loses_data=True),
     "stray-segments": Fault(Cluster.stop, _restart_with_stray_segments, loses_data=True),
@@ -271,10 +283,17 @@ async def let_time_pass() -> None:
 
 
 async def end_with_late_network(fault: Fault, cluster: Cluster, name: str) -> None:
-    """End a fault. If the server was down, it cannot reach the others at first, and has only its snapshot."""
-    was_down = not cluster.is_alive(name)
-    fault.end(cluster, name)
-    if was_down:
+    """End a fault. If the server was down, it cannot reach the others at first, and has only its snapshot.
+
+    That start may be killed, so that the next one must still know what the first one has found.
+    """
+    if cluster.is_alive(name):
+        fault.end(cluster, name)
+        return
+    for _ in range(world.choices.choice((1, 2))):
+        if cluster.is_alive(name):
+            cluster.kill(name)
+        fault.end(cluster, name)
         cluster.network.cut(name, *cluster.others(name))
         await trio.sleep(world.choices.uniform(2, 6))
-        cluster.network.heal(name, *cluster.others(name))
+    cluster.network.heal(name, *cluster.others(name))
