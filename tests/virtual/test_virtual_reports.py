@@ -28,6 +28,7 @@ def warnings(name, text):
 @scenario
 async def test_status_lists_servers_and_problems(cluster):
     await form_quiet(cluster)
+    await wait_log("s2", "control link with server s3")  # it gives no leadership to a server out of reach
     await create("s2", "orders", partitions=3, replicationFactor=3)
     await create("s2", "single", partitions=3)
     for name in cluster.names:
