@@ -138,16 +138,39 @@ async def test_server_without_its_logs_does_not_lead(cluster):
     await poll(lambda: len(segments(cluster, "s1")) == 1)
 
 
-@pytest.mark.parametrize("loss", ["directory", "power"])
-@scenario
-async def test_loss_is_reported_after_an_interrupted_start(cluster, loss):
-    """The first start opens the logs that its snapshot names, and ends before it can tell the cluster."""
+async def form_with_snapshot(cluster):
+    """Form a cluster in which s1 and s2 have the messages, and a start finds their stream in its snapshot."""
     await form_quiet(cluster, {"clustering.raft.snapshot.threshold": 1, "streams.sync.policy": "never"})
     await create("s1", replicationFactor=2, minIsr={"value": 2})
     await reassign("s1", ["s1", "s2"])
     await wait_moved("s1")
     await send_all("s1", VALUES)
     await trio.sleep(10)
+
+
+@scenario
+async def test_logs_that_are_mounted_after_an_interrupted_start_are_complete(cluster):
+    await form_with_snapshot(cluster)
+    cluster.kill(*cluster.names)
+    logs = cluster.directories["s1"] / "streams"
+    os.rename(logs, "unmounted")
+    cluster.start("s1")
+    await trio.sleep(5)
+    await stop(cluster, "s1")
+    shutil.rmtree(logs)
+    os.rename("unmounted", logs)
+    shutil.rmtree(cluster.directories["s2"] / "streams")
+    await start(cluster, *cluster.names)
+    await wait_healthy(cluster)
+    assert await all_values(await leader(cluster)) == VALUES
+    assert "has lost the logs" not in log_of("s1")
+
+
+@pytest.mark.parametrize("loss", ["directory", "power"])
+@scenario
+async def test_loss_is_reported_after_an_interrupted_start(cluster, loss):
+    """The first start ends before it can tell the cluster."""
+    await form_with_snapshot(cluster)
     cluster.kill("s1", power_lost=loss == "power")
     cluster.kill("s2", "s3")
     if loss == "directory":

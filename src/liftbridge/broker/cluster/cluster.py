@@ -179,6 +179,12 @@ class ClusterMembershipManager:
         return self._controller
 
     @property
+    def inventory(self) -> ReplicaFileInventory:
+        """The list of the replicas that have files here, available after `open`."""
+        assert self._inventory is not None, "open() must be called first"
+        return self._inventory
+
+    @property
     def sessions(self) -> BrokerSessionManager:
         """The broker sessions, available while `run` is active."""
         assert self._sessions is not None, "run() has not been called"
@@ -273,7 +279,6 @@ class ClusterMembershipManager:
         self._known.state = self._former.state = self._controller.state
         self.refill = await trio.to_thread.run_sync(expected_refill, self._data)
         await self._exchange.renew()
-        # Find the replicas that have lost their files, before empty ones are created.
         streams = tuple(self._controller.state.streams.values())
         self._inventory = await trio.to_thread.run_sync(
             ReplicaFileInventory, self._data.path, self._data.server_id, streams
@@ -462,8 +467,7 @@ class ClusterMembershipManager:
 
     async def _keep_inventory(self) -> None:
         """Keep `ReplicaFileInventory`, the on-disk list of local replicas, up to date."""
-        inventory, state, seen = self._inventory, self.controller.state, 0
-        assert inventory is not None, "open() must be called first"
+        inventory, state, seen = self.inventory, self.controller.state, 0
         await self.sessions.wait_active()  # before that, the replicas of this server are not known
         if lost := inventory.lost_of(state.streams.values()):
             logger.error(
@@ -528,8 +532,7 @@ class ClusterMembershipManager:
             if self.controller.broker in partition.replicas and len(partition.replicas) > 1
         ]
         unreadable = {replica for replica, position in positions(held).items() if position.lost}
-        assert self._inventory is not None, "open() must be called first"
-        missing = {replica for replica, count in self._inventory.lost.items() if count > 1}
+        missing = {replica for replica, count in self.inventory.lost.items() if count > 1}
         return tuple(unreadable | missing)
 
     async def wait_active(self) -> None:

@@ -9,8 +9,8 @@ process was killed, and a server that has just started may not know all of its r
 therefore lists the replicas that had files. Each line has the UUID of the stream, the partition and the
 replication factor.
 
-Invariant: a loss is remembered until the cluster knows of it. A start replaces lost logs with empty ones, and
-may end before the server has registered. So it first marks their lines with the word `lost`.
+Invariant: a loss stays visible until the cluster knows of it, because a start can end at any time. A lost log
+is therefore replaced with an empty one only after the server has registered (`partitions/lifecycle.py`).
 
 The calls block. Use them in worker threads.
 """
@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import os
 import uuid
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -46,39 +46,33 @@ class ReplicaFileInventory:
         self._file = data_dir / INVENTORY_FILE
         self._files = ReplicaDirectoryManager(data_dir / "streams", broker)
         self._broker = broker
-        try:
-            self._known, self._marked = self._read()
-            must_write = False
-        except (OSError, ValueError):
-            self._known = {replica: count for replica, count in self._held(streams).items() if count > 1}
-            self._marked = set[PartitionKey]()
-            must_write = True  # a later start would take a missing file as a sign of data loss
-        self.lost = {
-            replica: count
-            for replica, count in self._known.items()
-            if replica in self._marked or self._is_missing(*replica)
-        }
-        if must_write or self.lost.keys() != self._marked:
-            with suppress(OSError):  # a disk that refuses this file also refuses new logs
-                self._write(self._known, self.lost)
+        stored = self._read()
+        if stored is None:
+            stored = {replica: count for replica, count in self._held(streams).items() if count > 1}
+            if not stored:
+                # This is a new server. Create the file now, because a later start would take a missing file
+                # as a sign of data loss.
+                with suppress(OSError):
+                    replace_file(self._file, b"")
+        self._known = stored
+        self.lost = {replica: count for replica, count in self._known.items() if self._is_missing(*replica)}
 
     def lost_of(self, streams: Iterable[StreamRecord]) -> list[PartitionKey]:
         """Return the lost replicas that `streams` still assign to this server. Does not block."""
         return [replica for replica in self._held(streams) if replica in self.lost] if self.lost else []
 
     def look(self, streams: Iterable[StreamRecord]) -> bool:
-        """Store which local replicas of `streams` have files. Returns whether all do. Raises OSError.
-
-        This forgets the losses, so the server must have registered.
-        """
+        """Store which local replicas of `streams` have files. Returns whether all do. Raises OSError."""
         held = self._held(streams)
         found = {
             replica: count
             for replica, count in held.items()
             if replica in self._known or not self._is_missing(*replica)
         }
-        if found != self._known or self._marked:
-            self._write(found, ())
+        if found != self._known:
+            lines = [f"{stream_id} {partition} {count}\n" for (stream_id, partition), count in found.items()]
+            replace_file(self._file, "".join(lines).encode())
+            self._known = found
         return len(found) == len(held)
 
     def _held(self, streams: Iterable[StreamRecord]) -> dict[PartitionKey, int]:
@@ -97,20 +91,10 @@ class ReplicaFileInventory:
         except FileNotFoundError:
             return True
 
-    def _read(self) -> tuple[Mapping[PartitionKey, int], set[PartitionKey]]:
-        """Return the stored list, and the replicas that it marks as lost. Raises OSError and ValueError."""
-        known, marked = {}, set()
-        for stream_id, number, count, *mark in map(str.split, self._file.read_text().splitlines()):
-            replica = uuid.UUID(stream_id), int(number)
-            known[replica] = int(count)
-            if mark:
-                marked.add(replica)
-        return known, marked
-
-    def _write(self, known: Mapping[PartitionKey, int], lost: Collection[PartitionKey]) -> None:
-        lines = [
-            f"{replica[0]} {replica[1]} {count}{' lost' if replica in lost else ''}\n"
-            for replica, count in known.items()
-        ]
-        replace_file(self._file, "".join(lines).encode())
-        self._known, self._marked = known, set(lost)
+    def _read(self) -> Mapping[PartitionKey, int] | None:
+        """Return the stored list. None when the file is missing or unreadable."""
+        try:
+            lines = [line.split() for line in self._file.read_text().splitlines()]
+            return {(uuid.UUID(stream_id), int(number)): int(count) for stream_id, number, count in lines}
+        except (OSError, ValueError):
+            return None

@@ -7,6 +7,8 @@ not wake the task.
 
 Invariants:
 - Only this task opens and closes the log, and only it begins to lead or to follow.
+- A lost log is created again only after the server has registered, which reports the loss. An empty log would
+  hide the loss from the next start.
 - A role begins after all tasks of the previous one have ended.
 - A failed log is closed and unused before its directory is opened again.
 - When the task ends for any reason, the log is closed and no thread is using its directory.
@@ -21,7 +23,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from functools import partial
 from math import inf
 
@@ -42,6 +44,7 @@ from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.time_slices import TaskPacer
+from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.log import MasterKeyring, delete_log
 from liftbridge.log.encryption_keys import MasterKeyError
 
@@ -56,8 +59,13 @@ logger = logging.getLogger("liftbridge.partition")
 
 
 class ReplicaLifecycle:
-    """Opens, runs and closes replicas. Each replica has one task that executes `run`. `power_lost` means that
-    the machine may have lost power, and with it unsynced data, since the logs were last open."""
+    """Opens, runs and closes replicas. Each replica has one task that executes `run`.
+
+    Arguments:
+        lost: the replicas whose files were gone when the server started.
+        power_lost: whether the machine may have lost power, and with it unsynced data, since the logs were
+            last open.
+    """
 
     def __init__(
         self,
@@ -68,6 +76,7 @@ class ReplicaLifecycle:
         autopause: IdlePartitionPauser,
         wait_current: Callable[[], Awaitable[None]],
         *,
+        lost: Container[PartitionKey],
         power_lost: bool,
     ) -> None:
         self._keyring = config.keyring
@@ -79,6 +88,7 @@ class ReplicaLifecycle:
         self._eraser = eraser
         self._autopause = autopause
         self._wait_current = wait_current
+        self._lost = lost
         self._power_lost = power_lost
         self._retries = ReplicaRetryScheduler()
         self._pacer = TaskPacer()
@@ -87,6 +97,10 @@ class ReplicaLifecycle:
     async def run(self, partition: PartitionReplica) -> None:
         """Run a replica until `PartitionReplica.stop` or cancellation. Nobody else may use its directory."""
         try:
+            while key_of(partition) in self._lost and not (
+                self._replicator.broker_epoch or partition.closing
+            ):
+                await partition.sleep()
             async with self._opening:
                 if not partition.closing:
                     await self._open(partition)

@@ -465,8 +465,8 @@ class PartitionReplica:
             self.ready = trio.Event()
 
     def sleep(self) -> Awaitable[None]:
-        """Wait until the state, the settings or a health problem changes. An offline replica also wakes up
-        when its metadata changes.
+        """Wait until the state, the settings or a health problem changes. A replica that is offline or
+        opening also wakes up when its metadata changes.
 
         The result must be awaited immediately. This uses Trio's low-level API, because a `trio.Event` and a
         coroutine would add 1 KiB to each idle replica.
@@ -523,7 +523,7 @@ class PartitionReplica:
         # Do this even if the partition is unchanged, because this server's broker epoch may have changed.
         if isinstance(self.data.role, FollowerRole):
             self.data.role.follow()
-        elif self.offline is not None:
+        elif self.offline is not None or self._state is ReplicaState.OPENING:
             self._wake_task()
 
     def _set_metadata(self, stream: StreamRecord, model: PartitionRecord) -> None:

@@ -89,6 +89,7 @@ class PartitionService(BaseServerService):
             config,
             services.data.path,
             controller,
+            lost=cluster.inventory.lost,
             confirmer=self.confirmer,
             connections=connections,
             storage=storage,

@@ -164,6 +164,9 @@ class _PublishBarrier:
 class ReplicaManager:
     """The manager of all partition replicas on this server.
 
+    Arguments:
+        lost: the replicas whose files were gone when the server started.
+
     Attributes:
         counts: counters for the messages of all partitions, including those that were removed.
     """
@@ -174,6 +177,7 @@ class ReplicaManager:
         data_dir: Path,
         controller: MetadataController,
         *,
+        lost: Collection[PartitionKey],
         confirmer: LeaderConfirmer,
         connections: ConnectionService,
         storage: StorageService,
@@ -184,6 +188,7 @@ class ReplicaManager:
         autopause: IdlePartitionPauser,
     ) -> None:
         self._config = config
+        self._lost = lost
         self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
         self._files = ReplicaDirectoryManager(data_dir / "streams", controller.broker)
         self._state = state = controller.state
@@ -222,6 +227,7 @@ class ReplicaManager:
             eraser,
             autopause,
             self._wait_current,
+            lost=lost,
             power_lost=storage.power_lost,
         )
         self._local: dict[uuid.UUID, _LocalStreamReplicas] = {}
@@ -287,7 +293,8 @@ class ReplicaManager:
             yield from local.partitions.values()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the partitions until cancelled. Reports `started` when those in the metadata are open."""
+        """Run the partitions until cancelled. Reports `started` when those in the metadata are open, except
+        for the lost ones, which wait for the registration."""
         await trio.to_thread.run_sync(self._files.prepare)
         async with trio.open_nursery() as self._nursery:
             try:
@@ -296,7 +303,9 @@ class ReplicaManager:
                     if (current := self._state.stream_by_id(stream.stream_id)) is not None:
                         self._changed(current)
                 for stream in list(self._state.streams.values()):
-                    await self.wait_ready(stream)
+                    for model in stream.partitions:
+                        if (stream.stream_id, model.id) not in self._lost:
+                            await self.wait_replica_ready(stream.stream_id, model.id)
                 task_status.started()
                 await self._limit_open_files()
             finally:
