@@ -64,9 +64,8 @@ def test_drain_says_that_the_majority_needs_the_server(tmp_path):
     with Servers(tmp_path, 3, NO_FAILOVER) as servers:
         wait_formed(servers)
         assert servers[2].stop() == 0
-        assert cli(servers[0], "cluster", "drain", "s1", "--wait").out == (
-            "s1 is drained, but the majority needs its vote; start s2 before you stop it\n"
-        )
+        done = cli(servers[0], "cluster", "drain", "s1", "--wait", status=1)
+        assert "s1 is drained, but the majority needs its vote; start s2 before you stop it" in done.err
 
 
 def test_drained_server_leads_again_after_the_drain(three):

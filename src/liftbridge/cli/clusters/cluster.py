@@ -170,9 +170,8 @@ async def _drain(options: argparse.Namespace, client: lc.Client, output: Command
         output.result(text, {"broker": broker, "state": "draining"})
         return
     alone = await _wait_until_drained(client, broker)
-    if down := await _missing_voters(client, broker):
-        output.line(f"{name} is drained, but the majority needs its vote; start {down} before you stop it")
-    elif alone:
+    await _require_majority_without(client, broker)
+    if alone:
         output.line(
             f"{name} can be stopped, but nobody else has a replica of {_partition_names(alone)}: "
             f"{'it has' if len(alone) == 1 else 'they have'} no leader meanwhile"
@@ -183,12 +182,16 @@ async def _drain(options: argparse.Namespace, client: lc.Client, output: Command
     output.document({"broker": broker, "state": "draining", "leads": left})
 
 
-async def _missing_voters(client: lc.Client, broker: str) -> str:
-    """Name the voters that are down if the cluster has no majority without `broker`, or return ""."""
+async def _require_majority_without(client: lc.Client, broker: str) -> None:
+    """Raise CommandError if so many voters are down that the majority needs `broker`."""
     voters = [each for each in (await client.cluster.status()).brokers if each.votes]
     others = [each for each in voters if each.id != broker]
     down = sorted(plain(each.id) for each in others if each.state is lc.BrokerState.FENCED)
-    return ", ".join(down) if 2 * (len(others) - len(down)) <= len(voters) else ""
+    if down and 2 * (len(others) - len(down)) <= len(voters):
+        raise CommandError(
+            f"{plain(broker)} is drained, but the majority needs its vote; start {', '.join(down)} "
+            "before you stop it"
+        )
 
 
 def _partition_names(partitions: Sequence[tuple[str, int]]) -> str:
