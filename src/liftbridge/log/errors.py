@@ -19,8 +19,8 @@ class LogDamagedError(LogError):
 
     def __init__(self, path: Path, position: int, reason: str) -> None:
         super().__init__(
-            f"{path}: damaged at byte {position}: {reason}; "
-            "nothing was removed: restore the file from a copy, or delete the stream and lose its messages"
+            f"{path}: damaged at byte {position}: {reason}; nothing was removed. If no other replica has the "
+            "messages, restore the file from a copy, or delete the stream and lose its messages"
         )
         self.path = path
         self.position = position
