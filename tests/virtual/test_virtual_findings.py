@@ -374,11 +374,12 @@ async def test_second_server_reports_a_misspelled_stream(cluster):
             await client.delete_stream("misspelled", timeout=20)
 
 
+@pytest.mark.parametrize("kind", ["plain", "keyed"])
 @scenario
-async def test_new_leader_that_cannot_commit_says_why_it_delivers_nothing(cluster):
+async def test_new_leader_that_cannot_commit_says_why_it_delivers_nothing(cluster, kind):
     await cluster.form(size=5)
     async with cluster.client() as client:
-        await client.create_stream(STREAM, replication_factor=2, min_isr=2, keyed=True)
+        await client.create_stream(STREAM, replication_factor=2, min_isr=2, keyed=kind == "keyed")
         await move(client, "s4", "s5")
         await publish(client, numbers(1, 10))
     cluster.kill("s4", "s5")
@@ -389,8 +390,9 @@ async def test_new_leader_that_cannot_commit_says_why_it_delivers_nothing(cluste
         async with raw_rpc.open_call("s1", "Subscribe", stream=STREAM, startPosition="EARLIEST") as call:
             while True:
                 await call.receive()
-    with within(10, "the read of a key ends"), calls.refused(StatusCode.UNAVAILABLE, "cannot tell which"):
-        await calls.rpc("s1", "FetchKey", stream=STREAM, key=KEY)
+    if kind == "keyed":
+        with within(10, "the read of a key ends"), calls.refused(StatusCode.UNAVAILABLE, "cannot tell which"):
+            await calls.rpc("s1", "FetchKey", stream=STREAM, key=KEY)
     async with cluster.client("s1") as client, client.subscribe(STREAM, start="earliest") as messages:
         with trio.move_on_after(45):  # longer than the client's timeout for retries
             pytest.fail(f"the leader has delivered {await anext(messages)}")
