@@ -55,7 +55,7 @@ class Episode:
     def _loses_data(self, name):
         return FAULTS[name].loses_data or (name == "power-loss" and not self._synced)
 
-    def _keeps_cursors(self, more_faults):
+    def _can_spare_cursor_replica(self, more_faults):
         """Whether a server that loses data cannot become the last in-sync replica of the cursors.
 
         Their loss would need an unclean election.
@@ -68,7 +68,7 @@ class Episode:
             (family,) = world.choices.choices(*zip(*self._families, strict=True))
             name = world.choices.choice(list(family))
             if not self._loses_data(name) or (
-                len(servers) == 1 and self._keeps_cursors(1) and not self._has_lost_data
+                len(servers) == 1 and self._can_spare_cursor_replica(1) and not self._has_lost_data
             ):
                 break
         self._has_lost_data |= self._loses_data(name)
@@ -83,7 +83,7 @@ class Episode:
             await world.choices.choice((self._wait_for_new_roles, self._wait_for_recovery, let_time_pass))()
             if healthy := self._cluster.others(*self._faulty):
                 victims = world.choices.choice((healthy, [world.choices.choice(healthy)]))
-                if not self._has_lost_data or self._keeps_cursors(len(victims)):
+                if not self._has_lost_data or self._can_spare_cursor_replica(len(victims)):
                     self.strike(*victims)
         await let_time_pass()
         if not self._cluster.others(*self._faulty):

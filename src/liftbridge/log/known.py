@@ -27,7 +27,7 @@ from liftbridge._log import (
 )
 from liftbridge.log.range_repair import ReplicaBatchRange, damage_of
 from liftbridge.log.recovery import DamagedLogRange
-from liftbridge.log.segments import scan_again
+from liftbridge.log.segments import rescan_active
 from liftbridge.log.state import LogState
 from liftbridge.util.quantities import INT64_MAX
 
@@ -75,7 +75,7 @@ def learn_known(state: LogState) -> list[DamagedLogRange]:
             # time at which they can have been stored.
             end = max(segments.stored_until(sealed, state.shared.clock), summary.last_timestamp + 1)
             known.complete_since = max(known.complete_since, end)
-    if not learn(lambda: segments.active, partial(scan_again, segments.active)):
+    if not learn(lambda: segments.active, partial(rescan_active, segments.active)):
         known.complete_since = max(now, newest + 1)
     return damage
 

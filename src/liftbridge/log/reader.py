@@ -45,7 +45,7 @@ from liftbridge.log.segments import (
     PreviousBatchInfo,
     SealedSegment,
     open_segment,
-    scan_again,
+    rescan_active,
 )
 from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.summaries import CandidateOffsetRanges, ChunkSummaryStore
@@ -131,7 +131,7 @@ class LogReader:
                 ) from None
             sealed = segments.holder(offset)
             if sealed is None:
-                return read(scan_again(segment))
+                return read(rescan_active(segment))
             try:
                 scanned = sealed.open(believe_index=False)
             except FileNotFoundError:
@@ -391,7 +391,7 @@ class LogReader:
             sealed = segments.holder(offset)
             if sealed is None:
                 active = self._open_segment_at(segments, offset, nowait=False)
-                found = None if active is None else damage_of(scan_again(active))
+                found = None if active is None else damage_of(rescan_active(active))
             else:
                 found = examine(sealed, segments.before(sealed).last_crc)[1]
             if found is not None and (sealed is None or sealed in self._state.segments.sealed):

@@ -179,7 +179,7 @@ def open_segment(
     return segment, header
 
 
-def scan_again(active: LogSegment) -> LogSegment:
+def rescan_active(active: LogSegment) -> LogSegment:
     """Rescan the active segment's file, and return a new `LogSegment` that lists its damaged ranges."""
     end, following = active.end, active.next_offset
     scanned = LogSegment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)

@@ -107,13 +107,13 @@ class FormerMemberGuard:
     # -- in a former member
 
     def _successor(self) -> str:
-        """Return a running server of a cluster that replaces that of this server, or "".
+        """Return a server of a cluster that has run and replaces that of this server, or "".
 
         Only a successor that has run sends the unreached revision, which may overtake its announcement.
         """
         own, has_run = self._data.cluster_id, self.revisions.newer == _UNREACHED_REVISION
-        running = (each for each in self._discovery.announced.values() if has_run or each.runs)
-        return next((each.server_id for each in running if replaces(each.cluster_id, own)), "")
+        known = (each for each in self._discovery.announced.values() if has_run or each.runs)
+        return next((each.server_id for each in known if replaces(each.cluster_id, own)), "")
 
     @property
     def dismissal(self) -> str:
