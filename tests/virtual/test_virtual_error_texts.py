@@ -8,6 +8,7 @@ same, so both runs must be equal in the exceptions, in every attempt of the clie
 import re
 from functools import partial
 
+import pytest
 import trio
 from virtual_cluster.raw_rpc import NO_FORWARDING, CallEndedError, call, open_call
 from virtual_cluster.runs import Run
@@ -236,6 +237,7 @@ async def provoke_errors(cluster, texts):
     assert not SERVER_REASONS - observer.covered, f"not provoked: {SERVER_REASONS - observer.covered}"
 
 
+@pytest.mark.long
 def test_nonsense_texts_change_nothing():
     outcomes = []
     for texts in ("original", "nonsense"):

@@ -374,7 +374,7 @@ async def test_second_server_reports_a_misspelled_stream(cluster):
             await client.delete_stream("misspelled", timeout=20)
 
 
-@pytest.mark.parametrize("kind", ["plain", "keyed"])
+@pytest.mark.parametrize("kind", [pytest.param("plain", marks=pytest.mark.long), "keyed"])
 @scenario
 async def test_new_leader_that_cannot_commit_says_why_it_delivers_nothing(cluster, kind):
     await cluster.form(size=5)

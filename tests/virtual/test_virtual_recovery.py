@@ -242,7 +242,9 @@ async def test_revived_old_cluster_gives_way(cluster, revival):
     await wait_isr(cluster)
 
 
-@pytest.mark.parametrize("secret", ["", "a secret of this cluster, long enough"])
+@pytest.mark.parametrize(
+    "secret", [pytest.param("", marks=pytest.mark.long), "a secret of this cluster, long enough"]
+)
 @scenario
 async def test_running_former_members_yield_to_new_servers_with_their_ids(cluster, secret):
     await form_filled(cluster, {"clustering.secret": secret} if secret else {})

@@ -134,6 +134,7 @@ class Work:
             assert following == self._settled[-1][1][partition] + 1
 
 
+@pytest.mark.long
 @pytest.mark.soak
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_groups_continue_through_a_rolling_upgrade(tmp_path):

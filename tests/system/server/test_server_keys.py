@@ -273,6 +273,7 @@ def test_latest_per_key_has_the_current_values_and_then_the_changes(api):
     call.cancel()
 
 
+@pytest.mark.long
 def test_a_reader_has_every_key_when_it_catches_up_despite_writes_and_compaction(api, client):
     small = {"segmentMaxBytes": nullable(100_000), "cleanerInterval": nullable(1)}
     name, keys = create(api, keyed=ON, **TABLE, **small), {b"%d" % number for number in range(1000)}
