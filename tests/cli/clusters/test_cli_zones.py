@@ -92,6 +92,7 @@ def test_status_names_partitions_at_risk_and_rebalance_repairs_them(tmp_path):
         cli(asked, "backup", "orders", "--output", str(tmp_path / "backup"))
         cli(asked, "cluster", "rebalance")
         wait_safe(servers)
+        cli(asked, "cluster", "status", "--wait")  # s3 updates its catch-up progress every two seconds
         assert "At risk" not in cli(asked, "cluster", "status").out
         cli(asked, "stream", "delete", "orders", "--yes")
         cli(asked, "restore", str(tmp_path / "backup"))
