@@ -1,5 +1,6 @@
 """The smallest scenarios of the bugs that the matrix and the random runs have found."""
 
+import itertools
 import shutil
 from datetime import timedelta
 
@@ -41,6 +42,7 @@ from virtual_cluster.steps import (
     wait_line,
     within,
 )
+from virtual_cluster.workers import worker_at
 from virtual_cluster.world import world
 
 from liftbridge.broker.datadir.format_version import FORMAT_FILE, read_format_version
@@ -48,6 +50,7 @@ from liftbridge.broker.datadir.revision import REVISION_FILE
 from liftbridge.client import NotFoundError, StatusCode, UnavailableError
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.keys import partition_of_key
 
 
 @scenario
@@ -447,3 +450,54 @@ async def test_message_ids_in_and_after_damage_are_known_after_a_restart(cluster
         acks = [await client.publish(STREAM, each, headers={"Nats-Msg-Id": each}) for each in values]
     # Without another replica the damaged message is lost, so its copy has to be stored.
     assert [ack.offset for ack in acks] == ([0, 1, 2] if replicas == "3" else [0, 3, 2])
+
+
+@pytest.mark.parametrize("hanging", ["logs", "logs-then-journal"])
+@scenario
+async def test_no_call_waits_for_a_log_that_cannot_be_opened(cluster, hanging):
+    """A hung journal keeps the server from learning that another one leads."""
+    await cluster.form()
+    await trio.sleep(1)  # the internal streams get their replicas
+    await wait_healthy(cluster)
+    cluster.disks["s2"].hang(only=LOGS)
+    async with cluster.client("s1") as client:
+        with trio.move_on_after(1):  # the call waits for the logs
+            await client.create_stream(STREAM, partitions=3, replication_factor=3, keyed=True)
+        leaders = [each.leader for each in (await client.stream(STREAM)).partitions.values()]
+    assert "s2" in leaders and len(set(leaders)) == 3
+    if hanging == "logs-then-journal":
+        cluster.disks["s2"].hang()
+
+    keys = {partition_of_key(b"%d" % number, 3): b"%d" % number for number in range(20)}
+
+    async def subscribe(number):
+        async with calls.subscription("s2", partition=number):
+            pass
+
+    async def resume(number):
+        async with calls.subscription("s2", partition=number, resume=True):
+            pass
+
+    async def work(number):
+        async with worker_at("s2", partition=number) as worker:
+            await worker.receive()
+
+    async def fetch_key(number):
+        await raw_rpc.call("s2", "FetchKey", stream=STREAM, key=keys[number])
+
+    async def send(number):
+        await raw_rpc.call("s2", "Publish", stream=STREAM, partition=number, key=keys[number])
+
+    async def check(call, number):
+        # The other leaders can commit once s2 has left their in-sync replicas.
+        is_quick = leaders[number] != "s2" and call in (subscribe, resume, send)
+        with within(1 if is_quick else DISK_SECONDS, f"{call.__name__} of partition {number} ends"):
+            try:
+                await call(number)
+            except CallEndedError as error:
+                may_retry = error.code is StatusCode.UNAVAILABLE or "publish again" in str(error)
+                assert may_retry and not is_quick, error
+
+    async with trio.open_nursery() as tasks:
+        for call, number in itertools.product((subscribe, resume, work, fetch_key, send), range(3)):
+            tasks.start_soon(check, call, number)

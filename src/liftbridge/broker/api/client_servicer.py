@@ -256,8 +256,8 @@ class ApiServicer(PublishServicer):
             if input_message.resume and not reads_paused:
                 await self._resume_to_read(input_message.stream, input_message.partition)
             partition = self._find(input_message.stream, input_message.partition)
-            while partition.state is ReplicaState.OPENING:
-                await partition.ready.wait()
+            if partition.state is ReplicaState.OPENING:
+                await partition.wait_unless_bypassed()
             if (
                 partition.state is ReplicaState.LEADING
                 and input_message.startPosition == api_pb2.OFFSET
@@ -384,8 +384,8 @@ class ApiServicer(PublishServicer):
             raise rpc_error(Reason.INVALID_ARGUMENT, f"give a key of 1 to {MAX_KEY_BYTES} bytes")
         number = partition_of_key(input_message.key, len(state.stream(name).partitions))
         partition = self._find(name, number)
-        while partition.state is ReplicaState.OPENING:
-            await partition.ready.wait()
+        if partition.state is ReplicaState.OPENING:
+            await partition.wait_unless_bypassed()
         response = await key_reads.fetch_key(partition, input_message)
         if (reader := self._quotas.reader(request)) is not None:
             await reader.wait(len(response))

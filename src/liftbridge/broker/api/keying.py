@@ -83,7 +83,7 @@ class KeyPlacementCheck:
         stream_id, until = decode_stream_id(question.stream_id), trio.current_time() + SCAN_SECONDS
         answer = internal_pb2.KeyCheckAnswer()
         for check in question.partitions:
-            await self._streams.wait_replica_ready(stream_id, check.partition)
+            await self._streams.wait_leader_ready(stream_id, check.partition)
             partition = self._streams.replica((stream_id, check.partition))
             if partition is None or partition.leader_role is None:
                 continue  # the sender retries

@@ -189,7 +189,7 @@ class InternalPartitionAccessor:
                 raise NotPartitionLeaderError(
                     f"partition {partition_id} of stream {name} is led by {model.leader or 'nobody'}"
                 )
-            await partition.ready.wait()
+            await partition.wait_unless_bypassed()
             if partition.state is ReplicaState.LEADING:
                 return partition
             if not partition.model.paused:

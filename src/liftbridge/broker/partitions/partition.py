@@ -268,6 +268,19 @@ class PartitionReplica:
         return self._state is ReplicaState.OPENING
 
     @property
+    def is_bypassed(self) -> bool:
+        """Whether calls for the leader have to go to another server, because that one leads or may lead."""
+        return bool(self.cut_off) or self.model.leader not in ("", self._broker)
+
+    @property
+    def delays_calls(self) -> bool:
+        """Whether calls for the leader have to wait until `ready` is set here.
+
+        That may never happen if the disk hangs, so no call waits for a replica that could not serve it.
+        """
+        return not (self.ready.is_set() or self.is_bypassed or self._state in ENDED)
+
+    @property
     def established(self) -> bool:
         """Whether the high watermark is at least as high as any that an earlier leader has exposed to
         clients. A new leader must first confirm this with its followers."""
@@ -488,6 +501,11 @@ class PartitionReplica:
         self.closing = True
         self._wake_task()
         self.data.role.cancel()
+
+    async def wait_unless_bypassed(self) -> None:
+        """Wait until the role has begun, or until calls for the leader have to go to another server."""
+        while self.delays_calls:
+            await self.waiters.wait()
 
     async def wait_closed(self) -> None:
         while not self.closed:

@@ -115,14 +115,18 @@ class PartitionPauseManager:
 
         This may take as long as opening the log. Raises MetadataError: NOT_FOUND if the partition does not
         exist, RESOURCE_EXHAUSTED if a server has too many partitions to resume it, INTERNAL, UNKNOWN if
-        nobody leads it or NATS refuses the subscription of this server.
+        nobody leads it, this server is cut off, or NATS refuses its subscription.
         """
         if self._controller.state.stream(name).resume_all:
             await self._resume(name, partition_id)
         await self.resumed(name, partition_id)
         await self._wait_led(name, partition_id)
         partition = self._streams.partition(name, partition_id)
-        if partition is not None and partition.subscription_refused:
+        if partition is None:
+            return
+        if partition.cut_off and not partition.ready.is_set():
+            raise MetadataError(Reason.PUBLISH_AGAIN, f"{partition} {partition.cut_off}; publish again")
+        if partition.subscription_refused:
             raise MetadataError(Reason.UNKNOWN, f"{partition} stores nothing now: {partition.refusal}")
 
     async def _wait_led(self, name: str, partition_id: int) -> None:
@@ -147,9 +151,10 @@ class PartitionPauseManager:
             await self._readiness.wait(state.stream(name), [partition_id])
 
     async def resumed(self, name: str, partition_id: int) -> None:
-        """Wait until a partition can be read, resuming it if it is paused.
+        """Wait until the leader of a partition can be read, resuming the partition if it is paused.
 
-        Raises the errors of `ready`.
+        A replica of this server may still be opening afterwards if it is bypassed. Raises the errors of
+        `ready`.
         """
         state, resumed = self._controller.state, False
         while True:
@@ -166,10 +171,10 @@ class PartitionPauseManager:
             partition = self._streams.partition(name, partition_id)
             if partition is None:
                 return
-            if partition.ready.is_set():  # unset until a leader has subscribed to NATS
+            if not partition.delays_calls:  # a leader does until it has subscribed to NATS
                 self._streams.mark_route(partition)
                 return
-            await partition.ready.wait()
+            await partition.wait_unless_bypassed()
 
     async def _resume(self, name: str, partition_id: int) -> None:
         def operation(state: ClusterState) -> ResumeStreamOperation | None:

@@ -84,8 +84,8 @@ class LeaderReadinessWaiter:
             nursery.start_soon(requests.ask_all, others, READY, question([]), self._propagation_timeout)
             # If a leader is down, publishers will get their own errors.
             found = await requests.ask_leaders(stream.name, ids, READY, question, math.inf, retry=False)
-            for partition_id in ids:  # this server's followers too
-                await self._streams.wait_replica_ready(stream.stream_id, partition_id)
+            if partition_ids is None:  # this server's followers too
+                await self._streams.wait_ready(stream)
         for leader in {stream.partitions[number].leader for number in found.pending}:
             logger.info("%s does not confirm that it knows stream %s", leader, stream.name)
         return [line for answer in found.answers for line in answer.splitlines()]
@@ -94,7 +94,7 @@ class LeaderReadinessWaiter:
         await self._controller.consensus.wait_applied(message.applied)
         stream_id = decode_stream_id(message.stream_id)
         for partition_id in message.partitions:
-            await self._streams.wait_replica_ready(stream_id, partition_id)
+            await self._streams.wait_leader_ready(stream_id, partition_id)
         stream = self._controller.state.stream_by_id(stream_id)
         return "" if stream is None else "\n".join(self._warnings(stream))
 

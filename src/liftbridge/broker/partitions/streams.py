@@ -303,9 +303,7 @@ class ReplicaManager:
                     if (current := self._state.stream_by_id(stream.stream_id)) is not None:
                         self._changed(current)
                 for stream in list(self._state.streams.values()):
-                    for model in stream.partitions:
-                        if (stream.stream_id, model.id) not in self._lost:
-                            await self.wait_replica_ready(stream.stream_id, model.id)
+                    await self.wait_ready(stream, skip=self._lost)
                 task_status.started()
                 await self._limit_open_files()
             finally:
@@ -339,17 +337,20 @@ class ReplicaManager:
         for local in list(self._local.values()):
             await local.wait_released()
 
-    async def wait_ready(self, stream: StreamRecord) -> None:
+    async def wait_ready(self, stream: StreamRecord, *, skip: Collection[PartitionKey] = ()) -> None:
         """Wait until each local replica of a stream has started its role, has failed, or is paused."""
-        for partition_id in range(len(stream.partitions)):
-            await self.wait_replica_ready(stream.stream_id, partition_id)
+        await self.wait_created(stream.stream_id)
+        for model in stream.partitions:
+            key = stream.stream_id, model.id
+            if key not in skip and (partition := self.replica(key)) is not None:
+                await partition.ready.wait()
+                await partition.data.role.wait_subscribed()
 
-    async def wait_replica_ready(self, stream_id: uuid.UUID, partition_id: int) -> None:
-        """Wait like `wait_ready`, for one partition. Return immediately if it has no replica here."""
+    async def wait_leader_ready(self, stream_id: uuid.UUID, partition_id: int) -> None:
+        """Wait like `wait_ready` for one partition, but only while this server may be its leader."""
         await self.wait_created(stream_id)
-        partition = self.replica((stream_id, partition_id))
-        if partition is not None:
-            await partition.ready.wait()
+        if (partition := self.replica((stream_id, partition_id))) is not None:
+            await partition.wait_unless_bypassed()
             await partition.data.role.wait_subscribed()
 
     async def wait_created(self, stream_id: uuid.UUID) -> None:
@@ -677,6 +678,8 @@ class ReplicaManager:
                         self._adjust_paused(local, current)
                     if local.has(current):
                         break  # the server is stopping
+                elif current.is_bypassed:
+                    break
                 elif current.is_opening or (current.serves_as_leader and not current.established):
                     await current.waiters.wait()
                 else:

@@ -587,7 +587,7 @@ def ended(partition: PartitionReplica) -> RpcFailedError:
         return rpc_error(Reason.UNAVAILABLE, f"{name} {partition.cut_off}")
     leader = partition.model.leader
     if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
-        partition.state is ReplicaState.OFFLINE and leader in partition.successors
+        partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING) and leader in partition.successors
     ):
         return led_elsewhere(leader, name)
     if partition.state is ReplicaState.PAUSED:
@@ -602,7 +602,7 @@ def interrupted(partition: PartitionReplica) -> RpcFailedError:
     on another server."""
     if not partition.cut_off and (
         partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED)
-        or (partition.state is ReplicaState.OFFLINE and partition.successors)
+        or (partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING) and partition.successors)
     ):
         name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
         return rpc_error(Reason.UNAVAILABLE, f"{name} has another leader now; subscribe again")

@@ -126,6 +126,7 @@ class PartitionLeaderClient:
             raise led_elsewhere(leader, f"partition {number} of stream {name!r}")
         await wait_established(partition)
         if partition.cut_off or partition.state in (
+            ReplicaState.OPENING,
             ReplicaState.FOLLOWING,
             ReplicaState.MOVED,
             ReplicaState.DELETED,
