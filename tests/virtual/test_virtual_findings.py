@@ -501,3 +501,17 @@ async def test_no_call_waits_for_a_log_that_cannot_be_opened(cluster, hanging):
     async with trio.open_nursery() as tasks:
         for call, number in itertools.product((subscribe, resume, work, fetch_key, send), range(3)):
             tasks.start_soon(check, call, number)
+
+
+@scenario
+async def test_starting_server_does_not_wait_for_a_stuck_one_to_register_it(cluster):
+    await form_quiet(cluster)
+    cluster.disks["s1"].hang(only=JOURNAL)
+    cluster.kill("s3")
+    await trio.sleep(5)  # s1 tries to fence s3, and so finishes no further operation
+    cluster.network.cut("s3", "s2")  # so that s3 asks s1
+    cluster.start("s3")
+    await trio.sleep(2)
+    cluster.network.heal()
+    with within(DISK_SECONDS, "s3 serves clients"):
+        await cluster.wait_serving("s3")

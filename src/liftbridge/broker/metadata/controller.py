@@ -454,10 +454,11 @@ class MetadataController:
         if self.is_leader or self.consensus.core.leader is not None:
             await self.propose(operation)
             return
-        try:
+        # A server whose journal hangs stays connected, but never answers.
+        with trio.move_on_after(CONTROLLER_TIMEOUT), suppress(NotRaftLeaderError):
             await self._client.register(operation)
-        except NotRaftLeaderError:
-            raise _no_leader() from None
+            return
+        raise _no_leader()
 
     async def ask_controller(self, kind: PeerRequest[Question, MetadataAnswer], question: Question) -> None:
         """Send an idempotent request to the controller, once. On return its effects are applied here.
