@@ -454,11 +454,10 @@ class MetadataController:
         if self.is_leader or self.consensus.core.leader is not None:
             await self.propose(operation)
             return
-        # A server whose journal hangs stays connected, but never answers.
-        with trio.move_on_after(CONTROLLER_TIMEOUT), suppress(NotRaftLeaderError):
-            await self._client.register(operation)
-            return
-        raise _no_leader()
+        try:
+            await self._client.register(operation, CONTROLLER_TIMEOUT)
+        except NotRaftLeaderError:
+            raise _no_leader() from None
 
     async def ask_controller(self, kind: PeerRequest[Question, MetadataAnswer], question: Question) -> None:
         """Send an idempotent request to the controller, once. On return its effects are applied here.

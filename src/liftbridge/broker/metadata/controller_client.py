@@ -43,11 +43,15 @@ class ControllerClient:
             await kind.send(partial(self._links.ask, leader), question), changes=kind.name == PROPOSE.name
         )
 
-    async def register(self, operation: RegisterBrokerOperation) -> int:
-        """Register this broker while it does not know the controller. Any broker forwards the request."""
+    async def register(self, operation: RegisterBrokerOperation, seconds: float) -> int:
+        """Register this broker while it does not know the controller. Any broker forwards the request.
+
+        One whose journal hangs stays connected but never answers, so this gives up after `seconds`.
+        """
         if self._links is None:
             raise NotRaftLeaderError
-        return _index(await REGISTER.send(self._links.ask_anybody, operation.encode()), changes=False)
+        response = await REGISTER.send(self._links.ask_anybody, operation.encode(), seconds)
+        return _index(response, changes=False)
 
 
 def _index(response: MetadataAnswer | NoResponse, *, changes: bool) -> int:
