@@ -51,6 +51,7 @@ from liftbridge.client import NotFoundError, StatusCode, UnavailableError
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
+from liftbridge.protocol.reasons import Reason
 
 
 @scenario
@@ -455,7 +456,11 @@ async def test_message_ids_in_and_after_damage_are_known_after_a_restart(cluster
 @pytest.mark.parametrize("hanging", ["logs", "logs-then-journal"])
 @scenario
 async def test_no_call_waits_for_a_log_that_cannot_be_opened(cluster, hanging):
-    """A hung journal keeps the server from learning that another one leads."""
+    """The logs of s2 never open. If its journal hangs too, it cannot learn that it has been replaced.
+
+    A call that needs neither s2 as the leader nor a commit is served. Any other may end with an error that
+    lets the client retry.
+    """
     await cluster.form()
     await trio.sleep(1)  # the internal streams get their replicas
     await wait_healthy(cluster)
@@ -478,6 +483,12 @@ async def test_no_call_waits_for_a_log_that_cannot_be_opened(cluster, hanging):
         async with calls.subscription("s2", partition=number, resume=True):
             pass
 
+    async def read_replica(number):
+        async with raw_rpc.open_call(
+            "s2", "Subscribe", stream=STREAM, partition=number, readISRReplica=True
+        ) as call:
+            await call.receive()
+
     async def work(number):
         async with worker_at("s2", partition=number) as worker:
             await worker.receive()
@@ -490,16 +501,18 @@ async def test_no_call_waits_for_a_log_that_cannot_be_opened(cluster, hanging):
 
     async def check(call, number):
         # The other leaders can commit once s2 has left their in-sync replicas.
-        is_quick = leaders[number] != "s2" and call in (subscribe, resume, send)
+        is_quick = leaders[number] != "s2" and call in (subscribe, resume, read_replica, send)
         with within(1 if is_quick else DISK_SECONDS, f"{call.__name__} of partition {number} ends"):
             try:
                 await call(number)
             except CallEndedError as error:
-                may_retry = error.code is StatusCode.UNAVAILABLE or "publish again" in str(error)
+                reason = error.trailers.get("liftbridge-reason")
+                may_retry = error.code is StatusCode.UNAVAILABLE or reason == Reason.PUBLISH_AGAIN
                 assert may_retry and not is_quick, error
 
     async with trio.open_nursery() as tasks:
-        for call, number in itertools.product((subscribe, resume, work, fetch_key, send), range(3)):
+        kinds = subscribe, resume, read_replica, work, fetch_key, send
+        for call, number in itertools.product(kinds, range(3)):
             tasks.start_soon(check, call, number)
 
 

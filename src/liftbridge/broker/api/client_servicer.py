@@ -257,7 +257,7 @@ class ApiServicer(PublishServicer):
                 await self._resume_to_read(input_message.stream, input_message.partition)
             partition = self._find(input_message.stream, input_message.partition)
             if partition.state is ReplicaState.OPENING:
-                await partition.wait_unless_bypassed()
+                await partition.wait_if_starting_as_leader()
             if (
                 partition.state is ReplicaState.LEADING
                 and input_message.startPosition == api_pb2.OFFSET
@@ -385,7 +385,7 @@ class ApiServicer(PublishServicer):
         number = partition_of_key(input_message.key, len(state.stream(name).partitions))
         partition = self._find(name, number)
         if partition.state is ReplicaState.OPENING:
-            await partition.wait_unless_bypassed()
+            await partition.wait_if_starting_as_leader()
         response = await key_reads.fetch_key(partition, input_message)
         if (reader := self._quotas.reader(request)) is not None:
             await reader.wait(len(response))

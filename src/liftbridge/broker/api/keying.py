@@ -83,9 +83,7 @@ class KeyPlacementCheck:
         stream_id, until = decode_stream_id(question.stream_id), trio.current_time() + SCAN_SECONDS
         answer = internal_pb2.KeyCheckAnswer()
         for check in question.partitions:
-            await self._streams.wait_leader_ready(stream_id, check.partition)
-            partition = self._streams.replica((stream_id, check.partition))
-            if partition is None or partition.leader_role is None:
+            if (partition := await self._streams.ready_leader(stream_id, check.partition)) is None:
                 continue  # the sender retries
             log, count, misplaced = partition.data.log, len(partition.stream.partitions), -1
             check.offset, end = max(check.offset, partition.data.start_offset), log.next_offset

@@ -312,8 +312,7 @@ class StreamAdmin:
         stream_id = decode_stream_id(question.stream_id)
         answer = internal_pb2.PurgeAnswer()
         for partition_id, limit in zip(question.partitions, question.limits, strict=True):
-            await self._streams.wait_leader_ready(stream_id, partition_id)
-            partition = self._streams.replica((stream_id, partition_id))
+            partition = await self._streams.ready_leader(stream_id, partition_id)
             if partition is None or partition.state is not ReplicaState.LEADING or not partition.established:
                 continue  # the sender retries
             epoch, committed = partition.model.leader_epoch, partition.data.high_watermark + 1

@@ -189,7 +189,7 @@ class InternalPartitionAccessor:
                 raise NotPartitionLeaderError(
                     f"partition {partition_id} of stream {name} is led by {model.leader or 'nobody'}"
                 )
-            await partition.wait_unless_bypassed()
+            await partition.wait_if_starting_as_leader()
             if partition.state is ReplicaState.LEADING:
                 return partition
             if not partition.model.paused:

@@ -163,7 +163,7 @@ class LeadershipTransfer:
         await self._controller.wait_until(
             lambda: (partition := self._partition(change)) is None or partition.epoch >= change.epoch
         )
-        await self._streams.wait_leader_ready(change.stream_id, change.partition)
+        await self._streams.wait_replica_ready(change.stream_id, change.partition)
 
     def _partition(self, change: LeaderChange) -> PartitionRecord | None:
         """Return the current metadata of the partition. None if the stream was deleted."""

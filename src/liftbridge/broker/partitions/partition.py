@@ -268,17 +268,17 @@ class PartitionReplica:
         return self._state is ReplicaState.OPENING
 
     @property
-    def is_bypassed(self) -> bool:
-        """Whether calls for the leader have to go to another server, because that one leads or may lead."""
+    def may_be_led_elsewhere(self) -> bool:
+        """Whether another server leads the partition, or may do so without this one knowing."""
         return bool(self.cut_off) or self.model.leader not in ("", self._broker)
 
     @property
-    def delays_calls(self) -> bool:
-        """Whether calls for the leader have to wait until `ready` is set here.
+    def is_starting_as_leader(self) -> bool:
+        """Whether this replica is not ready yet, but may serve calls as the leader once it is.
 
-        That may never happen if the disk hangs, so no call waits for a replica that could not serve it.
+        Calls wait for no other replica, because one whose disk hangs never becomes ready.
         """
-        return not (self.ready.is_set() or self.is_bypassed or self._state in ENDED)
+        return not (self.ready.is_set() or self.may_be_led_elsewhere or self._state in ENDED)
 
     @property
     def established(self) -> bool:
@@ -502,9 +502,9 @@ class PartitionReplica:
         self._wake_task()
         self.data.role.cancel()
 
-    async def wait_unless_bypassed(self) -> None:
-        """Wait until the role has begun, or until calls for the leader have to go to another server."""
-        while self.delays_calls:
+    async def wait_if_starting_as_leader(self) -> None:
+        """Wait until this replica is ready, has ended, or may be led elsewhere."""
+        while self.is_starting_as_leader:
             await self.waiters.wait()
 
     async def wait_closed(self) -> None:

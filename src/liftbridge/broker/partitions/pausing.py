@@ -153,7 +153,7 @@ class PartitionPauseManager:
     async def resumed(self, name: str, partition_id: int) -> None:
         """Wait until the leader of a partition can be read, resuming the partition if it is paused.
 
-        A replica of this server may still be opening afterwards if it is bypassed. Raises the errors of
+        If another server may lead, the local replica can still be opening afterwards. Raises the errors of
         `ready`.
         """
         state, resumed = self._controller.state, False
@@ -171,10 +171,10 @@ class PartitionPauseManager:
             partition = self._streams.partition(name, partition_id)
             if partition is None:
                 return
-            if not partition.delays_calls:  # a leader does until it has subscribed to NATS
+            if not partition.is_starting_as_leader:
                 self._streams.mark_route(partition)
                 return
-            await partition.wait_unless_bypassed()
+            await partition.wait_if_starting_as_leader()
 
     async def _resume(self, name: str, partition_id: int) -> None:
         def operation(state: ClusterState) -> ResumeStreamOperation | None:

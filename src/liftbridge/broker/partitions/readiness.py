@@ -74,7 +74,8 @@ class LeaderReadinessWaiter:
         """Wait until the given partitions (by default, all) are ready to receive messages or have failed.
 
         This also waits briefly until the other servers know the stream, so that the client can use any of
-        them. Returns the leaders' warnings about subjects that NATS refuses.
+        them, and by default for the followers on this server. Returns the leaders' warnings about subjects
+        that NATS refuses.
         """
         ids = range(len(stream.partitions)) if partition_ids is None else partition_ids
         state, requests = self._controller.state, self._requests
@@ -84,7 +85,7 @@ class LeaderReadinessWaiter:
             nursery.start_soon(requests.ask_all, others, READY, question([]), self._propagation_timeout)
             # If a leader is down, publishers will get their own errors.
             found = await requests.ask_leaders(stream.name, ids, READY, question, math.inf, retry=False)
-            if partition_ids is None:  # this server's followers too
+            if partition_ids is None:
                 await self._streams.wait_ready(stream)
         for leader in {stream.partitions[number].leader for number in found.pending}:
             logger.info("%s does not confirm that it knows stream %s", leader, stream.name)
@@ -94,7 +95,7 @@ class LeaderReadinessWaiter:
         await self._controller.consensus.wait_applied(message.applied)
         stream_id = decode_stream_id(message.stream_id)
         for partition_id in message.partitions:
-            await self._streams.wait_leader_ready(stream_id, partition_id)
+            await self._streams.ready_leader(stream_id, partition_id)
         stream = self._controller.state.stream_by_id(stream_id)
         return "" if stream is None else "\n".join(self._warnings(stream))
 

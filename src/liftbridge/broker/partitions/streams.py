@@ -339,19 +339,30 @@ class ReplicaManager:
 
     async def wait_ready(self, stream: StreamRecord, *, skip: Collection[PartitionKey] = ()) -> None:
         """Wait until each local replica of a stream has started its role, has failed, or is paused."""
-        await self.wait_created(stream.stream_id)
         for model in stream.partitions:
-            key = stream.stream_id, model.id
-            if key not in skip and (partition := self.replica(key)) is not None:
-                await partition.ready.wait()
-                await partition.data.role.wait_subscribed()
+            if (stream.stream_id, model.id) not in skip:
+                await self.wait_replica_ready(stream.stream_id, model.id)
 
-    async def wait_leader_ready(self, stream_id: uuid.UUID, partition_id: int) -> None:
-        """Wait like `wait_ready` for one partition, but only while this server may be its leader."""
+    async def wait_replica_ready(self, stream_id: uuid.UUID, partition_id: int) -> None:
+        """Wait like `wait_ready`, for one partition. Return immediately if it has no replica here."""
         await self.wait_created(stream_id)
         if (partition := self.replica((stream_id, partition_id))) is not None:
-            await partition.wait_unless_bypassed()
+            await partition.ready.wait()
             await partition.data.role.wait_subscribed()
+
+    async def ready_leader(self, stream_id: uuid.UUID, partition_id: int) -> PartitionReplica | None:
+        """Wait while the local replica is starting as the leader, and return it if it then leads.
+
+        A replica that is returned has stored the messages that its predecessor held.
+        """
+        key = stream_id, partition_id
+        await self.wait_created(stream_id)
+        if (partition := self.replica(key)) is not None:
+            await partition.wait_if_starting_as_leader()
+            await partition.data.role.wait_subscribed()
+        partition = self.replica(key)
+        leads = partition is not None and partition.leader_role is not None and partition.ready.is_set()
+        return partition if leads else None
 
     async def wait_created(self, stream_id: uuid.UUID) -> None:
         """Wait until all local partitions of a stream were created."""
@@ -678,7 +689,7 @@ class ReplicaManager:
                         self._adjust_paused(local, current)
                     if local.has(current):
                         break  # the server is stopping
-                elif current.is_bypassed:
+                elif current.may_be_led_elsewhere:
                     break
                 elif current.is_opening or (current.serves_as_leader and not current.established):
                     await current.waiters.wait()
