@@ -43,6 +43,31 @@ async def test_leader_without_nats_hands_over(cluster, leader, how):
     assert sorted(set(await read_all(cluster))) == numbers(1, 11)
 
 
+@pytest.mark.parametrize("delay", ["4", "5", "6"])
+@scenario
+async def test_transfer_from_a_leader_with_silent_nats_does_not_keep_publishers_blocked(cluster, delay):
+    """The transfer begins shortly before the leader notices the silence and hands over by itself."""
+    await cluster.form()
+    leader = await prepare(cluster)
+    other = cluster.others(leader)[0]
+    async with cluster.client(other) as client, trio.open_nursery() as tasks:
+
+        async def has_moved():
+            return await leader_of(client) not in (leader, "")
+
+        async def ask_for_transfer():
+            await trio.sleep(float(delay))
+            await client.cluster.elect(STREAM, leader=other)
+
+        cluster.lose_nats(leader, "silent")
+        tasks.start_soon(ask_for_transfer)
+        with within(10, "another server leads"):
+            await until(has_moved)
+        with within(1.5, "acks resume"):
+            await publish_until_acked(client, 11)
+    assert sorted(set(await read_all(cluster))) == numbers(1, 11)
+
+
 @pytest.mark.parametrize("how", ["refused", "silent"])
 @scenario
 async def test_nothing_moves_if_no_replica_has_nats(cluster, how):

@@ -140,7 +140,7 @@ class LeadershipTransfer:
     async def _move(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
         """Transfer a batch of leaderships, after any transfer that is in progress.
 
-        Without `force`, give up if the stored messages are not committed within `seconds`.
+        Without `force`, give up if NATS does not answer, or the messages are not committed, within `seconds`.
         """
         async with self._turn:
             began = trio.current_time()
@@ -178,8 +178,12 @@ class LeadershipTransfer:
     async def _transfer_batch(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
         keys = [(change.stream_id, change.partition) for change in changes]
         async with self._clients_blocked(keys):
-            with suppress(NatsUnavailableError):
+            # A silent connection would keep publishers blocked even after another server has taken over.
+            with trio.move_on_after(seconds) as flushing, suppress(NatsUnavailableError):
                 await self._ingest.flush()
+            if flushing.cancelled_caught and not force:
+                logger.info("leaderships were not moved: NATS does not answer")
+                return
             held = [leader_role for key in keys if (leader_role := self._hold(key)) is not None]
             try:
                 with trio.move_on_after(seconds) as waiting:
