@@ -68,7 +68,20 @@ def test_only_deleted_streams_are_cleaned_up(tmp_path, caplog):
     assert f"liftbridge log restore {tmp_path / str(UNKNOWN)} STREAM" in caplog.text
 
 
-@pytest.mark.parametrize("loss", ["directory", "files"])
+def test_clean_up_skips_a_stream_whose_directory_cannot_be_listed(tmp_path):
+    (tmp_path / str(STREAM)).symlink_to(str(STREAM))
+    streams = {str(STREAM): cluster().streams["orders"]}
+    assert ReplicaDirectoryManager(tmp_path, "a").clean_up(streams, set()) == []
+
+
+def test_replica_whose_directory_cannot_be_listed_is_not_lost(tmp_path):
+    directory = tmp_path / "streams" / str(STREAM) / "0"
+    directory.parent.mkdir(parents=True)
+    directory.symlink_to(directory.name)
+    assert not ReplicaFileInventory(tmp_path, "a", cluster(replicas=("a", "b")).streams.values()).lost
+
+
+@pytest.mark.parametrize("loss", ["directory", "files", "replaced"])
 def test_missing_replica_files_are_detected(tmp_path, loss):
     streams = cluster(replicas=("a", "b")).streams.values()
     directory = tmp_path / "streams" / str(STREAM) / "0"
@@ -80,8 +93,10 @@ def test_missing_replica_files_are_detected(tmp_path, loss):
     inventory.look(streams)
     assert not ReplicaFileInventory(tmp_path, "a", streams).lost
     (directory / "log").unlink()
-    if loss == "directory":
+    if loss != "files":
         directory.rmdir()
+    if loss == "replaced":
+        directory.write_text("no directory")
     assert ReplicaFileInventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}
     (tmp_path / "replicas").write_bytes(b"\xff")
     assert ReplicaFileInventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}, (

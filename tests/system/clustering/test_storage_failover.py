@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from calls import create, publish
 from rounds import soak
-from servers import NO_FAILOVER, Servers, described, until
+from servers import NO_FAILOVER, Servers, described, until, values
 
+from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from liftbridge.proto import api_pb2
 
 # More than any disk has, so no message may be stored.
@@ -38,3 +39,32 @@ def test_leader_stays_if_no_disk_has_room(tmp_path):
         leaders = [described(api, "orders", each).leader for each in range(2)]
         assert sorted(leaders) == ["s0", "s1"]
         assert not any("partitions to other servers" in server.log for server in servers.all)
+
+
+@pytest.mark.parametrize("obstacle", ["file", "loop"])
+def test_server_starts_although_the_directory_of_a_replica_cannot_be_listed(tmp_path, obstacle):
+    """A loop of symbolic links stands for the errors that leave the files in place, such as EIO."""
+    with Servers(tmp_path, 3) as servers:
+        create(servers.any_api(), "orders", replicationFactor=3)
+        publish(servers.any_api(), "orders", b"before", ackPolicy=api_pb2.ALL)
+        server = servers.leader_of("orders")
+        (directory,) = {path.parent for path in server.data_dir.glob("streams/*/0/*")}
+        until(lambda: directory.parent.name in (server.data_dir / INVENTORY_FILE).read_text())
+        server.kill()
+        hidden = directory.rename(tmp_path / "hidden")
+        if obstacle == "file":
+            directory.write_text("no directory")
+        else:
+            directory.symlink_to(directory.name)
+        server.start()
+        server.wait_log("orders/0 is offline: the log cannot be opened")
+        servers.wait_in_sync("orders", 2)
+        publish(server.api(), "orders", b"after", ackPolicy=api_pb2.ALL)
+
+        server.stop()
+        directory.unlink()
+        if obstacle == "loop":
+            hidden.rename(directory)
+        server.start()
+        servers.wait_in_sync("orders", 3)
+        assert values(server.api(), "orders", 2, readISRReplica=True) == [b"before", b"after"]

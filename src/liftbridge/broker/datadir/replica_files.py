@@ -114,5 +114,5 @@ def _partitions_in(directory: Path) -> list[int]:
     """Return the partitions with files in the directory of a stream."""
     try:
         return sorted(int(each.name) for each in directory.iterdir() if each.name.isdecimal())
-    except FileNotFoundError:  # the stream has been deleted
+    except OSError:  # the stream has been deleted, or its directory cannot be read and is left as it is
         return []

@@ -88,8 +88,10 @@ class ReplicaFileInventory:
         try:
             with os.scandir(self._files.directory(stream_id, partition_id)) as entries:
                 return next(entries, None) is None
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError):
             return True
+        except OSError:  # the files may still exist, and opening the log reports the error
+            return False
 
     def _read(self) -> Mapping[PartitionKey, int] | None:
         """Return the stored list. None when the file is missing or unreadable."""
