@@ -51,7 +51,7 @@ from liftbridge.client import NotFoundError, StatusCode, UnavailableError
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
-from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.reasons import TRAILER, Reason
 
 
 @scenario
@@ -506,7 +506,7 @@ async def test_no_call_waits_for_a_log_that_cannot_be_opened(cluster, hanging):
             try:
                 await call(number)
             except CallEndedError as error:
-                reason = error.trailers.get("liftbridge-reason")
+                reason = error.trailers.get(TRAILER)
                 may_retry = error.code is StatusCode.UNAVAILABLE or reason == Reason.PUBLISH_AGAIN
                 assert may_retry and not is_quick, error
 

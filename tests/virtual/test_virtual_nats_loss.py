@@ -65,7 +65,7 @@ async def test_transfer_from_a_leader_with_silent_nats_does_not_keep_publishers_
             await until(has_moved)
         with within(1.5, "acks resume"):
             await publish_until_acked(client, 11)
-    assert sorted(set(await read_all(cluster))) == numbers(1, 11)
+    assert await read_all(cluster) == numbers(1, 11)
 
 
 @pytest.mark.parametrize("how", ["refused", "silent"])

@@ -74,8 +74,8 @@ class LeaderReadinessWaiter:
         """Wait until the given partitions (by default, all) are ready to receive messages or have failed.
 
         This also waits briefly until the other servers know the stream, so that the client can use any of
-        them, and by default for the followers on this server. Returns the leaders' warnings about subjects
-        that NATS refuses.
+        them. Without `partition_ids`, it then waits for the followers on this server, with no timeout.
+        Returns the leaders' warnings about subjects that NATS refuses.
         """
         ids = range(len(stream.partitions)) if partition_ids is None else partition_ids
         state, requests = self._controller.state, self._requests
