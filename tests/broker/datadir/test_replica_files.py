@@ -74,11 +74,12 @@ def test_clean_up_skips_a_stream_whose_directory_cannot_be_listed(tmp_path):
     assert ReplicaDirectoryManager(tmp_path, "a").clean_up(streams, set()) == []
 
 
-def test_replica_whose_directory_cannot_be_listed_is_not_lost(tmp_path):
+def test_replica_whose_directory_cannot_be_listed_ends_the_start(tmp_path):
     directory = tmp_path / "streams" / str(STREAM) / "0"
     directory.parent.mkdir(parents=True)
     directory.symlink_to(directory.name)
-    assert not ReplicaFileInventory(tmp_path, "a", cluster(replicas=("a", "b")).streams.values()).lost
+    with pytest.raises(OSError, match="symbolic links"):
+        ReplicaFileInventory(tmp_path, "a", cluster(replicas=("a", "b")).streams.values())
 
 
 @pytest.mark.parametrize("loss", ["directory", "files", "replaced"])

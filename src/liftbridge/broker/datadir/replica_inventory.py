@@ -85,13 +85,16 @@ class ReplicaFileInventory:
         }
 
     def _is_missing(self, stream_id: uuid.UUID, partition_id: int) -> bool:
+        """Whether the files of a replica are gone. Raises OSError if that cannot be determined.
+
+        Such an error ends the start. A running server would not notice if the directory were then deleted,
+        and could lead with an empty log.
+        """
         try:
             with os.scandir(self._files.directory(stream_id, partition_id)) as entries:
                 return next(entries, None) is None
         except (FileNotFoundError, NotADirectoryError):
             return True
-        except OSError:  # the files may still exist, and opening the log reports the error
-            return False
 
     def _read(self) -> Mapping[PartitionKey, int] | None:
         """Return the stored list. None when the file is missing or unreadable."""
