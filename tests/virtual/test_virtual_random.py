@@ -131,12 +131,13 @@ async def test_random_faults(cluster):
         await workload.prepare(world.choices.choice(("controller", "other")))
         faults.copy_disks(cluster)
         await workload.start(mirror=mirror)
+        operations = Moments(cluster, client)
         for number in range(EPISODES):
-            if number:
-                await workload.expect_recovery()
             roles = [await leader_of(client, STREAM)] * 2 + [await controller_of(client)]
             victim = world.choices.choice([*roles, world.choices.choice(cluster.names)])
             moment = "upgrade" if upgrading and not number else world.choices.choice(MOMENTS)
-            victim = await getattr(Moments(cluster, client), moment)() or victim
+            victim = await getattr(operations, moment)() or victim
             await Episode(cluster, workload, settings).run(victim)
+            await workload.expect_recovery()
+        await operations.wait_finished()
         await workload.finish()

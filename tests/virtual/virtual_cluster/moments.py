@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 import trio
+from chaos.progress import CLIENT_SECONDS
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.metadata.journal import MetadataJournal
@@ -24,7 +25,7 @@ from liftbridge.core.raft import EntryKind, RaftLogEntry, RaftMembership, encode
 from liftbridge.log.segment_swap import CLEANED_SUFFIX
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.disk import LOGS
-from virtual_cluster.steps import STREAM
+from virtual_cluster.steps import STREAM, until, within
 from virtual_cluster.world import world
 
 OTHER = "other"  # a stream that administrators change in ways that the main history cannot follow
@@ -52,13 +53,21 @@ class Moments:
 
     def __init__(self, cluster: Cluster, client: Client) -> None:
         self._cluster, self._client, self._admin = cluster, client, client.cluster
+        self._unfinished: list[str] = []
+
+    async def wait_finished(self) -> None:
+        """Wait for the end of the operations that have begun. The faults must have ended."""
+        with within(CLIENT_SECONDS, f"these have ended: {self._unfinished}"):
+            await until(lambda: not self._unfinished)
 
     def _start(self, name: str, operation: Callable[[], Awaitable[object]]) -> None:
         async def run() -> None:
             with suppress(LiftbridgeError):
                 await operation()
+            self._unfinished.remove(name)
 
         world.log(f"begin {name}")
+        self._unfinished.append(name)
         self._cluster.tasks.start_soon(run)
 
     async def _begin(self, name: str, operation: Callable[[], Awaitable[object]]) -> None:
