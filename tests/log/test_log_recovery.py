@@ -12,6 +12,7 @@ from harness import start_python
 from log_helpers import (
     BATCH_HEADER,
     SEGMENT_HEADER,
+    STREAM,
     Record,
     batch,
     check_past_damage,
@@ -23,7 +24,7 @@ from log_helpers import (
     segments,
 )
 
-from liftbridge.log import delete_log
+from liftbridge.log import Log, LogMissingError, LogOptions, delete_log
 
 WRITER = """
 import os, sys
@@ -40,6 +41,14 @@ while True:
 
 def content(directory):
     return {path.name: path.read_bytes() for path in directory.iterdir()}
+
+
+@pytest.mark.parametrize("has_directory", [False, True])
+def test_log_that_must_exist_is_not_created(tmp_path, has_directory):
+    directory = tmp_path if has_directory else tmp_path / "log"
+    with pytest.raises(LogMissingError):
+        Log.open(directory, stream_id=STREAM, partition=3, options=LogOptions(), create=False)
+    assert not any(tmp_path.iterdir())
 
 
 def test_log_recovers_after_a_kill_at_any_moment(tmp_path):

@@ -8,6 +8,7 @@ import trio
 from virtual_cluster.calls import (
     all_values,
     create,
+    described,
     own_values,
     poll,
     reassign,
@@ -17,6 +18,7 @@ from virtual_cluster.calls import (
     values,
     wait_moved,
 )
+from virtual_cluster.disk import LOGS
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
     choose_leader,
@@ -35,6 +37,7 @@ from virtual_cluster.servers import (
 from virtual_cluster.steps import STREAM, wait_healthy
 
 from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
+from liftbridge.proto import api_pb2
 
 VALUES = [b"%d" % number for number in range(100)]
 
@@ -185,6 +188,69 @@ async def test_loss_is_reported_after_an_interrupted_start(cluster, loss):
     assert await all_values(await leader(cluster)) == VALUES
     await restart(cluster, "s1")
     assert log_of("s1").count("has lost the logs") == (loss == "directory")
+
+
+async def delete_unreadable_log(cluster, directory):
+    cluster.kill("s1")
+    (directory / f"{len(VALUES) + 1:020}.log").mkdir()
+    await start(cluster, "s1")
+    await wait_log("s1", "the log cannot be opened")
+    await trio.sleep(10)
+    shutil.rmtree(directory)
+
+
+async def fail_sync(cluster):
+    cluster.disks["s1"].fail(only=LOGS)
+    await send("s1", b"unacked", ackPolicy=api_pb2.NONE)
+    await wait_log("s1", "fsync failed")
+    cluster.disks["s1"].repair()
+
+
+async def delete_failed_log(cluster, directory):
+    await fail_sync(cluster)
+    shutil.rmtree(directory)
+
+
+async def cut_failed_log(cluster, directory):
+    await fail_sync(cluster)
+    cut_log(cluster, "s1", unnoticed=True)
+
+
+async def delete_paused_log(cluster, directory):
+    await rpc("s1", "PauseStream", name=STREAM)
+    await trio.sleep(1)
+    shutil.rmtree(directory)
+    await send("s1", b"resumes", ackPolicy=api_pb2.NONE)
+
+
+LOSSES = {
+    "unreadable": delete_unreadable_log,
+    "failed": delete_failed_log,
+    "cut": cut_failed_log,
+    "paused": delete_paused_log,
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@scenario
+async def test_last_in_sync_replica_does_not_lead_after_a_loss_while_it_runs(cluster, loss):
+    """The replica that is out of sync has the only copy, and would truncate it."""
+    await form_quiet(cluster)
+    await create("s1", replicationFactor=2, minIsr={"value": 1})
+    await reassign("s1", ["s1", "s2"])
+    await send_all("s1", VALUES)
+    await trio.sleep(2)
+    cluster.kill("s2")
+    await wait_isr(cluster, "s1")
+    await LOSSES[loss](cluster, segments(cluster, "s1")[0].parent)
+    await trio.sleep(20)
+    await start(cluster, "s2")
+    await trio.sleep(20)
+    assert not (await described("s3")).leader
+    await rpc("s3", "ElectLeaders", stream=STREAM, unclean=True)
+    await wait_isr(cluster, "s1", "s2")
+    assert await all_values(await leader(cluster)) == VALUES
+    assert await own_values("s1", len(VALUES)) == VALUES
 
 
 @scenario

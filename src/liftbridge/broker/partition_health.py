@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
-from liftbridge.log import LogDamagedError, LogIdentityMismatchError, MissingKeyError
+from liftbridge.log import LogDamagedError, LogIdentityMismatchError, LogMissingError, MissingKeyError
 
 
 class PartitionProblemCause(enum.Enum):
@@ -113,7 +113,7 @@ def cause_of(error: BaseException, otherwise: PartitionProblemCause) -> Partitio
     for each in _with_causes(error):
         if isinstance(each, MissingKeyError):
             return PartitionProblemCause.KEY_MISSING
-        if isinstance(each, LogDamagedError | LogIdentityMismatchError):
+        if isinstance(each, LogDamagedError | LogIdentityMismatchError | LogMissingError):
             return PartitionProblemCause.LOG_DAMAGED
         if isinstance(each, OSError) and each.errno in _BY_ERRNO:
             return _BY_ERRNO[each.errno]
@@ -163,8 +163,8 @@ def leaderless_problem(stream: StreamRecord, model: PartitionRecord) -> Partitio
             f"are on {', '.join(model.replicas)}"
         )
         advice = (
-            "restore the data directory of one of them, or accept the loss with `liftbridge cluster elect "
-            f"{stream.name} --unclean` and restore a backup"
+            "once these servers are running, with restored data directories if you have any, accept what is "
+            f"still lost with `liftbridge cluster elect {stream.name} --unclean`, and restore a backup"
         )
     return PartitionHealthProblem(PartitionProblemCause.NO_LEADER, reason, advice, reads=False)
 

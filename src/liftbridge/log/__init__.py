@@ -15,6 +15,7 @@ from liftbridge.log.errors import (
     LogError,
     LogFailedError,
     LogIdentityMismatchError,
+    LogMissingError,
 )
 from liftbridge.log.files import delete_log
 from liftbridge.log.flusher import GroupCommitFlusher
@@ -47,6 +48,7 @@ __all__ = [
     "CorruptBatchError",
     "LogDamagedError",
     "LogIdentityMismatchError",
+    "LogMissingError",
     "LogFailedError",
     "LogClosedError",
     "MasterKeyring",

@@ -27,6 +27,10 @@ class LogDamagedError(LogError):
         self.reason = reason
 
 
+class LogMissingError(LogError):
+    """A log that must exist has no files. Nothing was created."""
+
+
 class LogIdentityMismatchError(LogError):
     """A segment file belongs to a different stream or partition than the log being opened."""
 

@@ -65,20 +65,22 @@ class Log:
         partition: int,
         options: LogOptions,
         keyring: MasterKeyring | None = None,
+        create: bool = True,
         power_lost: bool = False,
         shared: SharedLogResources | None = None,
     ) -> Log:
-        """Open the log in a directory, and create it if it is missing. Blocks.
+        """Open the log in a directory. Blocks.
 
         Arguments:
             keyring: the master keys for encrypted segments.
+            create: create the log if it has no files, instead of raising LogMissingError.
             power_lost: the machine may have lost power since the log was last open, losing unsynced data.
 
         Everything found is on disk when this returns. Raises LogDamagedError, LogIdentityMismatchError,
         MissingKeyError, LogError, OSError.
         """
         codecs = SegmentCodecFactory(stream_id, partition, options, keyring)
-        found = recover(directory, stream_id, partition, codecs, power_lost=power_lost)
+        found = recover(directory, stream_id, partition, codecs, create=create, power_lost=power_lost)
         if options.encryption:
             begin_encryption(found, stream_id, partition, codecs)
         segments = SegmentSnapshot(tuple(found.sealed), found.active)

@@ -37,7 +37,7 @@ from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment
 from liftbridge.log.batch_codec import ENCRYPTED
-from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError
+from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError, LogMissingError
 from liftbridge.log.files import (
     DERIVED_SUFFIXES,
     FAILED_SYNC_NAME,
@@ -121,27 +121,28 @@ def recover(
     partition: int,
     codecs: CodecFactory,
     *,
+    create: bool = True,
     power_lost: bool = False,
     deep: bool = False,
 ) -> RecoveredLog:
     """Recover the log in a directory. Blocks.
 
     Arguments:
+        create: create the log if it has no files, instead of raising LogMissingError.
         power_lost: a power failure may have destroyed unsynced data since the log was open.
         deep: also scan segments that have a valid index file, in order to find all damage.
 
-    Creates the directory and the first segment if they are missing. Raises LogIdentityMismatchError if the
-    files belong to another stream; LogDamagedError if two files have the same offsets, or if a newer version
-    has written them; LogError if a key is missing; OSError.
+    Raises LogIdentityMismatchError if the files belong to another stream; LogDamagedError if two files have
+    the same offsets, or if a newer version has written them; LogError if a key is missing; OSError.
     """
     cut = 0
     while True:
         recovery = _LogRecovery(directory, stream_id, partition, codecs, deep)
         recovery.truncated_bytes = cut
-        found = recovery.run(power_lost=power_lost)
+        found = recovery.run(create=create, power_lost=power_lost)
         if found is not None:
             return found
-        cut = recovery.truncated_bytes
+        cut, create = recovery.truncated_bytes, True  # the truncation may have removed all files
 
 
 def begin_encryption(found: RecoveredLog, stream_id: uuid.UUID, partition: int, codecs: CodecFactory) -> None:
@@ -189,9 +190,9 @@ class _LogRecovery:
         # index tells a later recovery that all earlier data was synced, which may not be true yet.
         self.unindexed: list[LogSegment] = []
 
-    def run(self, *, power_lost: bool) -> RecoveredLog | None:
+    def run(self, *, create: bool, power_lost: bool) -> RecoveredLog | None:
         """Return the result, or None if the log was truncated and has to be recovered again."""
-        paths = self._from_start(self._clean_up(self._prepare_directory()))
+        paths = self._from_start(self._clean_up(self._prepare_directory(create=create)))
         if not paths and self.lost_segment_indexes:
             # All segment files are lost. Create an empty one at the first known offset, so that the lost
             # offsets become a hole in the log.
@@ -223,12 +224,17 @@ class _LogRecovery:
             active, self.sealed, self.scanned_bytes, self.truncated_bytes, self.damage, self.noted_start
         )
 
-    def _prepare_directory(self) -> list[str]:
+    def _prepare_directory(self, *, create: bool) -> list[str]:
         """Create the directory or finish interrupted changes in it, and return the names of its files.
 
         The usual case needs few system calls, because each one passes the GIL to another opening thread.
         """
-        names = self._names() if self.directory.is_dir() else []
+        try:
+            names = self._names()
+        except (FileNotFoundError, NotADirectoryError):
+            names = []
+        if not names and not create:
+            raise LogMissingError(f"the files in {self.directory} are gone")
         if not any(map(_SEGMENT_NAME.fullmatch, names)):
             make_missing_directories(self.directory)  # a directory is durable before its first segment
         if FAILED_SYNC_NAME in names:

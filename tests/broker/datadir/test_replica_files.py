@@ -74,12 +74,20 @@ def test_clean_up_skips_a_stream_whose_directory_cannot_be_listed(tmp_path):
     assert ReplicaDirectoryManager(tmp_path, "a").clean_up(streams, set()) == []
 
 
-def test_replica_whose_directory_cannot_be_listed_ends_the_start(tmp_path):
+def test_replica_whose_directory_cannot_be_listed_is_not_lost(tmp_path):
     directory = tmp_path / "streams" / str(STREAM) / "0"
     directory.parent.mkdir(parents=True)
     directory.symlink_to(directory.name)
-    with pytest.raises(OSError, match="symbolic links"):
-        ReplicaFileInventory(tmp_path, "a", cluster(replicas=("a", "b")).streams.values())
+    inventory = ReplicaFileInventory(tmp_path, "a", cluster(replicas=("a", "b")).streams.values())
+    assert inventory.had_files((STREAM, 0))
+    assert not inventory.lost
+
+
+def test_new_replica_whose_directory_cannot_be_listed_is_not_taken_to_have_files(tmp_path):
+    inventory = ReplicaFileInventory(tmp_path, "a", [])
+    (tmp_path / "streams").symlink_to("streams")
+    assert not inventory.look(cluster(replicas=("a", "b")).streams.values())
+    assert not inventory.had_files((STREAM, 0))
 
 
 @pytest.mark.parametrize("loss", ["directory", "files", "replaced"])

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-
 import pytest
 from calls import create, publish
 from rounds import soak
@@ -43,7 +41,9 @@ def test_leader_stays_if_no_disk_has_room(tmp_path):
         assert not any("partitions to other servers" in server.log for server in servers.all)
 
 
-def test_server_starts_although_a_file_has_replaced_the_directory_of_a_replica(tmp_path):
+@pytest.mark.parametrize("obstacle", ["file", "loop"])
+def test_server_starts_although_the_directory_of_a_replica_cannot_be_listed(tmp_path, obstacle):
+    """A loop of symbolic links stands for the errors that leave the files in place, such as EIO."""
     with Servers(tmp_path, 3) as servers:
         create(servers.any_api(), "orders", replicationFactor=3)
         publish(servers.any_api(), "orders", b"before", ackPolicy=api_pb2.ALL)
@@ -51,8 +51,11 @@ def test_server_starts_although_a_file_has_replaced_the_directory_of_a_replica(t
         (directory,) = {path.parent for path in server.data_dir.glob("streams/*/0/*")}
         until(lambda: directory.parent.name in (server.data_dir / INVENTORY_FILE).read_text())
         server.kill()
-        shutil.rmtree(directory)
-        directory.write_text("no directory")
+        hidden = directory.rename(tmp_path / "hidden")
+        if obstacle == "file":
+            directory.write_text("no directory")
+        else:
+            directory.symlink_to(directory.name)
         server.start()
         server.wait_log("orders/0 is offline: the log cannot be opened")
         servers.wait_in_sync("orders", 2)
@@ -60,6 +63,8 @@ def test_server_starts_although_a_file_has_replaced_the_directory_of_a_replica(t
 
         server.stop()
         directory.unlink()
+        if obstacle == "loop":
+            hidden.rename(directory)
         server.start()
         servers.wait_in_sync("orders", 3)
         assert values(server.api(), "orders", 2, readISRReplica=True) == [b"before", b"after"]

@@ -1,4 +1,4 @@
-"""Remembers which replicas have files here, so that the server notices at its next start when they are gone.
+"""Remembers which replicas have files here, so that the server notices when they are gone.
 
 A server may return with its metadata but without its logs, because a disk was replaced or not mounted. It
 would count as in sync. If it were elected, other replicas would truncate their logs to match its empty one.
@@ -10,7 +10,7 @@ therefore lists the replicas that had files. Each line has the UUID of the strea
 replication factor.
 
 Invariant: a loss stays visible until the cluster knows of it, because a start can end at any time. A lost log
-is therefore replaced with an empty one only after the server has registered (`partitions/lifecycle.py`).
+is therefore replaced with an empty one only when no election relies on it (`partitions/lifecycle.py`).
 
 The calls block. Use them in worker threads.
 """
@@ -39,7 +39,7 @@ class ReplicaFileInventory:
             created is needlessly reported as lost.
 
     Attributes:
-        lost: the replicas whose files are gone, with their replication factors.
+        lost: the replicas whose files were gone at the start, with their replication factors.
     """
 
     def __init__(self, data_dir: Path, broker: str, streams: Iterable[StreamRecord]) -> None:
@@ -55,7 +55,11 @@ class ReplicaFileInventory:
                 with suppress(OSError):
                     replace_file(self._file, b"")
         self._known = stored
-        self.lost = {replica: count for replica, count in self._known.items() if self._is_missing(*replica)}
+        self.lost = {replica: count for replica, count in stored.items() if self._has_files(replica) is False}
+
+    def had_files(self, replica: PartitionKey) -> bool:
+        """Whether a replica is on the list. Does not block."""
+        return replica in self._known
 
     def lost_of(self, streams: Iterable[StreamRecord]) -> list[PartitionKey]:
         """Return the lost replicas that `streams` still assign to this server. Does not block."""
@@ -67,7 +71,7 @@ class ReplicaFileInventory:
         found = {
             replica: count
             for replica, count in held.items()
-            if replica in self._known or not self._is_missing(*replica)
+            if self.had_files(replica) or self._has_files(replica)
         }
         if found != self._known:
             lines = [f"{stream_id} {partition} {count}\n" for (stream_id, partition), count in found.items()]
@@ -84,17 +88,15 @@ class ReplicaFileInventory:
             if self._broker in partition.replicas
         }
 
-    def _is_missing(self, stream_id: uuid.UUID, partition_id: int) -> bool:
-        """Whether the files of a replica are gone. Raises OSError if that cannot be determined.
-
-        Such an error ends the start. A running server would not notice if the directory were then deleted,
-        and could lead with an empty log.
-        """
+    def _has_files(self, replica: PartitionKey) -> bool | None:
+        """Whether a replica has files. None if its directory cannot be read."""
         try:
-            with os.scandir(self._files.directory(stream_id, partition_id)) as entries:
-                return next(entries, None) is None
+            with os.scandir(self._files.directory(*replica)) as entries:
+                return next(entries, None) is not None
         except (FileNotFoundError, NotADirectoryError):
-            return True
+            return False
+        except OSError:  # opening the log reports the error
+            return None
 
     def _read(self) -> Mapping[PartitionKey, int] | None:
         """Return the stored list. None when the file is missing or unreadable."""

@@ -7,15 +7,16 @@ not wake the task.
 
 Invariants:
 - Only this task opens and closes the log, and only it begins to lead or to follow.
-- A lost log is created again only after the server has registered, which reports the loss. An empty log would
-  hide the loss from the next start.
+- A log that is known to have lost messages is not used while an election may rely on it. A missing one is not
+  even created, because an empty log would hide the loss from the next start.
 - A role begins after all tasks of the previous one have ended.
 - A failed log is closed and unused before its directory is opened again.
 - When the task ends for any reason, the log is closed and no thread is using its directory.
 - Messages that were buffered during a leadership transfer are stored by the new leader, or passed on
   to its successor.
 
-Tests: tests/broker/test_partition_health.py, tests/system/clustering/test_deposed_leader.py.
+Tests: tests/broker/test_partition_health.py, tests/system/clustering/test_deposed_leader.py,
+tests/virtual/test_virtual_lost_data.py.
 """
 
 from __future__ import annotations
@@ -23,13 +24,14 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 
 import trio
 
 from liftbridge.broker.config import ServerConfig
+from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds_until_idle
 from liftbridge.broker.partitions.cleaner import LogCleaner
@@ -44,7 +46,6 @@ from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.time_slices import TaskPacer
-from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.log import MasterKeyring, delete_log
 from liftbridge.log.encryption_keys import MasterKeyError
 
@@ -62,7 +63,6 @@ class ReplicaLifecycle:
     """Opens, runs and closes replicas. Each replica has one task that executes `run`.
 
     Arguments:
-        lost: the replicas whose files were gone when the server started.
         power_lost: whether the machine may have lost power, and with it unsynced data, since the logs were
             last open.
     """
@@ -76,7 +76,7 @@ class ReplicaLifecycle:
         autopause: IdlePartitionPauser,
         wait_current: Callable[[], Awaitable[None]],
         *,
-        lost: Container[PartitionKey],
+        inventory: ReplicaFileInventory,
         power_lost: bool,
     ) -> None:
         self._keyring = config.keyring
@@ -88,7 +88,7 @@ class ReplicaLifecycle:
         self._eraser = eraser
         self._autopause = autopause
         self._wait_current = wait_current
-        self._lost = lost
+        self._inventory = inventory
         self._power_lost = power_lost
         self._retries = ReplicaRetryScheduler()
         self._pacer = TaskPacer()
@@ -97,7 +97,8 @@ class ReplicaLifecycle:
     async def run(self, partition: PartitionReplica) -> None:
         """Run a replica until `PartitionReplica.stop` or cancellation. Nobody else may use its directory."""
         try:
-            while key_of(partition) in self._lost and not (
+            # The registration reports the logs that were gone at the start.
+            while key_of(partition) in self._inventory.lost and not (
                 self._replicator.broker_epoch or partition.closing
             ):
                 await partition.sleep()
@@ -129,10 +130,14 @@ class ReplicaLifecycle:
                 await self._close(partition)
 
     async def _open(self, partition: PartitionReplica) -> bool:
-        """Open the log. If that fails, take the partition offline and return False."""
+        """Open the log. If that fails or reveals a loss, take the partition offline and return False."""
+        data = partition.data
+        # Until the server has registered, its metadata may be out of date.
+        may_be_candidate = partition.is_candidate or not self._replicator.broker_epoch
+        must_exist = may_be_candidate and self._inventory.had_files(key_of(partition))
         try:
-            await partition.data.open_log(
-                self._keyring, power_lost=self._power_lost and not partition.checked
+            await data.open_log(
+                self._keyring, create=not must_exist, power_lost=self._power_lost and not partition.checked
             )
         except Exception as error:  # one bad log must not affect other partitions
             offline = partition.offline
@@ -141,7 +146,20 @@ class ReplicaLifecycle:
             partition.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
             return False
         partition.checked = True
-        self._repairer.opened(partition, partition.data.log.damage)
+        self._repairer.opened(partition, data.log.damage)
+        end, committed = data.log.next_offset, data.high_watermark
+        if committed >= end:
+            if partition.is_candidate:
+                reason = (
+                    f"its log ends at offset {end}, but messages up to offset {committed} were committed; "
+                    "another replica has to lead"
+                )
+                partition.take_offline(
+                    PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False)
+                )
+                return False
+            logger.error("%s: the disk has lost messages from offset %d to %d", partition, end, committed)
+            data.high_watermark = end - 1
         return True
 
     # -- leading and following ---------------------------------------------------------------------------
@@ -218,12 +236,15 @@ class ReplicaLifecycle:
     # -- failures ----------------------------------------------------------------------------------------
 
     async def _back_off(self, partition: PartitionReplica, offline: OfflineRole) -> None:
-        """Reject messages until the next retry is due or the log can be replaced by a copy
-        of the leader's."""
+        """Reject messages until the next retry is due, the cluster has learned of a loss, or the log can be
+        replaced by a copy of the leader's."""
         was_replaceable, epoch = self._is_replaceable(partition, offline), self._replicator.broker_epoch
+        was_candidate = partition.is_candidate
         with self._retries.delay(partition, offline.problem.cause):
             while not partition.closing:
                 if self._is_replaceable(partition, offline) and not was_replaceable:
+                    return
+                if offline.is_lost and was_candidate and not partition.is_candidate:
                     return
                 if epoch != self._replicator.broker_epoch:
                     # This server has registered with a new epoch, and the controller rejects proposals with
@@ -260,22 +281,9 @@ class ReplicaLifecycle:
         if not opened and not (await self._delete_log(partition, offline) and await self._open(partition)):
             partition.withdraw(lost=offline.is_lost)
             return
-        end, committed = data.log.next_offset, data.high_watermark
-        if committed >= end:
-            partition.withdraw(lost=True)
-            if partition.is_candidate and partition.successors:
-                reason = (
-                    f"its log ends at offset {end} after a disk failure, but messages up to "
-                    f"offset {committed} were committed; another replica has to lead"
-                )
-                partition.take_offline(
-                    PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False)
-                )
-                return
-            logger.error("%s: the disk has lost messages from offset %d to %d", partition, end, committed)
-            data.high_watermark = end - 1
         data.messages_changed()
         partition.reopened()
+        end = data.log.next_offset
         logger.warning("%s works again, at offset %d; the problem was: %s", partition, end, failure.reason)
 
     def _is_replaceable(self, partition: PartitionReplica, offline: OfflineRole) -> bool:

@@ -348,8 +348,8 @@ class PartitionReplica:
 
     @property
     def is_candidate(self) -> bool:
-        """Whether an automatic election may rely on this replica's log."""
-        return self.model.is_candidate(self._broker)
+        """Whether an automatic election may prefer this replica's log to another one."""
+        return len(self.model.replicas) > 1 and self.model.is_candidate(self._broker)
 
     def has_contact_since(self, since: float) -> bool:
         """Return whether this replica has had contact with all that could lead, at or after the time
@@ -420,10 +420,10 @@ class PartitionReplica:
         """Ask the controller to remove this replica from the ISR. `lost` means that it may have lost
         messages, so that it must not stay eligible either.
 
-        This does nothing if no other replica could lead, because the controller would only elect
-        this one again.
+        Without a loss, this does nothing if no other replica could lead, because the controller would only
+        elect this one again. A loss is always reported: a replica that is out of sync may have the messages.
         """
-        if self.successors and (self.is_candidate if lost else self._broker in self.model.isr):
+        if self.is_candidate if lost else (self.successors and self._broker in self.model.isr):
             self._services.replicator.withdraw(self.data, lost=lost)
 
     def _problem_changed(self) -> None:

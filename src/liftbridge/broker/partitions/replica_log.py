@@ -256,7 +256,7 @@ class ReplicaLog(ReplicaProgress):
         none."""
         return self.role.followed_at(self.rivals)
 
-    async def open_log(self, keyring: MasterKeyring | None, *, power_lost: bool) -> None:
+    async def open_log(self, keyring: MasterKeyring | None, *, create: bool, power_lost: bool) -> None:
         """Open the log, in a thread. Raises the errors of `Log.open`."""
         self._log = await trio.to_thread.run_sync(
             partial(
@@ -266,6 +266,7 @@ class ReplicaLog(ReplicaProgress):
                 partition=self.model.id,
                 options=self.settings.log,
                 keyring=keyring,
+                create=create,
                 power_lost=power_lost,
                 shared=self.services.log_resources,
             )

@@ -89,7 +89,7 @@ class PartitionService(BaseServerService):
             config,
             services.data.path,
             controller,
-            lost=cluster.inventory.lost,
+            inventory=cluster.inventory,
             confirmer=self.confirmer,
             connections=connections,
             storage=storage,

@@ -46,6 +46,7 @@ from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager, held_elsewhere
+from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
@@ -164,9 +165,6 @@ class _PublishBarrier:
 class ReplicaManager:
     """The manager of all partition replicas on this server.
 
-    Arguments:
-        lost: the replicas whose files were gone when the server started.
-
     Attributes:
         counts: counters for the messages of all partitions, including those that were removed.
     """
@@ -177,7 +175,7 @@ class ReplicaManager:
         data_dir: Path,
         controller: MetadataController,
         *,
-        lost: Collection[PartitionKey],
+        inventory: ReplicaFileInventory,
         confirmer: LeaderConfirmer,
         connections: ConnectionService,
         storage: StorageService,
@@ -188,7 +186,7 @@ class ReplicaManager:
         autopause: IdlePartitionPauser,
     ) -> None:
         self._config = config
-        self._lost = lost
+        self._lost = inventory.lost
         self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
         self._files = ReplicaDirectoryManager(data_dir / "streams", controller.broker)
         self._state = state = controller.state
@@ -227,7 +225,7 @@ class ReplicaManager:
             eraser,
             autopause,
             self._wait_current,
-            lost=lost,
+            inventory=inventory,
             power_lost=storage.power_lost,
         )
         self._local: dict[uuid.UUID, _LocalStreamReplicas] = {}
