@@ -11,6 +11,7 @@ from partition_reports import reports
 from waiting import until_async
 
 from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.datadir.reserve import RESERVE_BYTES, RESERVE_FILE
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
@@ -153,7 +154,8 @@ async def test_server_started_on_a_full_disk_reads_and_deletes(tmp_path):
         for _ in range(20):
             await scene.publish(LARGE)
         scene.stream = "orders"
-        await until_async(lambda: (scene.data_dir / "reserve").exists())
+        reserve = scene.data_dir / RESERVE_FILE
+        await until_async(lambda: reserve.exists() and reserve.stat().st_size == RESERVE_BYTES)
         scene.disk.leave(0)
         await scene.stop()
         await scene.start()

@@ -46,12 +46,15 @@ class Disk:
         return status.f_bavail * status.f_frsize
 
     def leave(self, free):
-        """Take or give back space until so many bytes are free."""
+        """Take or give back space until so many bytes are free.
+
+        A running server may take some of the space meanwhile, and then fewer are.
+        """
         size = self._filler.stat().st_size if self._filler.exists() else 0
         wanted = size + self.free - free
-        with self._filler.open("ab") as file:
+        with self._filler.open("ab", buffering=0) as file:
             if wanted > size:
-                os.posix_fallocate(file.fileno(), size, wanted - size)
+                file.write(bytes(wanted - size))  # unlike fallocate, this takes what there is
             else:
                 file.truncate(wanted)
 
