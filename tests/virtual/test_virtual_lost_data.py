@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from functools import partial
 
 import pytest
 import trio
@@ -37,6 +38,7 @@ from virtual_cluster.servers import (
 from virtual_cluster.steps import STREAM, wait_healthy
 
 from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
+from liftbridge.log.start_note import note_start
 from liftbridge.proto import api_pb2
 
 VALUES = [b"%d" % number for number in range(100)]
@@ -231,10 +233,9 @@ LOSSES = {
 }
 
 
-@pytest.mark.parametrize("loss", LOSSES)
-@scenario
-async def test_last_in_sync_replica_does_not_lead_after_a_loss_while_it_runs(cluster, loss):
-    """The replica that is out of sync has the only copy, and would truncate it."""
+async def form_with_last_in_sync_replica(cluster):
+    """Form a cluster in which only s1 is in sync, and return the directory of its log. s2 has all messages,
+    but is down."""
     await form_quiet(cluster)
     await create("s1", replicationFactor=2, minIsr={"value": 1})
     await reassign("s1", ["s1", "s2"])
@@ -242,7 +243,11 @@ async def test_last_in_sync_replica_does_not_lead_after_a_loss_while_it_runs(clu
     await trio.sleep(2)
     cluster.kill("s2")
     await wait_isr(cluster, "s1")
-    await LOSSES[loss](cluster, segments(cluster, "s1")[0].parent)
+    return segments(cluster, "s1")[0].parent
+
+
+async def expect_unclean_election(cluster):
+    """Check that s1 does not lead, because s2 has the only copy and would truncate it."""
     await trio.sleep(20)
     await start(cluster, "s2")
     await trio.sleep(20)
@@ -251,6 +256,70 @@ async def test_last_in_sync_replica_does_not_lead_after_a_loss_while_it_runs(clu
     await wait_isr(cluster, "s1", "s2")
     assert await all_values(await leader(cluster)) == VALUES
     assert await own_values("s1", len(VALUES)) == VALUES
+    assert not list(cluster.directories["s1"].rglob("incomplete"))
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@scenario
+async def test_last_in_sync_replica_does_not_lead_after_a_loss_while_it_runs(cluster, loss):
+    await LOSSES[loss](cluster, await form_with_last_in_sync_replica(cluster))
+    await expect_unclean_election(cluster)
+
+
+async def lose_without_controller(cluster, lose):
+    """Let s1 notice that `lose` has damaged its log while it cannot report that."""
+    cluster.disks["s1"].fail(only=LOGS)
+    await send("s1", b"unacked", ackPolicy=api_pb2.NONE)
+    await wait_log("s1", "fsync failed")
+    cluster.kill("s3")
+    await wait_log("s1", "can reach no controller")  # a report in its Raft log would take effect later
+    cluster.disks["s1"].repair()
+    lose()
+    await wait_log("s1", "could not be withdrawn")
+    await trio.sleep(1)
+
+
+@pytest.mark.parametrize(
+    ("loss", "end"), [("cut", "kill"), ("cut", "power"), ("cut", "stop"), ("deleted", "kill")]
+)
+@scenario
+async def test_restart_does_not_forget_an_unreported_loss(cluster, loss, end):
+    directory = await form_with_last_in_sync_replica(cluster)
+    cut, delete = partial(cut_log, cluster, "s1", unnoticed=True), partial(shutil.rmtree, directory)
+    await lose_without_controller(cluster, cut if loss == "cut" else delete)
+    if end == "stop":
+        await stop(cluster, "s1")
+    else:
+        cluster.kill("s1", power_lost=end == "power")
+    cluster.start("s1")  # this start cannot report the loss either
+    await trio.sleep(10)
+    cluster.kill("s1")
+    await start(cluster, "s1", "s3")
+    await expect_unclean_election(cluster)
+
+
+@scenario
+async def test_short_log_that_is_restored_in_time_leads(cluster):
+    directory = await form_with_last_in_sync_replica(cluster)
+    shutil.copytree(directory, "copy")
+    await lose_without_controller(cluster, partial(cut_log, cluster, "s1", unnoticed=True))
+    cluster.kill("s1")
+    assert (directory / "incomplete").exists()
+    shutil.copytree("copy", directory, dirs_exist_ok=True)
+    await start(cluster, "s1", "s3")
+    assert await all_values(await leader(cluster)) == VALUES
+    assert not (directory / "incomplete").exists()
+
+
+@scenario
+async def test_log_without_segments_counts_as_lost(cluster):
+    directory = await form_with_last_in_sync_replica(cluster)
+    cluster.kill("s1")
+    note_start(directory, 0)  # as in a log that has had a second segment
+    for file in (*directory.glob("*.log"), *directory.glob("*.index")):
+        file.unlink()
+    await start(cluster, "s1")
+    await expect_unclean_election(cluster)
 
 
 @scenario

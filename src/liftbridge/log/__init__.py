@@ -20,10 +20,11 @@ from liftbridge.log.errors import (
 from liftbridge.log.files import delete_log
 from liftbridge.log.flusher import GroupCommitFlusher
 from liftbridge.log.log import Log
+from liftbridge.log.loss_note import forget_loss, note_loss
 from liftbridge.log.options import LogOptions
 from liftbridge.log.range_reader import RepairDataChunk, read_range
 from liftbridge.log.range_repair import RangeMismatchError, ReplicaBatchRange
-from liftbridge.log.recovery import DamagedLogRange
+from liftbridge.log.recovery import DamagedLogRange, is_evidence_of_log
 from liftbridge.log.resources import SharedLogResources
 from liftbridge.log.throttle import DiskBandwidthThrottle
 
@@ -44,6 +45,9 @@ __all__ = [
     "ReceivedBatches",
     "GroupCommitFlusher",
     "delete_log",
+    "is_evidence_of_log",
+    "note_loss",
+    "forget_loss",
     "LogError",
     "CorruptBatchError",
     "LogDamagedError",

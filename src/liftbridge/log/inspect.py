@@ -62,7 +62,7 @@ _SWAP = ".swap"
 _TEMPORARY_SUFFIXES = (".tmp", ".cleaned")
 _DAMAGED_SUFFIX = ".damaged"
 _START_NOTES = ("start", "start.copy")
-_NOTES = (*_START_NOTES, "compaction", "erased", "sync-failed")  # known files other than segments
+_NOTES = (*_START_NOTES, "compaction", "erased", "incomplete", "sync-failed")  # the other known files
 
 
 def is_segment_name(name: str) -> bool:

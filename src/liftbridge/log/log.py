@@ -35,13 +35,14 @@ class Log:
     """The commit log of one partition, created by `Log.open`.
 
     `scanned_bytes` is how much recovery had to scan, and `truncated_bytes` how much of an incomplete last
-    write it removed.
+    write it removed. `noted_loss` is the offset that the log should reach according to `loss_note.py`, or -1.
     """
 
     __slots__ = (
         "__weakref__",
         "_state",
         "maintenance",
+        "noted_loss",
         "reader",
         "scanned_bytes",
         "truncated_bytes",
@@ -52,6 +53,7 @@ class Log:
         self._state = state
         self.scanned_bytes = found.scanned_bytes
         self.truncated_bytes = found.truncated_bytes
+        self.noted_loss = found.noted_loss
         self.writer = LogWriter(state, found.noted_start)
         self.reader = LogReader(state, self.writer)
         self.maintenance = LogMaintenance(state, self.writer, self.reader, found.damage)
@@ -73,7 +75,7 @@ class Log:
 
         Arguments:
             keyring: the master keys for encrypted segments.
-            create: create the log if it has no files, instead of raising LogMissingError.
+            create: create the log if it has no segments, instead of raising LogMissingError.
             power_lost: the machine may have lost power since the log was last open, losing unsynced data.
 
         Everything found is on disk when this returns. Raises LogDamagedError, LogIdentityMismatchError,

@@ -51,6 +51,7 @@ from liftbridge.log.files import (
 )
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import SegmentSummary, ends_with, load_index, read_summary, try_write_index
+from liftbridge.log.loss_note import read_loss
 from liftbridge.log.segment_swap import CLEANED_SUFFIX, SWAP_SUFFIX, finish_swaps
 from liftbridge.log.segments import (
     CodecFactory,
@@ -105,6 +106,7 @@ class RecoveredLog:
         truncated_bytes: how many bytes of an unfinished last write were removed.
         damage: all damage that was found, in the order of the offsets.
         noted_start: the stored start offset (`start_note.py`), or None if there is none.
+        noted_loss: the offset that the log should reach according to `loss_note.py`, or -1.
     """
 
     active: LogSegment
@@ -113,6 +115,7 @@ class RecoveredLog:
     truncated_bytes: int
     damage: list[DamagedLogRange]
     noted_start: int | None = None
+    noted_loss: int = -1
 
 
 def recover(
@@ -128,7 +131,7 @@ def recover(
     """Recover the log in a directory. Blocks.
 
     Arguments:
-        create: create the log if it has no files, instead of raising LogMissingError.
+        create: create the log if it has no segments, instead of raising LogMissingError.
         power_lost: a power failure may have destroyed unsynced data since the log was open.
         deep: also scan segments that have a valid index file, in order to find all damage.
 
@@ -143,6 +146,11 @@ def recover(
         if found is not None:
             return found
         cut, create = recovery.truncated_bytes, True  # the truncation may have removed all files
+
+
+def is_evidence_of_log(name: str) -> bool:
+    """Whether a file is a segment, becomes one, or shows where one was. Without any, the log is missing."""
+    return name.removesuffix(TEMPORARY_SUFFIX).endswith((SEGMENT_SUFFIX, SWAP_SUFFIX, INDEX_SUFFIX))
 
 
 def begin_encryption(found: RecoveredLog, stream_id: uuid.UUID, partition: int, codecs: CodecFactory) -> None:
@@ -192,7 +200,8 @@ class _LogRecovery:
 
     def run(self, *, create: bool, power_lost: bool) -> RecoveredLog | None:
         """Return the result, or None if the log was truncated and has to be recovered again."""
-        paths = self._from_start(self._clean_up(self._prepare_directory(create=create)))
+        names = self._prepare_directory(create=create)
+        paths = self._from_start(self._clean_up(names))
         if not paths and self.lost_segment_indexes:
             # All segment files are lost. Create an empty one at the first known offset, so that the lost
             # offsets become a hole in the log.
@@ -220,8 +229,9 @@ class _LogRecovery:
         if self.noted_start is None and self.sealed:  # the start offset file was lost
             self.noted_start = self.sealed[0].base_offset
             note_start(self.directory, self.noted_start)
+        loss = read_loss(self.directory, names)
         return RecoveredLog(
-            active, self.sealed, self.scanned_bytes, self.truncated_bytes, self.damage, self.noted_start
+            active, self.sealed, self.scanned_bytes, self.truncated_bytes, self.damage, self.noted_start, loss
         )
 
     def _prepare_directory(self, *, create: bool) -> list[str]:
@@ -233,7 +243,7 @@ class _LogRecovery:
             names = self._names()
         except (FileNotFoundError, NotADirectoryError):
             names = []
-        if not names and not create:
+        if not create and not any(map(is_evidence_of_log, names)):
             raise LogMissingError(f"the files in {self.directory} are gone")
         if not any(map(_SEGMENT_NAME.fullmatch, names)):
             make_missing_directories(self.directory)  # a directory is durable before its first segment

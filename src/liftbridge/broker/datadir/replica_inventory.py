@@ -25,6 +25,7 @@ from pathlib import Path
 
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
+from liftbridge.log import is_evidence_of_log
 from liftbridge.util.durable_files import replace_file
 
 INVENTORY_FILE = "replicas"
@@ -89,10 +90,10 @@ class ReplicaFileInventory:
         }
 
     def _has_files(self, replica: PartitionKey) -> bool | None:
-        """Whether a replica has files. None if its directory cannot be read."""
+        """Whether a replica has files of a log. None if its directory cannot be read."""
         try:
             with os.scandir(self._files.directory(*replica)) as entries:
-                return next(entries, None) is not None
+                return any(is_evidence_of_log(entry.name) for entry in entries)
         except (FileNotFoundError, NotADirectoryError):
             return False
         except OSError:  # opening the log reports the error

@@ -7,8 +7,8 @@ not wake the task.
 
 Invariants:
 - Only this task opens and closes the log, and only it begins to lead or to follow.
-- A log that is known to have lost messages is not used while an election may rely on it. A missing one is not
-  even created, because an empty log would hide the loss from the next start.
+- A log that is known to have lost messages is not used while an election may rely on it. The loss stays
+  visible to the next start: a missing log is not created, and a short one gets a note (`log/loss_note.py`).
 - A role begins after all tasks of the previous one have ended.
 - A failed log is closed and unused before its directory is opened again.
 - When the task ends for any reason, the log is closed and no thread is using its directory.
@@ -46,7 +46,7 @@ from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.time_slices import TaskPacer
-from liftbridge.log import MasterKeyring, delete_log
+from liftbridge.log import MasterKeyring, delete_log, forget_loss, note_loss
 from liftbridge.log.encryption_keys import MasterKeyError
 
 # How long a leader that closes waits for messages that NATS has already sent to it.
@@ -132,13 +132,15 @@ class ReplicaLifecycle:
     async def _open(self, partition: PartitionReplica) -> bool:
         """Open the log. If that fails or reveals a loss, take the partition offline and return False."""
         data = partition.data
-        # Until the server has registered, its metadata may be out of date.
-        may_be_candidate = partition.is_candidate or not self._replicator.broker_epoch
-        must_exist = may_be_candidate and self._inventory.had_files(key_of(partition))
+        must_exist = self._may_be_candidate(partition) and self._inventory.had_files(key_of(partition))
         try:
             await data.open_log(
                 self._keyring, create=not must_exist, power_lost=self._power_lost and not partition.checked
             )
+            end, committed = data.log.next_offset, max(data.high_watermark, data.log.noted_loss)
+            unreported = committed >= end and self._may_be_candidate(partition)
+            if not unreported and data.log.noted_loss >= 0:
+                await trio.to_thread.run_sync(forget_loss, data.directory)
         except Exception as error:  # one bad log must not affect other partitions
             offline = partition.offline
             same_disk = offline is not None and offline.problem.cause is PartitionProblemCause.WRITE_FAILED
@@ -147,20 +149,30 @@ class ReplicaLifecycle:
             return False
         partition.checked = True
         self._repairer.opened(partition, data.log.damage)
-        end, committed = data.log.next_offset, data.high_watermark
+        if unreported:
+            await self._withhold_short_log(partition, committed)
+            return False
         if committed >= end:
-            if partition.is_candidate:
-                reason = (
-                    f"its log ends at offset {end}, but messages up to offset {committed} were committed; "
-                    "another replica has to lead"
-                )
-                partition.take_offline(
-                    PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False)
-                )
-                return False
             logger.error("%s: the disk has lost messages from offset %d to %d", partition, end, committed)
-            data.high_watermark = end - 1
+            data.high_watermark = min(data.high_watermark, end - 1)
         return True
+
+    def _may_be_candidate(self, partition: PartitionReplica) -> bool:
+        """Whether an election may rely on the log. Until the server has registered, it cannot tell."""
+        return partition.is_candidate or not self._replicator.broker_epoch
+
+    async def _withhold_short_log(self, partition: PartitionReplica, committed: int) -> None:
+        """Take a replica offline whose log lacks committed messages, and note the loss for the next start."""
+        reason = (
+            f"its log ends at offset {partition.data.log.next_offset}, but messages up to offset {committed} "
+            "were committed; another replica has to lead"
+        )
+        partition.take_offline(PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False))
+        if committed > partition.data.log.noted_loss:
+            try:
+                await trio.to_thread.run_sync(note_loss, partition.data.directory, committed)
+            except OSError as error:  # the next retry repeats it
+                logger.error("%s: a restart would forget this loss: %s", partition, error)  # noqa: TRY400
 
     # -- leading and following ---------------------------------------------------------------------------
 
