@@ -160,3 +160,17 @@ def test_repair_command_changes_files_only_on_request(tmp_path):
     log = open_log(directory, **LIMITS)
     assert numbers(read_all(log)) == list(range(3, RECORDS))
     log.close()
+
+
+def test_damage_ends_when_truncation_or_retention_removes_it(scratch):
+    build(scratch)
+    files = segments(scratch)
+    files[0].unlink()
+    files[-2].unlink()
+    log = open_log(scratch, **LIMITS)
+    older, newer = log.damage
+    log.maintenance.truncate(newer.first_offset)
+    assert log.damage == (older,)
+    log.maintenance.drop_before(older.next_offset)
+    assert log.damage == ()
+    log.close()

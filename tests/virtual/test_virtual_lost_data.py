@@ -322,6 +322,46 @@ async def test_log_without_segments_counts_as_lost(cluster):
     await expect_unclean_election(cluster)
 
 
+@pytest.mark.parametrize("damage", ["end", "middle", "all"])
+@scenario
+async def test_follower_keeps_the_only_copy_of_epochs_that_damage_hides(cluster, damage):
+    """s2 is out of sync, and the damage on s1 covers the whole of the last leader epoch that s2 has."""
+    await form_quiet(cluster)
+    await create("s1", replicationFactor=2, minIsr={"value": 1})
+    await reassign("s1", ["s1", "s2"])
+    await wait_moved("s1")
+    large = [value.ljust(400) for value in VALUES]
+    for first in range(0, len(large), 25):
+        await choose_leader(cluster, "s1" if first % 2 else "s2")
+        await send_all("s1", large[first : first + 25])
+    await trio.sleep(2)
+    cluster.kill("s2")
+    await wait_isr(cluster, "s1")
+    if damage == "middle":
+        await restart(cluster, "s1")
+        await send(await leader(cluster), b"later")
+    await stop(cluster, "s1")
+    (own,), (intact,) = segments(cluster, "s1"), segments(cluster, "s2")
+    content = own.read_bytes()
+    start_of_damage = content.index(large[40])
+    if damage == "end":
+        os.truncate(own, start_of_damage)
+    elif damage == "middle":
+        end_of_damage = content.index(large[-1]) + 1
+        own.write_bytes(content[:start_of_damage].ljust(end_of_damage, b"?") + content[end_of_damage:])
+        own.with_suffix(".index").unlink()
+    else:
+        own.unlink()
+
+    await start(cluster, "s1")
+    await leader(cluster)
+    await start(cluster, "s2")
+    await wait_log("s1", "s2 cannot follow, because it may have the only copy")
+    await trio.sleep(20)
+    assert all(value in intact.read_bytes() for value in large)
+    assert await leader(cluster) == "s1"
+
+
 @scenario
 async def test_stop_right_after_a_deletion_is_not_reported_as_a_loss(cluster):
     await form_filled(cluster)

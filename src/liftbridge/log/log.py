@@ -156,7 +156,7 @@ class Log:
 
     @property
     def damage(self) -> tuple[DamagedLogRange, ...]:
-        """The damage that opening the log found and that has not been repaired since."""
+        """The damage that opening the log found and that is still in it."""
         return self.maintenance.damage
 
     @property

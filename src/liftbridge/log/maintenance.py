@@ -31,6 +31,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 
 from liftbridge._log import (
     ATTRIBUTE_EXPIRY,
@@ -69,9 +70,10 @@ MIN_SEGMENT_LIFE_NS = 3600 * 10**9
 
 
 class LogMaintenance:
-    """The maintenance operations of one log. `damage` lists unrepaired damage that opening it found."""
+    """The maintenance operations of one log."""
 
     __slots__ = (
+        "_damage",
         "_expiries",
         "_expiries_clock",
         "_keys",
@@ -81,7 +83,6 @@ class LogMaintenance:
         "_state",
         "_urgent",
         "_writer",
-        "damage",
     )
 
     def __init__(
@@ -90,7 +91,7 @@ class LogMaintenance:
         self._state = state
         self._writer = writer
         self._reader = reader
-        self.damage = tuple(damage)
+        self._damage = tuple(damage)
         self._expiries: dict[SealedSegment, int] = {}  # cached expiry times of the oldest segments
         self._expiries_clock = state.shared.clock.history  # a jump of the clock invalidates `_expiries`
         self._removed: tuple[SealedSegment, ...] = ()  # segments whose files are not deleted yet
@@ -98,6 +99,12 @@ class LogMaintenance:
         self._urgent = 0  # number of running or waiting repairs and erasures
         self._keys: KeyIndexer | None = None
         self.configure_keys()
+
+    @property
+    def damage(self) -> tuple[DamagedLogRange, ...]:
+        """The damage that opening the log found, unless it was repaired, truncated or deleted since."""
+        start = self._state.segments.start
+        return tuple(each for each in self._damage if each.first_offset >= start or each.next_offset > start)
 
     # ---- the index of keys ----
 
@@ -315,7 +322,13 @@ class LogMaintenance:
         """
         with self._lock:
             try:
-                return self._truncate(offset)
+                end = self._truncate(offset)
+                self._damage = tuple(
+                    replace(each, next_offset=min(each.next_offset, end))
+                    for each in self._damage
+                    if each.first_offset < end
+                )
+                return end
             finally:
                 if self._state.keys is not None and self._state.keys.complete_from and not self._state.failed:
                     self._index_keys(everything=True)
@@ -516,7 +529,7 @@ class LogMaintenance:
             behind=first_bounds(segments.sealed[at + 1 :], active),
             install=self._install_repaired,
         ).run(copied)
-        self.damage = (*(each for each in self.damage if each.path != sealed.path), *left)
+        self._damage = (*(each for each in self.damage if each.path != sealed.path), *left)
         return left
 
     def _install_repaired(self, old: SealedSegment, new: Sequence[LogSegment]) -> SealedSegment:

@@ -12,7 +12,7 @@ from harness import Server, run_command
 from in_sync_reads import wait_readable
 from operating import Operator
 from reuse import reused
-from servers import NO_FAILOVER, Servers, until, values
+from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectedBatch
@@ -177,3 +177,32 @@ def test_damaged_replicas_deliver_every_message(servers):
         assert server.stop() == 0
         checked = run_command("log", "verify", str(server.data_dir))
         assert checked.status == 0, checked
+
+
+def test_only_copy_on_a_follower_is_saved_as_the_leader_advises(tmp_path):
+    """The leader has lost all segments, and with them the epoch in which the follower's log ends."""
+    with Servers(tmp_path, 3, {"clustering.min.insync.replicas": 1}) as servers:
+        create(servers.any_api(), STREAM, replicationFactor=2)
+        publish_many(servers.any_api(), STREAM, VALUES, ackPolicy=api_pb2.ALL)
+        leader = servers.leader_of(STREAM)
+        (follower,) = {*map(servers.named, described(leader.api(), STREAM).replicas)} - {leader}
+        assert follower.stop() == 0
+        publish_many(leader.api(), STREAM, [b"missed"], ackPolicy=api_pb2.ALL)
+        assert leader.stop() == 0
+        damaged = directory_of(leader)
+        for file in damaged.glob("*.log"):
+            file.unlink()
+        leader.start()
+        assert servers.leader_of(STREAM) is leader
+        follower.start()
+        leader.wait_log(f"{follower.server_id} cannot follow")
+
+        saved = run_command(
+            "log", "restore", str(directory_of(follower)), "saved", "--server", leader.address
+        )
+        assert saved.status == 0, saved.err
+        assert leader.stop() == 0
+        assert "given up" in run_command("log", "repair", str(damaged), "--accept-loss").out
+        leader.start()
+        servers.wait_in_sync(STREAM, 2)
+        assert values(servers.leader_of("saved").api(), "saved", COUNT) == VALUES
