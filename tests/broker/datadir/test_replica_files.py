@@ -17,6 +17,7 @@ from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.log.files import segment_path
 
 STREAM, UNKNOWN, DELETED = uuid.UUID(int=1), uuid.UUID(int=2), uuid.UUID(int=3)
 
@@ -90,7 +91,7 @@ def test_new_replica_whose_directory_cannot_be_listed_is_not_taken_to_have_files
     assert not inventory.had_files((STREAM, 0))
 
 
-@pytest.mark.parametrize("loss", ["directory", "files", "replaced"])
+@pytest.mark.parametrize("loss", ["directory", "files", "segments", "replaced"])
 def test_missing_replica_files_are_detected(tmp_path, loss):
     streams = cluster(replicas=("a", "b")).streams.values()
     directory = tmp_path / "streams" / str(STREAM) / "0"
@@ -98,11 +99,13 @@ def test_missing_replica_files_are_detected(tmp_path, loss):
     inventory.look(streams)
     assert not ReplicaFileInventory(tmp_path, "a", streams).lost, "it has never had files"
     directory.mkdir(parents=True)
-    (directory / "log").write_bytes(b"messages")
+    segment_path(directory, 0).write_bytes(b"messages")
     inventory.look(streams)
     assert not ReplicaFileInventory(tmp_path, "a", streams).lost
-    (directory / "log").unlink()
-    if loss != "files":
+    segment_path(directory, 0).unlink()
+    if loss == "segments":
+        (directory / "compaction").touch()
+    elif loss != "files":
         directory.rmdir()
     if loss == "replaced":
         directory.write_text("no directory")
