@@ -24,6 +24,7 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
     choose_leader,
     failure_of,
+    files_with,
     flip_bit,
     form_quiet,
     leader,
@@ -233,12 +234,17 @@ LOSSES = {
 }
 
 
-async def form_with_last_in_sync_replica(cluster):
-    """Form a cluster in which only s1 is in sync, and return the directory of its log. s2 has all messages,
-    but is down."""
+async def form_with_two_replicas(cluster):
     await form_quiet(cluster)
     await create("s1", replicationFactor=2, minIsr={"value": 1})
     await reassign("s1", ["s1", "s2"])
+    await wait_moved("s1")
+
+
+async def form_with_last_in_sync_replica(cluster):
+    """Form a cluster in which only s1 is in sync, and return the directory of its log. s2 has all messages,
+    but is down."""
+    await form_with_two_replicas(cluster)
     await send_all("s1", VALUES)
     await trio.sleep(2)
     cluster.kill("s2")
@@ -326,10 +332,7 @@ async def test_log_without_segments_counts_as_lost(cluster):
 @scenario
 async def test_follower_keeps_the_only_copy_of_epochs_that_damage_hides(cluster, damage):
     """s2 is out of sync, and the damage on s1 covers the whole of the last leader epoch that s2 has."""
-    await form_quiet(cluster)
-    await create("s1", replicationFactor=2, minIsr={"value": 1})
-    await reassign("s1", ["s1", "s2"])
-    await wait_moved("s1")
+    await form_with_two_replicas(cluster)
     large = [value.ljust(400) for value in VALUES]
     for first in range(0, len(large), 25):
         await choose_leader(cluster, "s1" if first % 2 else "s2")
@@ -360,6 +363,49 @@ async def test_follower_keeps_the_only_copy_of_epochs_that_damage_hides(cluster,
     await trio.sleep(20)
     assert all(value in intact.read_bytes() for value in large)
     assert await leader(cluster) == "s1"
+
+
+@scenario
+async def test_hole_is_not_filled_with_messages_that_were_never_committed(cluster):
+    """The damage on s1 hides the leader epoch in which the last offsets of s2 were used again."""
+    await form_with_two_replicas(cluster)
+    await choose_leader(cluster, "s2")
+    await send_all("s2", [value.ljust(400) for value in VALUES])
+    await trio.sleep(2)
+    cluster.network.cut("s2", "s1", "s3")
+    await send_all("s2", [b"uncommitted"] * 20, ackPolicy=api_pb2.LEADER)
+    cluster.kill("s2")
+    cluster.network.heal()
+    await wait_isr(cluster, "s1")
+    await send_all("s1", [b"acked"] * 10)
+    await stop(cluster, "s1")
+    (own,) = segments(cluster, "s1")
+    os.truncate(own, own.read_bytes().index(VALUES[-1].ljust(400)))
+
+    await start(cluster, "s1")
+    await leader(cluster)
+    await start(cluster, "s2")
+    await trio.sleep(20)
+    assert not files_with(cluster, "s1", b"uncommitted")
+    assert "s2 cannot follow" in log_of("s1")
+
+
+@scenario
+async def test_hole_that_hides_no_epoch_is_repaired_from_a_returning_follower(cluster):
+    await form_with_two_replicas(cluster)
+    await choose_leader(cluster, "s2")
+    await choose_leader(cluster, "s1")
+    await send_all("s1", large := [value.ljust(400) for value in VALUES])
+    await trio.sleep(2)
+    cluster.kill("s2")
+    await wait_isr(cluster, "s1")
+    await stop(cluster, "s1")
+    cut_log(cluster, "s1", unnoticed=False)
+    await start(cluster, "s1")
+    await leader(cluster)
+    await start(cluster, "s2")
+    await wait_log("s1", "are repaired from s2")
+    assert await own_values("s1", len(large)) == large
 
 
 @scenario

@@ -35,14 +35,14 @@ class Log:
     """The commit log of one partition, created by `Log.open`.
 
     `scanned_bytes` is how much recovery had to scan, and `truncated_bytes` how much of an incomplete last
-    write it removed. `noted_loss` is the offset that the log should reach according to `loss_note.py`, or -1.
+    write it removed. `noted_commit` is the last committed offset according to `loss_note.py`, or -1.
     """
 
     __slots__ = (
         "__weakref__",
         "_state",
         "maintenance",
-        "noted_loss",
+        "noted_commit",
         "reader",
         "scanned_bytes",
         "truncated_bytes",
@@ -53,7 +53,7 @@ class Log:
         self._state = state
         self.scanned_bytes = found.scanned_bytes
         self.truncated_bytes = found.truncated_bytes
-        self.noted_loss = found.noted_loss
+        self.noted_commit = found.noted_commit
         self.writer = LogWriter(state, found.noted_start)
         self.reader = LogReader(state, self.writer)
         self.maintenance = LogMaintenance(state, self.writer, self.reader, found.damage)

@@ -32,7 +32,7 @@ import os
 import re
 import time
 import uuid
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment
@@ -79,7 +79,8 @@ _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log")
 class DamagedLogRange:
     """A damaged part of a file, which begins at the byte `position`.
 
-    The offsets in [`first_offset`, `next_offset`) are lost. That range may be empty.
+    The offsets in [`first_offset`, `next_offset`) are lost. That range may be empty. `may_hide_epochs` is
+    false if an index file has shown that no leader epoch began in it.
     """
 
     path: Path
@@ -87,6 +88,7 @@ class DamagedLogRange:
     first_offset: int
     next_offset: int
     reason: str
+    may_hide_epochs: bool = field(default=True, compare=False)
 
     def __str__(self) -> str:
         lost = (
@@ -106,7 +108,7 @@ class RecoveredLog:
         truncated_bytes: how many bytes of an unfinished last write were removed.
         damage: all damage that was found, in the order of the offsets.
         noted_start: the stored start offset (`start_note.py`), or None if there is none.
-        noted_loss: the offset that the log should reach according to `loss_note.py`, or -1.
+        noted_commit: the last committed offset according to `loss_note.py`, or -1.
     """
 
     active: LogSegment
@@ -115,7 +117,7 @@ class RecoveredLog:
     truncated_bytes: int
     damage: list[DamagedLogRange]
     noted_start: int | None = None
-    noted_loss: int = -1
+    noted_commit: int = -1
 
 
 def recover(
@@ -416,9 +418,12 @@ class _LogRecovery:
             self.proven_offset = max(self.proven_offset, summary.next_offset)
         return summary
 
-    def _note_holes(self, segment: LogSegment) -> None:
+    def _note_holes(self, segment: LogSegment, summary: SegmentSummary | None) -> None:
+        known = summary.next_offset if summary is not None and summary.epochs == segment.epochs else 0
         for first, following, position, _, reason in segment.holes:
-            self.damage.append(DamagedLogRange(segment.path, position, first, following, reason))
+            self.damage.append(
+                DamagedLogRange(segment.path, position, first, following, reason, following > known)
+            )
 
     def _scan_through(self, segment: LogSegment, size: int) -> str:
         reason = scan_through(segment, size)
@@ -490,7 +495,7 @@ class _LogRecovery:
                 following, max(size, segment.end), reason or "the data before the next file is missing"
             )
         sync_data(segment.fileno())
-        self._note_holes(segment)
+        self._note_holes(segment, summary)
         sealed = self._sealed(segment, good)
         if not sealed.damaged:
             if segment.end < size:
@@ -542,12 +547,10 @@ class _LogRecovery:
         reason = segment.scan(size)
         self.scanned_bytes += segment.end - begin
         good = good and self._check_data_key(segment)
-        synced = (summary.end, summary.next_offset) if summary is not None else (0, 0)
-        must_seal = (
-            not good or segment.end < synced[0] or segment.end_offset >= 0 or self.lost_segment_indexes
-        )
+        is_short = summary is not None and segment.end < summary.end
+        must_seal = not good or is_short or segment.end_offset >= 0 or self.lost_segment_indexes
         if must_seal or (segment.end < size and segment.find_batch(segment.end, size) >= 0):
-            self._seal_last(segment, size, reason, synced, good)
+            self._seal_last(segment, size, reason, summary, good)
             return None
         if segment.end < size:
             if not is_zero(segment, size):
@@ -575,10 +578,10 @@ class _LogRecovery:
         return known
 
     def _seal_last(
-        self, segment: LogSegment, size: int, reason: str, synced: tuple[int, int], good: bool
+        self, segment: LogSegment, size: int, reason: str, summary: SegmentSummary | None, good: bool
     ) -> None:
-        """Seal a damaged last segment, and report what it lacks of the `synced` bytes and offsets."""
-        synced_end, synced_offset = synced
+        """Seal a damaged last segment, and report what it lacks according to its index file."""
+        synced_end, synced_offset = (summary.end, summary.next_offset) if summary is not None else (0, 0)
         reason = self._scan_through(segment, size) or reason or "the file is shorter than it was"
         if segment.next_offset < synced_offset:
             segment.add_final_hole(synced_offset, max(size, segment.end), reason)
@@ -593,7 +596,7 @@ class _LogRecovery:
             self.damage = [each for each in self.damage if each.path != segment.path]
             return
         sync_data(segment.fileno())
-        self._note_holes(segment)
+        self._note_holes(segment, summary)
         self.sealed.append(self._sealed(segment, good))
         if not self.sealed[-1].damaged and segment.end < synced_end:
             # The file has all its offsets, so it needs only a new index.

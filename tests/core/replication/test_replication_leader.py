@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from replication_cases import BROKER_EPOCHS, EPOCH, leader, log_of, partition, said
 
@@ -15,6 +17,7 @@ from liftbridge.core.replication.messages import (
     LogDivergedResponse,
     LogStartAheadResponse,
 )
+from liftbridge.log import DamagedLogRange
 
 # -- comparing
 
@@ -42,6 +45,45 @@ def test_follower_log_end_is_compared_with_leader_log(end, epoch, answer):
         FetchAcceptedResponse(EPOCH, 1, -1) if answer is None else LogDivergedResponse(EPOCH, 1, *answer)
     )
     assert machine.handle_fetch(said("b", end, epoch), 0.0) == expected
+
+
+@pytest.mark.parametrize(
+    ("end", "epoch", "in_sync", "may_hide_epochs", "outcome"),
+    [
+        (3, 2, False, True, "accepted"),  # it ends before the hole
+        (3, 3, False, True, "diverged"),
+        (4, 2, False, True, "blocked"),  # it ends in the first of two adjacent holes
+        (6, 2, False, True, "blocked"),
+        (6, 2, False, False, "accepted"),
+        (7, 2, False, False, "blocked"),
+        (6, 2, True, True, "accepted"),
+        (7, 2, True, True, "diverged"),
+        (6, 3, True, True, "blocked"),  # its epoch may have begun in the hole
+        (5, 4, False, True, "blocked"),
+        (6, 4, False, True, "accepted"),  # a later batch proves that the logs match
+        (11, 4, False, True, "diverged"),
+    ],
+)
+def test_hole_at_the_end_of_an_epoch_blocks_followers(end, epoch, in_sync, may_hide_epochs, outcome):
+    log = log_of((2, 6), (4, 4))
+    log.damage = [DamagedLogRange(Path(), 0, *hole, "", may_hide_epochs) for hole in ((5, 6), (3, 5))]
+    machine = leader(log, ("a", "b") if in_sync else ("a",))
+    kinds = {
+        "accepted": FetchAcceptedResponse,
+        "diverged": LogDivergedResponse,
+        "blocked": FetchFencedResponse,
+    }
+    assert isinstance(machine.handle_fetch(said("b", end, epoch), 0.0), kinds[outcome])
+    assert machine.blocked_by == ({"b": range(3, 6)} if outcome == "blocked" else {})
+    assert (machine.send_from("b") is not None) == (outcome == "accepted")
+    log.damage = ()
+    assert not isinstance(machine.handle_fetch(said("b", end, epoch, session=2), 0.0), FetchFencedResponse)
+
+
+def test_hole_inside_an_epoch_blocks_no_follower():
+    log = log_of((2, 6), (4, 4))
+    log.damage = [DamagedLogRange(Path(), 0, 2, 5, "")]
+    assert isinstance(leader(log, ("a",)).handle_fetch(said("b", 6, 2), 0.0), FetchAcceptedResponse)
 
 
 def test_position_below_start_of_its_epoch_diverges():

@@ -137,9 +137,10 @@ class ReplicaLifecycle:
             await data.open_log(
                 self._keyring, create=not must_exist, power_lost=self._power_lost and not partition.checked
             )
-            end, committed = data.log.next_offset, max(data.high_watermark, data.log.noted_loss)
-            unreported = committed >= end and self._may_be_candidate(partition)
-            if not unreported and data.log.noted_loss >= 0:
+            end, committed = data.log.next_offset, max(data.high_watermark, data.log.noted_commit)
+            is_short = committed >= end
+            unreported = is_short and self._may_be_candidate(partition)
+            if not unreported and data.log.noted_commit >= 0:
                 await trio.to_thread.run_sync(forget_loss, data.directory)
         except Exception as error:  # one bad log must not affect other partitions
             offline = partition.offline
@@ -150,9 +151,9 @@ class ReplicaLifecycle:
         partition.checked = True
         self._repairer.opened(partition, data.log.damage)
         if unreported:
-            await self._withhold_short_log(partition, committed)
+            await self._take_short_log_offline(partition, committed)
             return False
-        if committed >= end:
+        if is_short:
             logger.error("%s: the disk has lost messages from offset %d to %d", partition, end, committed)
             data.high_watermark = min(data.high_watermark, end - 1)
         return True
@@ -161,14 +162,14 @@ class ReplicaLifecycle:
         """Whether an election may rely on the log. Until the server has registered, it cannot tell."""
         return partition.is_candidate or not self._replicator.broker_epoch
 
-    async def _withhold_short_log(self, partition: PartitionReplica, committed: int) -> None:
+    async def _take_short_log_offline(self, partition: PartitionReplica, committed: int) -> None:
         """Take a replica offline whose log lacks committed messages, and note the loss for the next start."""
-        reason = (
-            f"its log ends at offset {partition.data.log.next_offset}, but messages up to offset {committed} "
-            "were committed; another replica has to lead"
-        )
+        end = partition.data.log.next_offset
+        reason = f"its log ends at offset {end}, but messages up to offset {committed} were committed"
+        if len(partition.model.replicas) > 1:
+            reason += "; another replica has to lead"
         partition.take_offline(PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False))
-        if committed > partition.data.log.noted_loss:
+        if committed > partition.data.log.noted_commit:
             try:
                 await trio.to_thread.run_sync(note_loss, partition.data.directory, committed)
             except OSError as error:  # the next retry repeats it

@@ -40,7 +40,6 @@ from liftbridge.core.replication.messages import (
     FetchAcceptedResponse,
     FetchFencedResponse,
     FetchPosition,
-    LogDivergedResponse,
     LogStartAheadResponse,
     ReplicationDataMessage,
 )
@@ -298,7 +297,7 @@ class LedPartitionRegistry:
 class PartitionFollowerTracker:
     """The followers of one partition, in one leader epoch. `committed_at` is the time of the last commit."""
 
-    __slots__ = ("_led", "_repairing", "_sessions", "_spared", "committed_at", "key", "machine", "partition")
+    __slots__ = ("_led", "_logged", "_repairing", "_sessions", "committed_at", "key", "machine", "partition")
 
     def __init__(
         self, led: LedPartitionRegistry, partition: ReplicatedLog, machine: LeaderStateMachine
@@ -310,7 +309,7 @@ class PartitionFollowerTracker:
         self.committed_at = -math.inf
         self._sessions: dict[FollowerLink, _FetchSession] = {}
         self._repairing = False
-        self._spared: tuple[str, ...] = ()  # the followers that `_spares` has logged
+        self._logged: tuple[str, ...] = ()  # the followers that `_log_blocked` has logged
 
     @property
     def high_watermark(self) -> int:
@@ -417,8 +416,6 @@ class PartitionFollowerTracker:
         session = self._sessions.get(follower)
         begins = session is None or session.number != fetch.session
         answer = machine.handle_fetch(fetch, now)
-        if isinstance(answer, LogDivergedResponse) and self._spares(fetch, answer):
-            answer = FetchFencedResponse(machine.epoch, fetch.session, FenceReason.UNKNOWN_LEADER_EPOCH)
         if begins:
             self._sessions[follower] = _FetchSession(key, fetch.session)
         if begins or not isinstance(answer, FetchAcceptedResponse):
@@ -429,6 +426,8 @@ class PartitionFollowerTracker:
                 follower.send_soon()
             self._led.check_isr(self)
             self._moved(before, now)
+        else:
+            self._log_blocked(fetch.broker)
 
     def _moved(self, before: int, now: float) -> None:
         """Propagate the high watermark if it has advanced from `before`, and send any acks now due."""
@@ -504,31 +503,20 @@ class PartitionFollowerTracker:
             session.last_sent = last_sent
         return data
 
-    def _spares(self, fetch: FetchPosition, answer: LogDivergedResponse) -> bool:
-        """Whether a follower must keep its log and retry, because it seems to diverge at a hole in this log.
-
-        A hole also hides the leader epochs that began in it. The follower's messages may therefore be
-        committed, and the only copy. It could not fetch past the hole anyway.
-        """
-        # A follower whose last epoch is known here keeps everything before the end of that epoch.
-        cut = answer.end_offset if answer.epoch == fetch.last_epoch else answer.end_offset - 1
-        for hole in self.partition.log.damage:
-            first, following = hole.first_offset, hole.next_offset
-            if first < following and first <= answer.end_offset and cut < following:
-                if fetch.broker not in self._spared:
-                    self._spared += (fetch.broker,)
-                    logger.error(
-                        "%s: %s cannot follow, because it may have the only copy of the damaged offsets %d "
-                        "to %d and would truncate them. Unless another replica repairs them, run `liftbridge "
-                        "log restore` on its files to save them as a new stream. Then stop this server and "
-                        "run `liftbridge log repair`",
-                        self.partition,
-                        fetch.broker,
-                        first,
-                        following - 1,
-                    )
-                return True
-        return False
+    def _log_blocked(self, broker: str) -> None:
+        """Log once how to continue if a hole in this log blocks a follower."""
+        if (hole := self.machine.blocked_by.get(broker)) and broker not in self._logged:
+            self._logged += (broker,)
+            logger.error(
+                "%s: %s cannot follow, because it may have the only copy of the damaged offsets %d to %d, "
+                "and the damage prevents comparing the logs. Unless another replica repairs them, run "
+                "`liftbridge log restore` on its files to save them as a new stream. Then stop this server "
+                "and run `liftbridge log repair`",
+                self.partition,
+                broker,
+                hole[0],
+                hole[-1],
+            )
 
     def _unreadable(self, offset: int, error: Exception) -> tuple[int, bool]:
         """Handle an error from reading the log for a follower: start a repair or fail the partition."""

@@ -374,7 +374,7 @@ class DamagedLogRepairer:
         """Publish the remaining damage as a problem of the partition."""
         texts = {
             True: "no replica has the offsets {} undamaged",
-            False: "the offsets {} are damaged, and will be copied from other replicas",
+            False: "the offsets {} are damaged, and will be copied from other replicas that are in sync",
         }
         parts = []
         for lost, text in texts.items():

@@ -10,6 +10,10 @@ followers copy its batches to the same offsets. If the leader's log does not con
 leader answers with the largest epoch up to that one that it has, and the end of that epoch (KIP-101,
 KIP-279). The follower truncates its log there, and reports its position again.
 
+A hole in the leader's log hides the epochs that began in it. Where the last common epoch seems to end in a
+hole, the comparison therefore proves nothing: the follower may have the only copy of committed messages, or
+messages that were never committed. Such a follower is blocked until the hole is repaired or given up.
+
 The high watermark is the last offset that all replicas in the maximal ISR (`isr.py`) have, on disk if the
 stream requires that. A replica that has not reported its position in this epoch holds it back. Messages of
 earlier epochs are committed as soon as all in-sync replicas have them, because the next leader is one of
@@ -82,6 +86,7 @@ class LeaderStateMachine:
         retired: whether it has stepped down.
         isr: the in-sync replicas.
         followers: the known state of the followers, by broker.
+        blocked_by: for each follower that a hole has blocked in this epoch, the offsets of that hole.
     """
 
     def __init__(
@@ -110,6 +115,7 @@ class LeaderStateMachine:
         self._broker_epochs = broker_epochs
         self._acks = AckLimitTracker(guarantees.synced, guarantees.unclean_election)
         self.retired = False
+        self.blocked_by: dict[str, range] = {}
         self._count_isr()
         # Give each in-sync replica the full maximum lag to report its first position.
         self.followers = {
@@ -173,8 +179,8 @@ class LeaderStateMachine:
             return FenceReason.OLD_BROKER_EPOCH
         return None
 
-    def _compare(self, fetch: FetchPosition) -> LogDivergedResponse | LogStartAheadResponse | None:
-        """Return how a follower's log diverges; None if it is a prefix of the leader's."""
+    def _compare(self, fetch: FetchPosition) -> FetchResponse | None:
+        """Return the refusal of a fetch position; None if the follower's log is a prefix of the leader's."""
         log, end = self._log, fetch.next_offset
         start = log.start_offset
         if end < start:
@@ -188,20 +194,36 @@ class LeaderStateMachine:
             return (
                 None if end <= log.next_offset else LogDivergedResponse(self.epoch, fetch.session, -1, start)
             )
-        if epoch == fetch.last_epoch:
-            if dict(epochs)[epoch] <= end <= epoch_end:
-                return None
-            if end <= epoch_end:
-                # In the leader's log, this epoch starts only after the follower's log end. The follower's
-                # records of this epoch therefore cannot match, so fall back to the previous epoch.
-                epoch, epoch_end = end_of_epoch(epochs, epoch - 1, log.next_offset)
+        if epoch == fetch.last_epoch and end < dict(epochs)[epoch]:
+            # In the leader's log, this epoch starts only after the follower's log end. The follower's records
+            # of this epoch therefore cannot match, so fall back to the previous epoch.
+            epoch, epoch_end = end_of_epoch(epochs, epoch - 1, log.next_offset)
+        if hole := self._blocking_hole(fetch, epoch, epoch_end):
+            self.blocked_by[fetch.broker] = hole
+            # With this reason, followers of every version keep their logs and retry.
+            return FetchFencedResponse(self.epoch, fetch.session, FenceReason.UNKNOWN_LEADER_EPOCH)
+        if epoch == fetch.last_epoch and end <= epoch_end:
+            return None
         return LogDivergedResponse(self.epoch, fetch.session, epoch, epoch_end)
 
+    def _blocking_hole(self, fetch: FetchPosition, epoch: int, epoch_end: int) -> range | None:
+        """Return the damaged offsets at the end of the last common epoch, if they block the follower."""
+        holes = {each.next_offset: each for each in self._log.damage if each.first_offset < each.next_offset}
+        first, may_hide_epochs = epoch_end, False
+        while hole := holes.get(first):  # a hole can continue across segments
+            first, may_hide_epochs = hole.first_offset, may_hide_epochs or hole.may_hide_epochs
+        if max(first, fetch.log_start) >= min(epoch_end, fetch.next_offset):
+            return None  # the follower has none of these offsets
+        if epoch == fetch.last_epoch:
+            if fetch.broker in self.isr.successors:
+                return None  # it has every committed message, so none was committed in a hidden epoch
+            # A longer log may have committed messages, because more may be lost than the hole shows.
+            if not may_hide_epochs and fetch.next_offset <= epoch_end:
+                return None
+        return range(first, epoch_end)
+
     def _removed_by_retention(
-        self,
-        fetch: FetchPosition,
-        refused: LogDivergedResponse | LogStartAheadResponse,
-        progress: FollowerProgress,
+        self, fetch: FetchPosition, refused: FetchResponse, progress: FollowerProgress
     ) -> bool:
         """Whether a fetch position mismatches only because retention has removed records already sent.
 
@@ -212,7 +234,10 @@ class LeaderStateMachine:
             and not progress.renewed(fetch)
             and fetch.next_offset <= progress.sent_offset
             and progress.sent_offset >= self._log.start_offset
-            and (isinstance(refused, LogStartAheadResponse) or refused.epoch < 0)
+            and (
+                isinstance(refused, LogStartAheadResponse)
+                or (isinstance(refused, LogDivergedResponse) and refused.epoch < 0)
+            )
         )
 
     # -- sending

@@ -18,6 +18,19 @@ NO_EPOCH = 0
 NEVER = float("-inf")
 
 
+class DamagedOffsets(Protocol):
+    """A hole in a log. `log.DamagedLogRange` implements it, and describes the attributes."""
+
+    @property
+    def first_offset(self) -> int: ...
+
+    @property
+    def next_offset(self) -> int: ...
+
+    @property
+    def may_hide_epochs(self) -> bool: ...
+
+
 class LogView(Protocol):
     """The read-only view of a log that the replication protocol needs. `log.Log` implements it."""
 
@@ -40,6 +53,10 @@ class LogView(Protocol):
     @property
     def epochs(self) -> Sequence[tuple[int, int]]:
         """The log's leader epochs as (epoch, start offset) pairs, oldest first."""
+
+    @property
+    def damage(self) -> Sequence[DamagedOffsets]:
+        """The known holes. An epoch that began in one is missing from `epochs`, or starts after it."""
 
 
 @dataclass(slots=True, unsafe_hash=True)

@@ -121,6 +121,8 @@ class SimulatedLog:
 
     # -- reads
 
+    damage = ()  # only the virtual cluster has logs with holes
+
     @property
     def last_epoch(self) -> int:
         return self.batches[-1].epoch if self.batches else 0
