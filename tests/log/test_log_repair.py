@@ -20,6 +20,7 @@ from log_helpers import (
     segments,
 )
 
+from liftbridge.log import note_loss
 from liftbridge.log.accept_loss import repair
 from liftbridge.log.segments import PassThroughCodecFactory
 
@@ -148,18 +149,51 @@ def test_repair_command_changes_files_only_on_request(tmp_path):
     text = command(data, status=1)
     assert "offsets 0 to 2" in text
     assert "--accept-loss" in text
+    assert "another replica may still have" in text
     assert path.read_bytes() == damaged
-    assert json.loads(command(data, "--json", status=1))["type"] == "damaged"
+    assert json.loads(run_command("log", "repair", str(data), "--json").out)["type"] == "damaged"
     with (data / "lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert "a server runs on" in command(data, "--accept-loss", status=2)
         assert path.read_bytes() == damaged
     text = command(data, "--accept-loss", status=0)
     assert "the offsets 0 to 2 are given up" in text
+    assert "another replica may still have" in text
     assert command(data, status=0) == ""
     log = open_log(directory, **LIMITS)
     assert numbers(read_all(log)) == list(range(3, RECORDS))
     log.close()
+
+
+def test_commands_report_a_log_that_lacks_committed_messages(tmp_path):
+    directory = tmp_path / "streams" / str(STREAM) / "3"
+    build(directory)
+    note_loss(directory, RECORDS - 1)
+    assert run_command("log", "verify", str(directory)).status == 0
+    note_loss(directory, RECORDS)
+    verified = run_command("log", "verify", str(directory))
+    assert verified.status == 1
+    assert f"the log ends at offset {RECORDS}, but messages up to offset {RECORDS} were" in verified.out
+    text = command(directory, "--accept-loss", status=1)
+    assert "restore the segments" in text
+    assert "repaired" not in text
+
+
+@pytest.mark.parametrize("hidden", [False, True])
+def test_index_shows_whether_a_hole_hides_an_epoch(scratch, hidden):
+    log = open_log(scratch)
+    log.writer.begin_epoch(1)
+    log.writer.append(numbered(0, 3), 1)
+    intact = log.segments.active.end
+    if hidden:
+        log.writer.begin_epoch(2)
+    log.writer.append(numbered(3, 3), log.last_epoch)
+    log.close()
+    os.truncate(segments(scratch)[0], intact)
+    for expected in (hidden, True):  # opening the log deletes the index of a damaged segment
+        log = open_log(scratch)
+        assert [hole.may_hide_epochs for hole in log.damage] == [expected]
+        log.close()
 
 
 def test_damage_ends_when_truncation_or_retention_removes_it(scratch):

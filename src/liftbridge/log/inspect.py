@@ -62,7 +62,8 @@ _SWAP = ".swap"
 _TEMPORARY_SUFFIXES = (".tmp", ".cleaned")
 _DAMAGED_SUFFIX = ".damaged"
 _START_NOTES = ("start", "start.copy")
-_NOTES = (*_START_NOTES, "compaction", "erased", "incomplete", "sync-failed")  # the other known files
+_LOSS_NOTE = "incomplete"
+_NOTES = (*_START_NOTES, _LOSS_NOTE, "compaction", "erased", "sync-failed")  # the other known files
 
 
 def is_segment_name(name: str) -> bool:
@@ -136,27 +137,42 @@ class LogInspector:
                 yield from self._unreadable(path, error)
                 continue
             (in_place if self._is_in_place(segment) else misplaced).append(segment)
-        yield from self._compare_with_note(in_place)
+        yield from self._compare_with_start_note(in_place)
         if in_place and self._is_incomplete_file(in_place[-1]):
             yield from self._report_incomplete_file(in_place.pop())
         for segment, after in zip(in_place, [*in_place[1:], None], strict=False):
             if after is None or after.base_offset > self.first_offset:
                 yield from self._segment(segment, after)
         self.next_offset = self._chain.next_offset
+        yield from self._compare_with_loss_note()
         for segment in misplaced:
             yield segment
             yield self._misplaced(segment)
         yield from self._other_files(names, {_base_of(path) for path in paths})
 
-    def _compare_with_note(self, in_place: list[InspectedSegment]) -> Iterator[InspectionFinding]:
+    def _read_note(self, name: str, magic: bytes) -> int:
+        """Return the offset in a note, or -1 if it is missing or damaged."""
+        with suppress(LogFormatError, OSError), BufferedFile(self.directory / name, _ignore) as file:
+            return layout.parse_note(file.at(0, HEADER_BLOCK), magic)
+        return -1
+
+    def _compare_with_loss_note(self) -> Iterator[InspectionFinding]:
+        """Report the committed offsets that a server has found missing at the end, unless they are back."""
+        end, committed = self.next_offset, self._read_note(_LOSS_NOTE, layout.LOSS_MAGIC)
+        if end is not None and end <= committed:
+            path = self.directory / _LOSS_NOTE
+            text = f"the log ends at offset {end}, but messages up to offset {committed} were committed"
+            advice = (
+                "restore the segments from a copy, or start the server; it copies the messages from another "
+                "replica, or `liftbridge cluster status` says how to continue"
+            )
+            yield InspectionFinding("incomplete", True, path, text, advice, None, None, end, committed + 1)
+
+    def _compare_with_start_note(self, in_place: list[InspectedSegment]) -> Iterator[InspectionFinding]:
         """Drop segments below the stored start offset from `in_place`, and report a missing first one."""
-        noted = []
-        for name in _START_NOTES:
-            with suppress(LogFormatError, OSError), BufferedFile(self.directory / name, _ignore) as file:
-                noted.append(layout.parse_start(file.at(0, HEADER_BLOCK)))
-        if not noted:
+        start = max(self._read_note(name, layout.START_MAGIC) for name in _START_NOTES)
+        if start < 0:
             return
-        start = max(noted)
         while len(in_place) > 1 and in_place[1].base_offset <= start:
             path = in_place.pop(0).path
             if not self.live:

@@ -65,8 +65,9 @@ _INDEX_ENTRY = struct.Struct("<IIq")
 _INDEX_DIGEST = 16
 INDEX_MAX = 64 * 1024 * 1024  # four times the index of the largest segment
 
-_START_MAGIC = b"LBSTART1"
-_START = struct.Struct("<8sq")
+START_MAGIC = b"LBSTART1"
+LOSS_MAGIC = b"LBCOMMIT"
+_NOTE = struct.Struct("<8sq")
 
 _CHECKSUM = struct.Struct("<I")
 _I64_MAX = (1 << 63) - 1
@@ -489,15 +490,16 @@ def parse_index(content: bytes) -> IndexFile:
     )
 
 
-# ---- start notes ----
+# ---- notes ----
 
 
-def parse_start(content: bytes) -> int:
-    if len(content) != _START.size + _CHECKSUM.size:
-        raise LogFormatError("the start offset file has an impossible length")
-    magic, offset = _START.unpack_from(content)
-    if magic != _START_MAGIC or offset < 0:
-        raise LogFormatError("the start offset file has a wrong magic number or a negative offset")
-    if content[_START.size :] != _CHECKSUM.pack(crc32c(content[: _START.size])):
-        raise LogFormatError("the checksum of the start offset file does not match")
+def parse_note(content: bytes, expected_magic: bytes) -> int:
+    """Return the offset in a start note or a loss note."""
+    if len(content) != _NOTE.size + _CHECKSUM.size:
+        raise LogFormatError("the note has an impossible length")
+    magic, offset = _NOTE.unpack_from(content)
+    if magic != expected_magic or offset < 0:
+        raise LogFormatError("the note has a wrong magic number or a negative offset")
+    if content[_NOTE.size :] != _CHECKSUM.pack(crc32c(content[: _NOTE.size])):
+        raise LogFormatError("the checksum of the note does not match")
     return int(offset)

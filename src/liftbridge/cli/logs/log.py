@@ -38,7 +38,7 @@ error. Intact messages are kept byte for byte, and the damaged file is kept as N
 server must be stopped. If possible, restore the file from a copy or from another replica instead."""
 _REPAIR_EXITS = """exit status:
   0  no damage remains
-  1  damage was found, and --accept-loss was not given
+  1  damage was found, and --accept-loss was not given or does not apply to it
   2  the command line is invalid, a server is running, or a log could not be repaired
 """
 _RESTORE_HELP = """Create STREAM from the logs under DIR, with the same offsets and timestamps. If their data

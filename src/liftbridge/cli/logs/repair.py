@@ -7,31 +7,43 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from liftbridge.admin.logs.files import repair_partition
+from liftbridge.cli.common.output import note
 from liftbridge.cli.logs.dump import finding_as_text
 from liftbridge.log import DamagedLogRange
 from liftbridge.log.accept_loss import RepairedSegment
 from liftbridge.log.inspect import InspectionFinding, LogInspector
 
+_OTHER_REPLICAS = (
+    "another replica may still have the damaged messages, and may discard them when it follows the repaired "
+    "log; to save them, run `liftbridge log restore` on its files before both servers run again"
+)
+
 
 def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
     """Repair the logs or list their damage, and return the exit status. Raises CommandError or OSError."""
-    left = False
+    left = discards = False
     for partition in partitions:
         inspector = LogInspector(partition)
         damage = [item for item in inspector.items() if isinstance(item, InspectionFinding) and item.damage]
-        if not damage:
-            continue
-        if not options.accept_loss:
+        # The end of an incomplete log is gone without a trace, so only the cluster can give it up.
+        if any(each.kind != "incomplete" for each in damage):
+            discards = True
+            if options.accept_loss:
+                _print_repaired(partition, repair_partition(partition, inspector), options.json)
+                damage = [each for each in damage if each.kind == "incomplete"]
+        if damage:
             _print_damage(partition, damage, options.json)
             left = True
-            continue
-        _print_repaired(partition, repair_partition(partition, inspector), options.json)
-    if left and not options.json:
+    if discards and not options.accept_loss and not options.json:
         print("nothing was changed; --accept-loss discards the damaged messages and keeps all others")
+    if discards:
+        sys.stdout.flush()
+        note(_OTHER_REPLICAS)
     return int(left)
 
 
@@ -43,6 +55,8 @@ def _print_damage(partition: Path, damage: Sequence[InspectionFinding], as_json:
     print(f"{partition}: DAMAGED")
     for each in damage:
         print(f"  {finding_as_text(each, partition)}")
+        if each.kind == "incomplete":
+            print(f"    -> {each.advice}")
 
 
 def _print_repaired(partition: Path, repaired: Sequence[RepairedSegment], as_json: bool) -> None:
