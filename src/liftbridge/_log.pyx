@@ -1573,6 +1573,9 @@ cdef class LogSegment:
         self._open_window(&w, self.end, INDEX_INTERVAL, False, None)
         position = self._begin_at(&w, entry - 1 if entry else 0)
         try:
+            for _, following, start, stop, _ in self.holes:
+                if position <= start and following < offset:
+                    position, w.expected = stop, following
             while position < self.end:
                 if window_batch(&w, position, &info) == NULL or not window_follows(&w, position, &info):
                     _raise_for(&w, self.path)

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 from keyed_helpers import KEYS, NOW, append, check, open_keyed, replicate, search
-from log_helpers import STREAM, segments
+from log_helpers import SEGMENT_HEADER, STREAM, segments
 
 from liftbridge._log import UNKNOWN_OFFSET, KeyTable, ReceivedBatches
 from liftbridge.log import DiskBandwidthThrottle, LogOptions
@@ -192,3 +192,27 @@ def test_the_first_key_of_another_partition_is_found(tmp_path):
     append(log, [own[0], next(key for key in candidates if key not in own)])
     assert log.reader.first_misplaced(0, 5)[0] == len(own) + 2
     log.close()
+
+
+@pytest.mark.parametrize("seed", range(100))
+def test_damaged_log_can_be_truncated_at_any_offset(scratch, seed):
+    choices = random.Random(seed)
+    options = {"segment_max_bytes": 600, "encryption": seed % 2 == 0}
+    log = open_keyed(scratch, **options)
+    for key in KEYS * 2:
+        append(log, [key])
+    log.close()
+    for file in segments(scratch):
+        content = file.read_bytes()
+        first = choices.randrange(SEGMENT_HEADER, len(content) + 1)
+        end = min(len(content), first + choices.choice((1, 200, 600)))
+        file.write_bytes(content[:first].ljust(end, b"?") + content[end:])
+        if choices.random() < 0.5:
+            file.with_suffix(".index").unlink()
+    log = open_keyed(scratch, **options)
+    offset = choices.randrange(log.next_offset)
+    try:
+        assert log.maintenance.truncate(offset) == offset
+        assert append(log, KEYS[:1]) == offset
+    finally:
+        log.close()

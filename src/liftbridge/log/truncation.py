@@ -25,13 +25,14 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from liftbridge._log import LogSegment
+from liftbridge._log import CorruptBatchError, LogSegment
 from liftbridge.log.compaction_state import truncate_state
 from liftbridge.log.files import index_path, remove_derived, sync_data
 from liftbridge.log.segments import (
     PreviousBatchInfo,
     SealedSegment,
     open_segment,
+    rescan_active,
     scan_to,
     truncate_segment,
     truncation_point,
@@ -85,8 +86,12 @@ class LogTruncationOperation:
             last = files[count - 1]
             if last.base_offset >= start and count > 1:
                 continue
-            holder = active if last.base_offset == active.base_offset else last.open()
-            position, start, lost = truncation_point(holder, start)
+            is_active = last.base_offset == active.base_offset
+            try:
+                position, start, lost = truncation_point(active if is_active else last.open(), start)
+            except CorruptBatchError:  # only a scan finds the batches around the damage
+                scanned = rescan_active(active) if is_active else last.open(believe_index=False)
+                position, start, lost = truncation_point(scanned, start)
             if start > last.base_offset:
                 return count, position, start, lost
         return 0, 0, start, False
