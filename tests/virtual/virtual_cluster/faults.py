@@ -14,6 +14,7 @@ from pathlib import Path
 import trio
 from chaos.progress import DISK_SECONDS, NATS_SECONDS
 
+from liftbridge._log import SEGMENT_HEADER_BYTES
 from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.disk import JOURNAL, LOGS
@@ -129,6 +130,27 @@ def _restart_with_stray_segments(cluster: Cluster, name: str) -> None:
     cluster.start(name)
 
 
+def _restart_with_torn_logs(cluster: Cluster, name: str) -> None:
+    """Cut, overwrite or delete the segments. Unlike a flipped bit, this hides whole leader epochs."""
+    cluster.kill(name)
+    kind = world.choices.choice(("cut", "overwrite", "delete"))
+    for path in sorted(cluster.directories[name].glob("streams/*/*/*.log")):
+        content = path.read_bytes().rstrip(b"\0")
+        is_replicated = sum(_replica_exists(cluster, other, path) for other in cluster.others(name)) > 1
+        if len(content) <= SEGMENT_HEADER_BYTES or not is_replicated:
+            continue
+        first = world.choices.randrange(SEGMENT_HEADER_BYTES, len(content))
+        end = min(first + 4096, len(content))
+        world.log(f"{kind} {path} at byte {first}")
+        if kind == "delete":
+            path.unlink()
+        else:
+            path.write_bytes(
+                content[:first] + (b"" if kind == "cut" else b"?" * (end - first) + content[end:])
+            )
+    cluster.start(name)
+
+
 def _replica_exists(cluster: Cluster, name: str, segment: Path) -> bool:
     return cluster.directories[name].joinpath(*segment.parts[-4:-1]).exists()
 
@@ -229,6 +251,7 @@ FILE_FAULTS = {
     "lost-logs": Fault(_lose_logs, _restart, loses_data=True),
     "old-copy": Fault(_restore_old_copy, _restart_supervised, loses_data=True),
     "damaged-log": Fault(_damage("streams/*/*/*.log"), _restart, loses_data=True),
+    "torn-logs": Fault(Cluster.stop, _restart_with_torn_logs, loses_data=True),
     "stray-segments": Fault(Cluster.stop, _restart_with_stray_segments, loses_data=True),
     "damaged-metadata": Fault(_damage("metadata/*"), _restart_supervised, loses_data=True),
 }
