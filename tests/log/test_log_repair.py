@@ -179,20 +179,23 @@ def test_commands_report_a_log_that_lacks_committed_messages(tmp_path):
     assert "repaired" not in text
 
 
-@pytest.mark.parametrize("hidden", [False, True])
-def test_index_shows_whether_a_hole_hides_an_epoch(scratch, hidden):
-    log = open_log(scratch)
-    log.writer.begin_epoch(1)
-    log.writer.append(numbered(0, 3), 1)
-    intact = log.segments.active.end
-    if hidden:
-        log.writer.begin_epoch(2)
-    log.writer.append(numbered(3, 3), log.last_epoch)
+@pytest.mark.parametrize("loss", ["cut", "deleted"])
+def test_index_shows_the_epoch_of_the_last_lost_message(scratch, loss):
+    log = open_log(scratch, **LIMITS)
+    for epoch in range(1, 21):
+        log.writer.begin_epoch(epoch)
+        intact = log.segments.active.end
+        log.writer.append(numbered(3 * (epoch - 1), 3), epoch)
+    log.writer.begin_epoch(21)
     log.close()
-    os.truncate(segments(scratch)[0], intact)
-    for expected in (hidden, True):  # opening the log deletes the index of a damaged segment
-        log = open_log(scratch)
-        assert [hole.may_hide_epochs for hole in log.damage] == [expected]
+    if loss == "cut":
+        os.truncate(segments(scratch)[-1], intact)
+    else:
+        for file in segments(scratch)[-2:]:
+            file.unlink()
+    for expected in (20, 0):  # opening the log deletes the index of a damaged segment
+        log = open_log(scratch, **LIMITS)
+        assert (log.damage[-1].next_offset, log.damage[-1].last_epoch) == (RECORDS, expected)
         log.close()
 
 

@@ -234,8 +234,8 @@ LOSSES = {
 }
 
 
-async def form_with_two_replicas(cluster):
-    await form_quiet(cluster)
+async def form_with_two_replicas(cluster, settings=None):
+    await form_quiet(cluster, settings)
     await create("s1", replicationFactor=2, minIsr={"value": 1})
     await reassign("s1", ["s1", "s2"])
     await wait_moved("s1")
@@ -252,7 +252,7 @@ async def form_with_last_in_sync_replica(cluster):
     return segments(cluster, "s1")[0].parent
 
 
-async def expect_unclean_election(cluster):
+async def expect_unclean_election(cluster, expected=VALUES):
     """Check that s1 does not lead, because s2 has the only copy and would truncate it."""
     await trio.sleep(20)
     await start(cluster, "s2")
@@ -260,8 +260,8 @@ async def expect_unclean_election(cluster):
     assert not (await described("s3")).leader
     await rpc("s3", "ElectLeaders", stream=STREAM, unclean=True)
     await wait_isr(cluster, "s1", "s2")
-    assert await all_values(await leader(cluster)) == VALUES
-    assert await own_values("s1", len(VALUES)) == VALUES
+    assert await all_values(await leader(cluster)) == expected
+    assert await own_values("s1", len(expected)) == expected
     assert not list(cluster.directories["s1"].rglob("incomplete"))
 
 
@@ -328,41 +328,112 @@ async def test_log_without_segments_counts_as_lost(cluster):
     await expect_unclean_election(cluster)
 
 
+LARGE = [value.ljust(400) for value in VALUES]
+
+
+async def send_in_four_epochs(cluster):
+    for first in range(0, len(LARGE), 25):
+        await choose_leader(cluster, "s1" if first % 2 else "s2")
+        await send_all("s1", LARGE[first : first + 25])
+    await trio.sleep(2)
+
+
+def lose_last_epochs(cluster, damage):
+    """Destroy the last two epochs of `send_in_four_epochs` on s1."""
+    (log,) = segments(cluster, "s1")
+    content = log.read_bytes()
+    first = content.index(LARGE[40])
+    if damage == "end":
+        os.truncate(log, first)
+    elif damage == "middle":
+        end = content.index(LARGE[-1]) + 1
+        log.write_bytes(content[:first].ljust(end, b"?") + content[end:])
+        log.with_suffix(".index").unlink()
+    else:
+        log.unlink()
+
+
+async def form_with_epochs_on_the_last_in_sync_replica(cluster):
+    """Snapshots let a start open the log before it has reached the other servers."""
+    await form_with_two_replicas(cluster, {"clustering.raft.snapshot.threshold": 1})
+    await send_in_four_epochs(cluster)
+    cluster.kill("s2")
+    await wait_isr(cluster, "s1")
+
+
 @pytest.mark.parametrize("damage", ["end", "middle", "all"])
 @scenario
 async def test_follower_keeps_the_only_copy_of_epochs_that_damage_hides(cluster, damage):
-    """s2 is out of sync, and the damage on s1 covers the whole of the last leader epoch that s2 has."""
-    await form_with_two_replicas(cluster)
-    large = [value.ljust(400) for value in VALUES]
-    for first in range(0, len(large), 25):
-        await choose_leader(cluster, "s1" if first % 2 else "s2")
-        await send_all("s1", large[first : first + 25])
-    await trio.sleep(2)
-    cluster.kill("s2")
-    await wait_isr(cluster, "s1")
-    if damage == "middle":
-        await restart(cluster, "s1")
-        await send(await leader(cluster), b"later")
+    await form_with_epochs_on_the_last_in_sync_replica(cluster)
+    await restart(cluster, "s1")
+    await send(await leader(cluster), b"later")
     await stop(cluster, "s1")
-    (own,), (intact,) = segments(cluster, "s1"), segments(cluster, "s2")
-    content = own.read_bytes()
-    start_of_damage = content.index(large[40])
-    if damage == "end":
-        os.truncate(own, start_of_damage)
-    elif damage == "middle":
-        end_of_damage = content.index(large[-1]) + 1
-        own.write_bytes(content[:start_of_damage].ljust(end_of_damage, b"?") + content[end_of_damage:])
-        own.with_suffix(".index").unlink()
-    else:
-        own.unlink()
-
+    lose_last_epochs(cluster, damage)
     await start(cluster, "s1")
     await leader(cluster)
     await start(cluster, "s2")
     await wait_log("s1", "s2 cannot follow, because it may have the only copy")
     await trio.sleep(20)
-    assert all(value in intact.read_bytes() for value in large)
+    (intact,) = segments(cluster, "s2")
+    assert all(value in intact.read_bytes() for value in LARGE)
     assert await leader(cluster) == "s1"
+
+
+@pytest.mark.parametrize("damage", ["end", "all"])
+@scenario
+async def test_lost_end_is_repaired_from_a_follower_that_matches_the_index(cluster, damage):
+    await form_with_epochs_on_the_last_in_sync_replica(cluster)
+    await stop(cluster, "s1")
+    lose_last_epochs(cluster, damage)
+    await start(cluster, "s1")
+    await leader(cluster)
+    await start(cluster, "s2")
+    await wait_log("s1", "are repaired from s2")
+    assert await own_values("s1", len(LARGE)) == LARGE
+
+
+@scenario
+async def test_last_in_sync_replica_does_not_lead_if_the_epoch_of_its_lost_end_is_unknown(cluster):
+    await form_with_epochs_on_the_last_in_sync_replica(cluster)
+    await stop(cluster, "s1", "s3")
+    lose_last_epochs(cluster, "end")
+    cluster.start("s1")  # this start deletes the index
+    await trio.sleep(10)
+    cluster.kill("s1")
+    await start(cluster, "s1", "s3")
+    await expect_unclean_election(cluster, LARGE)
+
+
+@pytest.mark.parametrize("damage", ["end", "all"])
+@scenario
+async def test_partition_waits_for_the_only_replica_that_is_neither_outdated_nor_damaged(cluster, damage):
+    """s3 ends in a later epoch than the intact part of s1, but has missed the last messages."""
+    await form_quiet(cluster)
+    await create("s1", replicationFactor=3, minIsr={"value": 2})
+    await send_in_four_epochs(cluster)
+    await stop(cluster, "s3")
+    await send("s1", b"missed")
+    await stop(cluster, "s2", "s1")
+    lose_last_epochs(cluster, damage)
+    await start(cluster, "s1", "s3")
+    await trio.sleep(20)
+    assert not (await described("s3")).leader
+    await start(cluster, "s2")
+    await wait_isr(cluster)
+    for name in cluster.names:
+        assert await own_values(name, len(LARGE) + 1) == [*LARGE, b"missed"]
+
+
+@pytest.mark.parametrize("damage", ["end", "all"])
+@scenario
+async def test_outdated_replica_is_not_elected_instead_of_the_last_in_sync_one(cluster, damage):
+    """The offset of the lost message must not be used again."""
+    await form_with_epochs_on_the_last_in_sync_replica(cluster)
+    await send("s1", b"missed")
+    await stop(cluster, "s1", "s3")
+    lose_last_epochs(cluster, damage)
+    await start(cluster, *cluster.names)
+    assert (await send(await leader(cluster), b"later")).offset == len(LARGE) + 1
 
 
 @scenario
@@ -370,7 +441,7 @@ async def test_hole_is_not_filled_with_messages_that_were_never_committed(cluste
     """The damage on s1 hides the leader epoch in which the last offsets of s2 were used again."""
     await form_with_two_replicas(cluster)
     await choose_leader(cluster, "s2")
-    await send_all("s2", [value.ljust(400) for value in VALUES])
+    await send_all("s2", LARGE)
     await trio.sleep(2)
     cluster.network.cut("s2", "s1", "s3")
     await send_all("s2", [b"uncommitted"] * 20, ackPolicy=api_pb2.LEADER)
@@ -380,7 +451,7 @@ async def test_hole_is_not_filled_with_messages_that_were_never_committed(cluste
     await send_all("s1", [b"acked"] * 10)
     await stop(cluster, "s1")
     (own,) = segments(cluster, "s1")
-    os.truncate(own, own.read_bytes().index(VALUES[-1].ljust(400)))
+    os.truncate(own, own.read_bytes().index(LARGE[-1]))
 
     await start(cluster, "s1")
     await leader(cluster)
@@ -391,21 +462,24 @@ async def test_hole_is_not_filled_with_messages_that_were_never_committed(cluste
 
 
 @scenario
-async def test_hole_that_hides_no_epoch_is_repaired_from_a_returning_follower(cluster):
-    await form_with_two_replicas(cluster)
+async def test_diverged_follower_with_a_lost_end_gets_the_log_of_the_leader(cluster):
+    await form_with_two_replicas(cluster, {"clustering.raft.snapshot.threshold": 1})
     await choose_leader(cluster, "s2")
-    await choose_leader(cluster, "s1")
-    await send_all("s1", large := [value.ljust(400) for value in VALUES])
+    await send("s2", b"first")
     await trio.sleep(2)
-    cluster.kill("s2")
+    cluster.network.cut("s2", "s1", "s3")
+    for value in LARGE[:20]:
+        await send("s2", value, ackPolicy=api_pb2.LEADER)
+    await stop(cluster, "s2")
+    cluster.network.heal()
     await wait_isr(cluster, "s1")
-    await stop(cluster, "s1")
-    cut_log(cluster, "s1", unnoticed=False)
-    await start(cluster, "s1")
-    await leader(cluster)
+    await send_all("s1", VALUES)
+    (log,) = segments(cluster, "s2")
+    os.truncate(log, log.read_bytes().index(LARGE[10]))
     await start(cluster, "s2")
-    await wait_log("s1", "are repaired from s2")
-    assert await own_values("s1", len(large)) == large
+    await wait_isr(cluster, "s1", "s2")
+    assert await own_values("s2", len(VALUES) + 1) == [b"first", *VALUES]
+    assert "the damaged end of its log is truncated at offset 11" in log_of("s2")
 
 
 @scenario

@@ -324,7 +324,7 @@ class LogMaintenance:
             try:
                 end = self._truncate(offset)
                 self._damage = tuple(
-                    replace(each, next_offset=min(each.next_offset, end))
+                    each if each.next_offset <= end else replace(each, next_offset=end, last_epoch=0)
                     for each in self._damage
                     if each.first_offset < end
                 )
@@ -529,6 +529,8 @@ class LogMaintenance:
             behind=first_bounds(segments.sealed[at + 1 :], active),
             install=self._install_repaired,
         ).run(copied)
+        epochs = {each.next_offset: each.last_epoch for each in self.damage if each.last_epoch}
+        left = [replace(each, last_epoch=epochs.get(each.next_offset, 0)) for each in left]
         self._damage = (*(each for each in self.damage if each.path != sealed.path), *left)
         return left
 

@@ -36,6 +36,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment
+from liftbridge.core.epochs import Epochs, epoch_before
 from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError, LogMissingError
 from liftbridge.log.files import (
@@ -79,8 +80,8 @@ _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log")
 class DamagedLogRange:
     """A damaged part of a file, which begins at the byte `position`.
 
-    The offsets in [`first_offset`, `next_offset`) are lost. That range may be empty. `may_hide_epochs` is
-    false if an index file has shown that no leader epoch began in it.
+    The offsets in [`first_offset`, `next_offset`) are lost. That range may be empty. `last_epoch` is the
+    leader epoch of the last lost message if an index file has shown it, and otherwise 0.
     """
 
     path: Path
@@ -88,7 +89,7 @@ class DamagedLogRange:
     first_offset: int
     next_offset: int
     reason: str
-    may_hide_epochs: bool = field(default=True, compare=False)
+    last_epoch: int = field(default=0, compare=False)
 
     def __str__(self) -> str:
         lost = (
@@ -196,6 +197,7 @@ class _LogRecovery:
         self.synced_offset = 0
         self.noted_start: int | None = None
         self.proven_offset = 0  # all offsets below it were on disk once
+        self.indexed_epochs: dict[int, Epochs] = {}  # the epochs in each index file, by its next offset
         # Intact segments that follow a damaged one. Their index files are written at the end of recovery: an
         # index tells a later recovery that all earlier data was synced, which may not be true yet.
         self.unindexed: list[LogSegment] = []
@@ -416,14 +418,13 @@ class _LogRecovery:
         summary = read_summary(index_path(path), self.stream_id, self.partition, int(path.stem))
         if summary is not None:
             self.proven_offset = max(self.proven_offset, summary.next_offset)
+            self.indexed_epochs.setdefault(summary.next_offset, summary.epochs)
         return summary
 
-    def _note_holes(self, segment: LogSegment, summary: SegmentSummary | None) -> None:
-        known = summary.next_offset if summary is not None and summary.epochs == segment.epochs else 0
+    def _note_holes(self, segment: LogSegment) -> None:
         for first, following, position, _, reason in segment.holes:
-            self.damage.append(
-                DamagedLogRange(segment.path, position, first, following, reason, following > known)
-            )
+            epoch = epoch_before(self.indexed_epochs.get(following, ()), following)
+            self.damage.append(DamagedLogRange(segment.path, position, first, following, reason, epoch))
 
     def _scan_through(self, segment: LogSegment, size: int) -> str:
         reason = scan_through(segment, size)
@@ -495,7 +496,7 @@ class _LogRecovery:
                 following, max(size, segment.end), reason or "the data before the next file is missing"
             )
         sync_data(segment.fileno())
-        self._note_holes(segment, summary)
+        self._note_holes(segment)
         sealed = self._sealed(segment, good)
         if not sealed.damaged:
             if segment.end < size:
@@ -596,7 +597,7 @@ class _LogRecovery:
             self.damage = [each for each in self.damage if each.path != segment.path]
             return
         sync_data(segment.fileno())
-        self._note_holes(segment, summary)
+        self._note_holes(segment)
         self.sealed.append(self._sealed(segment, good))
         if not self.sealed[-1].damaged and segment.end < synced_end:
             # The file has all its offsets, so it needs only a new index.

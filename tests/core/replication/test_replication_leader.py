@@ -48,26 +48,26 @@ def test_follower_log_end_is_compared_with_leader_log(end, epoch, answer):
 
 
 @pytest.mark.parametrize(
-    ("end", "epoch", "in_sync", "may_hide_epochs", "outcome"),
+    ("end", "epoch", "hole_epoch", "outcome"),
     [
-        (3, 2, False, True, "accepted"),  # it ends before the hole
-        (3, 3, False, True, "diverged"),
-        (4, 2, False, True, "blocked"),  # it ends in the first of two adjacent holes
-        (6, 2, False, True, "blocked"),
-        (6, 2, False, False, "accepted"),
-        (7, 2, False, False, "blocked"),
-        (6, 2, True, True, "accepted"),
-        (7, 2, True, True, "diverged"),
-        (6, 3, True, True, "blocked"),  # its epoch may have begun in the hole
-        (5, 4, False, True, "blocked"),
-        (6, 4, False, True, "accepted"),  # a later batch proves that the logs match
-        (11, 4, False, True, "diverged"),
+        (3, 1, 0, "accepted"),  # it ends before the hole
+        (3, 3, 0, "diverged"),
+        (4, 1, 1, "blocked"),  # it ends in the first of two adjacent holes
+        (6, 1, 0, "blocked"),
+        (6, 1, 1, "accepted"),
+        (6, 1, 2, "blocked"),  # it lacks an epoch that began in the hole
+        (6, 2, 2, "accepted"),
+        (6, 3, 2, "diverged"),  # it has an empty epoch at its end
+        (7, 2, 2, "blocked"),
+        (5, 4, 0, "blocked"),
+        (6, 4, 0, "accepted"),  # an empty epoch after the hole proves that the logs match
+        (11, 4, 0, "diverged"),
     ],
 )
-def test_hole_at_the_end_of_an_epoch_blocks_followers(end, epoch, in_sync, may_hide_epochs, outcome):
-    log = log_of((2, 6), (4, 4))
-    log.damage = [DamagedLogRange(Path(), 0, *hole, "", may_hide_epochs) for hole in ((5, 6), (3, 5))]
-    machine = leader(log, ("a", "b") if in_sync else ("a",))
+def test_hole_at_the_end_of_an_epoch_blocks_followers(end, epoch, hole_epoch, outcome):
+    log = log_of((1, 6), (4, 0))
+    log.damage = [DamagedLogRange(Path(), 0, 5, 6, "", hole_epoch), DamagedLogRange(Path(), 0, 3, 5, "")]
+    machine = leader(log)
     kinds = {
         "accepted": FetchAcceptedResponse,
         "diverged": LogDivergedResponse,

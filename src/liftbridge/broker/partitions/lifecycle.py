@@ -46,7 +46,8 @@ from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.time_slices import TaskPacer
-from liftbridge.log import MasterKeyring, delete_log, forget_loss, note_loss
+from liftbridge.core.epochs import epoch_before, hole_before
+from liftbridge.log import LogError, MasterKeyring, delete_log, forget_loss, note_loss
 from liftbridge.log.encryption_keys import MasterKeyError
 
 # How long a leader that closes waits for messages that NATS has already sent to it.
@@ -97,14 +98,12 @@ class ReplicaLifecycle:
     async def run(self, partition: PartitionReplica) -> None:
         """Run a replica until `PartitionReplica.stop` or cancellation. Nobody else may use its directory."""
         try:
-            # The registration reports the logs that were gone at the start.
-            while key_of(partition) in self._inventory.lost and not (
-                self._replicator.broker_epoch or partition.closing
-            ):
-                await partition.sleep()
+            if key_of(partition) in self._inventory.lost:  # the registration reports this loss
+                await self._wait_registered(partition)
             async with self._opening:
-                if not partition.closing:
-                    await self._open(partition)
+                opened = not partition.closing and await self._open(partition)
+            if opened:
+                await self._handle_damage(partition)
             while not partition.closing:
                 await self._pacer.wait()
                 try:
@@ -149,7 +148,6 @@ class ReplicaLifecycle:
             partition.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
             return False
         partition.checked = True
-        self._repairer.opened(partition, data.log.damage)
         if unreported:
             await self._take_short_log_offline(partition, committed)
             return False
@@ -157,6 +155,43 @@ class ReplicaLifecycle:
             logger.error("%s: the disk has lost messages from offset %d to %d", partition, end, committed)
             data.high_watermark = min(data.high_watermark, end - 1)
         return True
+
+    async def _handle_damage(self, partition: PartitionReplica) -> bool:
+        """Report the damage of an opened log for repair. Returns False if the replica is taken offline.
+
+        If the log ends in a hole, a candidate withdraws, with one exception (`core/replication/position.py`).
+        Any other replica truncates the hole. It may have diverged, and a repair would hide that by appending
+        the leader's epochs.
+        """
+        data, end = partition.data, partition.data.log.next_offset
+        hole_start, _ = hole_before(data.log.damage, end)
+        if hole_start < end:
+            await self._wait_registered(partition)  # until then, the candidates may be out of date
+        self._repairer.opened(partition, data.log.damage)
+        if hole_start == end or partition.closing:
+            return True
+        if data.position is None:
+            reason = "the end of its log is damaged; another replica has to lead"
+            partition.take_offline(
+                PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False)
+            )
+            return False
+        if len(partition.model.replicas) > 1 and not partition.is_candidate:
+            logger.warning("%s: the damaged end of its log is truncated at offset %d", partition, hole_start)
+            try:
+                await trio.to_thread.run_sync(data.log.maintenance.truncate, hole_start)
+            except (OSError, LogError) as error:
+                data.fail(f"the log could not be truncated at offset {hole_start}: {error}")
+                return False
+            data.high_watermark = min(data.high_watermark, hole_start - 1)
+            data.truncated()
+        return True
+
+    async def _wait_registered(self, partition: PartitionReplica) -> None:
+        while not (self._replicator.broker_epoch or partition.closing):
+            partition.set_ready()  # a server registers only when all of its replicas are ready
+            await partition.sleep()
+            partition.clear_ready()
 
     def _may_be_candidate(self, partition: PartitionReplica) -> bool:
         """Whether an election may rely on the log. Until the server has registered, it cannot tell."""
@@ -202,7 +237,7 @@ class ReplicaLifecycle:
         role.commit_stored()
         key, held, log = key_of(partition), b"", partition.data.log
         own_group = partition.queue_group
-        newest_epoch = max((epoch for epoch, start in log.epochs if start < log.next_offset), default=0)
+        newest_epoch = epoch_before(log.epochs, log.next_offset)
         try:
             if partition.records:
                 predecessor, partition.predecessor = partition.predecessor, ""
@@ -290,7 +325,7 @@ class ReplicaLifecycle:
             partition.withdraw(lost=True)
             return
         data.outdated = False
-        opened = await self._open(partition)
+        opened = await self._open(partition) and await self._handle_damage(partition)
         if not opened and not (await self._delete_log(partition, offline) and await self._open(partition)):
             partition.withdraw(lost=offline.is_lost)
             return

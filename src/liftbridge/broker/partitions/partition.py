@@ -436,7 +436,7 @@ class PartitionReplica:
         """Change the state according to `state.py`. A new role replaces the current one, which ends."""
         before, self._state = self._state, after(self._state, event)
         if before is not self._state and self._state is ReplicaState.OPENING:
-            self._clear_ready()
+            self.clear_ready()
         self._wake_task()
         if role is not None:
             previous, self.data.role = self.data.role, role
@@ -473,13 +473,14 @@ class PartitionReplica:
         self.waiters.wake()
         self._changed(self)
 
-    def _clear_ready(self) -> None:
+    def clear_ready(self) -> None:
+        """Make tasks wait for the next role."""
         if self.ready.is_set():
             self.ready = trio.Event()
 
     def sleep(self) -> Awaitable[None]:
-        """Wait until the state, the settings or a health problem changes. A replica that is offline or
-        opening also wakes up when its metadata changes.
+        """Wait until the state, the settings or a health problem changes. A replica that neither leads
+        nor follows also wakes up when its metadata changes.
 
         The result must be awaited immediately. This uses Trio's low-level API, because a `trio.Event` and a
         coroutine would add 1 KiB to each idle replica.
@@ -541,7 +542,7 @@ class PartitionReplica:
         # Do this even if the partition is unchanged, because this server's broker epoch may have changed.
         if isinstance(self.data.role, FollowerRole):
             self.data.role.follow()
-        elif self.offline is not None or self._state is ReplicaState.OPENING:
+        elif self.leader_role is None:
             self._wake_task()
 
     def _set_metadata(self, stream: StreamRecord, model: PartitionRecord) -> None:
@@ -610,7 +611,7 @@ class PartitionReplica:
         if self._state is ReplicaState.FOLLOWING or isinstance(self.data.role, FollowerRole):
             self.transition(ReplicaEvent.ELECTED, ReplicaRole())
         elif self.offline is not None and self.broken is not None:
-            self._clear_ready()  # not ready until it has subscribed to send negative acks
+            self.clear_ready()  # not ready until it has subscribed to send negative acks
             if len(self.model.isr) > 1:  # the last ISR member asks to leave only at its next retry
                 self.withdraw(lost=self.offline.is_lost)
 

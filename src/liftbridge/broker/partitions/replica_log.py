@@ -43,6 +43,7 @@ from liftbridge.broker.time_slices import BurstLogger
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.erasures import ERASED_ID
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.core.replication.position import election_position
 from liftbridge.log import (
     BatchBuilder,
     GroupCommitFlusher,
@@ -236,12 +237,10 @@ class ReplicaLog(ReplicaProgress):
 
     @property
     def position(self) -> LogEndPosition | None:
-        """The end of the log, for the election of a leader. None without an open log."""
-        log = self._log
-        if log is None:
+        """The end of the log, for the election of a leader. None without an open log, or with a lost end."""
+        if self._log is None:
             return None
-        damaged = sum(damage.next_offset - damage.first_offset for damage in log.damage)
-        return LogEndPosition(log.last_epoch, log.next_offset, log.synced_offset, lost=False, damaged=damaged)
+        return election_position(self._log, self.model, self.services.replicator.broker)
 
     @property
     def rivals(self) -> set[str]:

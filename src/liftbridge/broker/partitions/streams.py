@@ -186,7 +186,6 @@ class ReplicaManager:
         autopause: IdlePartitionPauser,
     ) -> None:
         self._config = config
-        self._lost = inventory.lost
         self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
         self._files = ReplicaDirectoryManager(data_dir / "streams", controller.broker)
         self._state = state = controller.state
@@ -291,8 +290,8 @@ class ReplicaManager:
             yield from local.partitions.values()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the partitions until cancelled. Reports `started` when those in the metadata are open, except
-        for the lost ones, which wait for the registration."""
+        """Run the partitions until cancelled. Reports `started` when those in the metadata are open, or
+        wait for the registration."""
         await trio.to_thread.run_sync(self._files.prepare)
         async with trio.open_nursery() as self._nursery:
             try:
@@ -301,7 +300,7 @@ class ReplicaManager:
                     if (current := self._state.stream_by_id(stream.stream_id)) is not None:
                         self._changed(current)
                 for stream in list(self._state.streams.values()):
-                    await self.wait_ready(stream, skip=self._lost)
+                    await self.wait_ready(stream)
                 task_status.started()
                 await self._limit_open_files()
             finally:
@@ -335,11 +334,10 @@ class ReplicaManager:
         for local in list(self._local.values()):
             await local.wait_released()
 
-    async def wait_ready(self, stream: StreamRecord, *, skip: Collection[PartitionKey] = ()) -> None:
+    async def wait_ready(self, stream: StreamRecord) -> None:
         """Wait until each local replica of a stream has started its role, has failed, or is paused."""
         for model in stream.partitions:
-            if (stream.stream_id, model.id) not in skip:
-                await self.wait_replica_ready(stream.stream_id, model.id)
+            await self.wait_replica_ready(stream.stream_id, model.id)
 
     async def wait_replica_ready(self, stream_id: uuid.UUID, partition_id: int) -> None:
         """Wait like `wait_ready`, for one partition. Return immediately if it has no replica here."""

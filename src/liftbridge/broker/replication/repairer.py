@@ -69,7 +69,7 @@ class _PartitionRepairState:
         findings: the known damage of each segment, keyed by an offset in that segment.
         logged: the damaged ranges for which a log message was already written.
         changed: set and replaced after each repair attempt.
-        reported: set when new damage is reported.
+        reported: set when new damage is reported, or a reader begins to wait for a repair.
         scope: the cancel scope of the running repair task.
     """
 
@@ -173,6 +173,8 @@ class DamagedLogRepairer:
         if len(partition.model.replicas) < 2:
             return False
         case = self._cases[partition]
+        if (finding := case.at(offset)) is not None and not finding.lost:
+            case.reported.set()  # the backoff can be longer than a reader waits
         with trio.move_on_after(READER_TIMEOUT):
             while self._cases.get(partition) is case and (finding := case.at(offset)) is not None:
                 if finding.lost:

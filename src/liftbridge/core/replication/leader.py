@@ -12,7 +12,8 @@ KIP-279). The follower truncates its log there, and reports its position again.
 
 A hole in the leader's log hides the epochs that began in it. Where the last common epoch seems to end in a
 hole, the comparison therefore proves nothing: the follower may have the only copy of committed messages, or
-messages that were never committed. Such a follower is blocked until the hole is repaired or given up.
+messages that were never committed. Such a follower is blocked until the hole is repaired or given up, unless
+its log ends exactly as the lost messages are known to have ended.
 
 The high watermark is the last offset that all replicas in the maximal ISR (`isr.py`) have, on disk if the
 stream requires that. A replica that has not reported its position in this epoch holds it back. Messages of
@@ -34,7 +35,7 @@ import uuid
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from liftbridge.core.epochs import end_of_epoch
+from liftbridge.core.epochs import end_of_epoch, hole_before
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.replica_operations import IsrChange
 from liftbridge.core.metadata.replicas import PartitionChangeResult
@@ -198,29 +199,19 @@ class LeaderStateMachine:
             # In the leader's log, this epoch starts only after the follower's log end. The follower's records
             # of this epoch therefore cannot match, so fall back to the previous epoch.
             epoch, epoch_end = end_of_epoch(epochs, epoch - 1, log.next_offset)
-        if hole := self._blocking_hole(fetch, epoch, epoch_end):
-            self.blocked_by[fetch.broker] = hole
-            # With this reason, followers of every version keep their logs and retry.
-            return FetchFencedResponse(self.epoch, fetch.session, FenceReason.UNKNOWN_LEADER_EPOCH)
+        hole_start, hole_epoch = hole_before(log.damage, epoch_end)
+        hole_is_in_epoch = dict(epochs).get(epoch, -1) < epoch_end  # otherwise it is empty, after the hole
+        if hole_is_in_epoch and max(hole_start, fetch.log_start) < min(epoch_end, end):
+            # A shorter log could not fetch past the hole. A longer one may have committed messages, because
+            # more may be lost than the hole shows.
+            if not (0 < hole_epoch <= fetch.last_epoch and end == epoch_end):
+                self.blocked_by[fetch.broker] = range(hole_start, epoch_end)
+                # With this reason, followers of every version keep their logs and retry.
+                return FetchFencedResponse(self.epoch, fetch.session, FenceReason.UNKNOWN_LEADER_EPOCH)
+            epoch = hole_epoch
         if epoch == fetch.last_epoch and end <= epoch_end:
             return None
         return LogDivergedResponse(self.epoch, fetch.session, epoch, epoch_end)
-
-    def _blocking_hole(self, fetch: FetchPosition, epoch: int, epoch_end: int) -> range | None:
-        """Return the damaged offsets at the end of the last common epoch, if they block the follower."""
-        holes = {each.next_offset: each for each in self._log.damage if each.first_offset < each.next_offset}
-        first, may_hide_epochs = epoch_end, False
-        while hole := holes.get(first):  # a hole can continue across segments
-            first, may_hide_epochs = hole.first_offset, may_hide_epochs or hole.may_hide_epochs
-        if max(first, fetch.log_start) >= min(epoch_end, fetch.next_offset):
-            return None  # the follower has none of these offsets
-        if epoch == fetch.last_epoch:
-            if fetch.broker in self.isr.successors:
-                return None  # it has every committed message, so none was committed in a hidden epoch
-            # A longer log may have committed messages, because more may be lost than the hole shows.
-            if not may_hide_epochs and fetch.next_offset <= epoch_end:
-                return None
-        return range(first, epoch_end)
 
     def _removed_by_retention(
         self, fetch: FetchPosition, refused: FetchResponse, progress: FollowerProgress

@@ -14,21 +14,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Protocol, TypeAlias
 
+from liftbridge.core.epochs import DamagedOffsets
+
 NO_EPOCH = 0
 NEVER = float("-inf")
-
-
-class DamagedOffsets(Protocol):
-    """A hole in a log. `log.DamagedLogRange` implements it, and describes the attributes."""
-
-    @property
-    def first_offset(self) -> int: ...
-
-    @property
-    def next_offset(self) -> int: ...
-
-    @property
-    def may_hide_epochs(self) -> bool: ...
 
 
 class LogView(Protocol):
