@@ -222,6 +222,8 @@ def test_swapped_batches_in_an_indexed_segment_are_detected(tmp_path, change, lo
     assert log.scanned_bytes == 0, "there is nothing to test when it was scanned"
     assert log.reader.offset_at_or_after(1000 * min(lost)) == max(lost) + 1
     assert check_past_damage(log, 12) == lost
+    with pytest.raises(CorruptBatchError, match="base offset"):
+        log.segments.active.boundary(max(lost))
     assert log.maintenance.truncate(max(lost)) == max(lost)
     assert check_past_damage(log, max(lost)) == lost - {max(lost)}
     log.close()

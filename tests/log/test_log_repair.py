@@ -151,7 +151,8 @@ def test_repair_command_changes_files_only_on_request(tmp_path):
     assert "--accept-loss" in text
     assert "another replica may still have" in text
     assert path.read_bytes() == damaged
-    assert json.loads(run_command("log", "repair", str(data), "--json").out)["type"] == "damaged"
+    listed = run_command("log", "repair", str(data), "--json")
+    assert (listed.status, json.loads(listed.out)["type"]) == (1, "damaged")
     with (data / "lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert "a server runs on" in command(data, "--accept-loss", status=2)
