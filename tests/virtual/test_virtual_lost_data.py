@@ -103,6 +103,23 @@ async def test_paused_partition_gets_a_complete_leader_after_a_resume(cluster):
 
 
 @scenario
+async def test_paused_partition_loses_nothing_if_its_last_in_sync_replica_is_damaged(cluster):
+    """A paused log is opened twice during the start, so the epoch of its lost end is unknown."""
+    await form_filled(cluster)
+    await trio.sleep(2)
+    await rpc("s1", "PauseStream", name=STREAM)
+    await stop(cluster, "s2", "s3", "s1")
+    cut_log(cluster, "s1", unnoticed=False)
+    await start(cluster, *cluster.names)
+    await trio.sleep(20)
+    assert not (await described("s3")).leader
+    await rpc("s3", "ElectLeaders", stream=STREAM, unclean=True)
+    assert (await send(await leader(cluster), b"after")).offset == len(VALUES)
+    await wait_isr(cluster)
+    assert await own_values("s1", len(VALUES) + 1) == [*VALUES, b"after"]
+
+
+@scenario
 async def test_old_copy_of_a_data_directory_catches_up(cluster):
     await form_filled(cluster)
     await stop(cluster, "s1")
