@@ -1,8 +1,8 @@
 """Searches for bugs with many runs of test_virtual_matrix.py and test_virtual_random.py.
 
-    matrix   every single fault against every role, and then all pairs, in an order that the seed chooses
+    matrix   every fault against every role, alone and with a restart of the other servers, and then all pairs
     random   random runs, without end
-    all      the single faults of the leader, and then random runs, other single faults and pairs in turn
+    all      the single faults of the leader, and then random runs and the other parts of the matrix in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
 
 Results are kept in build/virtual for each version of the source, so a search continues where the last one has
@@ -37,7 +37,10 @@ SOURCE_SUFFIXES = (".py", ".pyx", ".pxi", ".pxd", ".h", ".c")
 
 
 def matrix_runs(seed: int) -> list[list[Run]]:
-    """Return the runs with a single fault of the leader, those with another single fault, and the pairs."""
+    """Return the single faults of the leader, the other single faults, the restarts and the pairs.
+
+    The seed chooses the order within each part, but the restarts begin with the faults of the leader.
+    """
     choices = random.Random(seed)
 
     def shuffled(name: str, cases: list[dict[str, str]]) -> list[Run]:
@@ -46,7 +49,9 @@ def matrix_runs(seed: int) -> list[list[Run]]:
 
     leader, *others = matrix.ROLES
     singles = [shuffled("test_one_fault", matrix.single_cases(roles)) for roles in ([leader], others)]
-    return [*singles, shuffled("test_two_faults", matrix.pair_cases())]
+    pairs = shuffled("test_two_faults", matrix.pair_cases())
+    restarts = [shuffled("test_others_restart", matrix.single_cases(roles)) for roles in ([leader], others)]
+    return [*singles, list(itertools.chain(*restarts)), pairs]
 
 
 def planned_runs(kind: str, seed: int) -> Iterator[Run]:
@@ -56,10 +61,10 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
         return randoms
     if kind == "repeat":
         return itertools.islice(randoms, REPEATED_SEEDS)
-    first, singles, pairs = matrix_runs(seed)
+    first, *parts = matrix_runs(seed)
     if kind == "matrix":
-        return itertools.chain(first, singles, pairs)
-    in_turn = itertools.chain.from_iterable(itertools.zip_longest(randoms, singles, pairs))
+        return itertools.chain(first, *parts)
+    in_turn = itertools.chain.from_iterable(itertools.zip_longest(randoms, *parts))
     return itertools.chain(first, filter(None, in_turn))
 
 

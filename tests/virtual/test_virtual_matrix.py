@@ -1,6 +1,7 @@
-"""Faults against roles, alone and in pairs, under load. `make virtual-matrix` runs all combinations.
+"""Faults against roles under load: alone, with a restart of the other servers, and in pairs.
 
-A case is written FAULT@ROLE. The seed chooses how often snapshots are taken and how long faults last.
+`make virtual-matrix` runs all combinations. A case is written FAULT@ROLE. The seed chooses how often
+snapshots are taken and how long faults last.
 """
 
 import itertools
@@ -12,7 +13,7 @@ from virtual_cluster import raw_rpc
 from virtual_cluster.faults import FAULTS, MIRROR_FAULTS, copy_disks, end_with_late_network, let_time_pass
 from virtual_cluster.probes import GROUP
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.steps import STREAM, controller_of, leaderships
+from virtual_cluster.steps import FREQUENT_SNAPSHOTS, STREAM, controller_of, leaderships, take_snapshot
 from virtual_cluster.workload import SERVER_SETTINGS, Workload
 from virtual_cluster.world import world
 
@@ -24,10 +25,10 @@ SETTLING_SECONDS = 12  # some faults take effect late, and silent subscriptions 
 RECOVERY_LIMIT = 20
 
 
-async def start(cluster, *cases):
+async def start(cluster, *cases, snapshots=None):
     """Form a cluster under load. Return the workload, and the fault and the server of each case."""
     faults, roles = zip(*(case.split("@") for case in cases), strict=True)
-    snapshots = {"clustering.raft.snapshot.threshold": world.choices.choice((1, 1, 5, 20, 8192))}
+    snapshots = snapshots or {"clustering.raft.snapshot.threshold": world.choices.choice((1, 1, 5, 20, 8192))}
     await cluster.form(SERVER_SETTINGS | snapshots, size=4 if "forwarder" in roles else 3)
     workload = Workload(cluster)
     leader = await workload.prepare("controller" if "leading-controller" in roles else "other")
@@ -70,6 +71,24 @@ async def test_one_fault(cluster, case):
     )
     assert not (fault.unready and cluster.readiness(server).ready), f"{server} is still ready"
     await end_with_late_network(fault, cluster, server)
+    await workload.finish()
+
+
+@pytest.mark.parametrize("case", ["pause@leader"])
+@scenario
+async def test_others_restart(cluster, case):
+    """No server has current metadata: one has missed changes, and the others start from older snapshots."""
+    workload, [(fault, server)] = await start(cluster, case, snapshots=FREQUENT_SNAPSHOTS)
+    others = cluster.others(server)
+    async with cluster.client() as client:
+        await take_snapshot(cluster, client, others[0])
+    fault.begin(cluster, server)
+    await trio.sleep(world.choices.uniform(0.5, 1) * SETTLING_SECONDS)
+    cluster.kill(*others)
+    fault.end(cluster, server)
+    for name in world.choices.sample(others, len(others)):
+        cluster.start(name)
+        await let_time_pass()
     await workload.finish()
 
 

@@ -78,8 +78,9 @@ class Workload:
             leader = await prepare(self._cluster, leader, dedup_window=DEDUP_WINDOW)
             if len(others := self._cluster.others(leader)) > 2:
                 await move(client, leader, *others[:2])
-            if leader in (await client.stream(side_streams.ORDERED)).partitions[0].replicas:
-                await elect(client, leader, side_streams.ORDERED)
+            for stream in (side_streams.ORDERED, side_streams.AGING):  # so that the same faults hit them
+                if leader in (await client.stream(stream)).partitions[0].replicas:
+                    await elect(client, leader, stream)
             await self._keyed.create(client, leader)
             stream_id = (await client.cluster.contents([STREAM]))[STREAM, 0].stream_id
         self._truncations = TruncationWatch(self._cluster, stream_id, self.history)
