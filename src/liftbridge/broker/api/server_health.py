@@ -29,7 +29,6 @@ from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.requests import NOTHING, Answer, NoResponse, PeerRequest, Question, answered
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.names import SILENT_CAUSE
 
@@ -44,6 +43,8 @@ RESPONSE_TIMEOUT = 2.0
 
 # Problems that the requesting server can derive from its own copy of the metadata.
 _OF_METADATA = (PartitionProblemCause.NO_LEADER, PartitionProblemCause.TOO_FEW_IN_SYNC)
+# From this feature level on, servers know every request that is sent with `ask_live`.
+_REQUESTS_LEVEL = 4
 _TOO_OLD = NoResponse("its version is too old", declined=True)
 
 
@@ -207,9 +208,9 @@ class ClusterHealthCollector:
             servers, NoResponse("it sends no heartbeats")
         )
         for broker, each in (await self._requests.ask_all(live, kind, question, RESPONSE_TIMEOUT)).items():
-            # A server of this version declines only while it is starting or overloaded.
+            # A server that knows the request declines only while it is starting or overloaded.
             record = self._state.brokers.get(broker)
             declined = isinstance(each, NoResponse) and each.declined
-            is_old = declined and record is not None and record.feature_level < FEATURE_LEVEL
+            is_old = declined and record is not None and record.feature_level < _REQUESTS_LEVEL
             responses[broker] = _TOO_OLD if is_old else each
         return responses
