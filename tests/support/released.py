@@ -22,9 +22,15 @@ from build_cache import cached
 from waiting import until
 
 ROOT = Path(__file__).parents[2]
-RELEASES = {"0.1.0": "b2ea1f6", "0.2.0": "820495f", "0.3.0": "d92c7d8", "0.4.0": "6590698"}
+RELEASES = {
+    "0.1.0": "b2ea1f6",
+    "0.2.0": "820495f",
+    "0.3.0": "d92c7d8",
+    "0.4.0": "6590698",
+    "0.5.0": "1c35a43",
+}
 COMMIT = RELEASES["0.1.0"]
-LATEST = RELEASES["0.4.0"]
+LATEST = RELEASES["0.5.0"]
 # Read at import, because `prebuild.py` has threads and `sysconfig` returns None while another one loads it.
 _ABI = sysconfig.get_config_var("SOABI")
 

@@ -127,7 +127,7 @@ async def test_mirror_copies_no_append_until_its_upgrade_lets_it_become_keyed(cl
     await servers.form_quiet(cluster, size=1)
     await prepare(cluster, "s1")
     mirror = cluster.another()
-    create_unfinished_upgrade(mirror.machine("m1").disk.directory, "m1")
+    create_unfinished_upgrade(mirror.machine("m1").disk.directory, "m1", level=5)  # has no keyed streams
     await start_mirror(cluster, mirror=mirror)
     async with cluster.client() as source, mirror.client() as client:
         await calls.messages("m1", NEWEST + 1)

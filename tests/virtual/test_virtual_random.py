@@ -121,7 +121,8 @@ async def test_random_faults(cluster):
     )
     world.log(f"{size} servers with {settings}")
     if upgrading:
-        moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
+        # From 0.4.0, so that finishing it also enables the placement rules of level 6.
+        moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=5)
     elif world.choices.random() < 0.3:
         settings |= SEED
     await cluster.form(SERVER_SETTINGS | settings, size=size)

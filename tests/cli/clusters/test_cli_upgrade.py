@@ -221,7 +221,8 @@ def test_keyed_streams_wait_for_the_end_of_the_upgrade_and_a_rollback_keeps_the_
     backup = str(tmp_path / "s.backup")
     with started_with(tmp_path, "0.4.0") as (server, client):
         restart(server)
-        assert "; keyed streams." in cli(server, "cluster", "upgrade", "hold").out
+        said = cli(server, "cluster", "upgrade", "hold").out
+        assert "; keyed streams; giving up lost messages on all replicas." in said
         for command in (
             ["create", "orders", "--keyed"],
             ["create", "orders", "--subject", "a.*,b.*", "--key-from-subject", "2"],
@@ -249,17 +250,33 @@ def test_keyed_streams_wait_for_the_end_of_the_upgrade_and_a_rollback_keeps_the_
         released.assert_refuses(server, "0.4.0")
 
 
-def test_hold_of_an_earlier_upgrade_also_holds_the_next(tmp_path):
+def test_keyed_streams_of_0_5_work_during_the_upgrade_and_a_rollback_keeps_the_hold(tmp_path):
+    with started_with(tmp_path, "0.5.0") as (server, client):
+        restart(server)
+        client.cluster.hold_upgrade()
+        cli(server, "stream", "create", "orders", "--keyed")
+        client.append("orders", b"key", [b"placed"])
+
+        restart(server, "0.5.0")
+        assert [each.value for each in client.history("orders", b"key")] == [b"placed"]
+        restart(server)
+        upgrade = client.cluster.status().upgrade
+        assert (upgrade.held, upgrade.feature_level, upgrade.rollback_version) == (True, 6, "0.5.0")
+        assert list(upgrade.disabled) == ["giving up lost messages on all replicas"]
+
+
+@pytest.mark.parametrize(("holder", "level"), [("0.4.0", 5), ("0.5.0", 6)])  # each has its own file
+def test_hold_of_an_earlier_upgrade_also_holds_the_next(tmp_path, holder, level):
     with started_with(tmp_path, "0.3.0") as (server, client):
-        restart(server, "0.4.0")
+        restart(server, holder)
         client.cluster.hold_upgrade()
         restart(server)
         upgrade = client.cluster.status().upgrade
         assert (upgrade.held, upgrade.rollback_version) == (True, "0.3.0")
-        # This is what 0.4.0 leaves if it is killed while it finishes its upgrade.
-        (server.data_dir / "format").write_text("5\n0.4.0\n")
+        # This is what that release leaves if it is killed while it finishes its upgrade.
+        (server.data_dir / "format").write_text(f"{level}\n{holder}\n")
         restart(server)
-        assert client.cluster.status().upgrade.rollback_version == "0.4.0"
+        assert client.cluster.status().upgrade.rollback_version == holder
 
 
 def test_server_of_the_last_release_does_not_make_the_upgrade_look_finished(tmp_path):

@@ -1,4 +1,4 @@
-"""Servers of release 0.4.0 and current ones answer each other's requests, over TLS and with tokens.
+"""Released servers and current ones answer each other's requests, over TLS and with tokens.
 
 Every command is sent to a server of one version while a server of the other version leads the partitions.
 """
@@ -28,8 +28,9 @@ class SecuredServers(Servers):
         return sync.connect(server.address, tls=self.access.context, token=self.access.token)
 
 
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
+# The refusals of 0.4.0 have no reason, so the current server has to derive it.
+@pytest.fixture(scope="module", params=[released.RELEASES["0.4.0"], released.LATEST], ids=["0.4.0", "latest"])
+def servers(request, tmp_path_factory):
     """The first server runs the release and is the controller."""
     directory = tmp_path_factory.mktemp("mixed")
     files = Files(directory / "files")
@@ -43,7 +44,7 @@ def servers(tmp_path_factory):
     )
     made = SecuredServers(directory, 3, config | NO_FAILOVER)
     made.access = SimpleNamespace(context=files.context("somebody"), token=token)
-    made[0].environment = released.environment(released.LATEST)
+    made[0].environment = released.environment(request.param)
     with made:
         yield made
 

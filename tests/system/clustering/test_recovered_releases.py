@@ -16,18 +16,17 @@ from liftbridge.proto import api_pb2
 
 pytestmark = pytest.mark.timeout(900)  # the released version may have to be built first
 
-VERSIONS = released.RELEASES | {"0.4.0": "6590698"}
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef0123456789abcdef"}
 VALUES = [b"secret %d" % number for number in range(20)]
 CURSOR = {"stream": "orders", "cursorId": "billing"}
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", released.RELEASES)
 def test_released_cluster_is_recovered_from_one_server(tmp_path, version):
     servers = Servers(tmp_path, 3, {"cursors.stream.partitions": 1, "clustering.secret": "secret" * 6})
     *former, survivor = servers[1], servers[2], servers[0]
     for server in servers.all:
-        server.environment = released.environment(VERSIONS[version]) | KEY
+        server.environment = released.environment(released.RELEASES[version]) | KEY
     with servers:
         api = survivor.api()
         create(api, "orders", replicationFactor=3, minIsr={"value": 2}, encryption=nullable(True))
@@ -47,7 +46,11 @@ def test_released_cluster_is_recovered_from_one_server(tmp_path, version):
         assert not any(b"secret " in each.read_bytes() for each in survivor.data_dir.rglob("*.log"))
         assert Operator(survivor).Status().upgrade.rollback_version == version
 
-        if version != "0.1.0":
+        if version >= "0.5.0":
+            for server in former:
+                server.spawn()
+            assert [server.wait_end() for server in former] == [11, 11]  # they know that they were dismissed
+        elif version != "0.1.0":
             for server in former:
                 server.spawn()
             for server in former:

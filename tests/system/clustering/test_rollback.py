@@ -23,9 +23,10 @@ STAGES = ("midway", "upgraded", "finished")
 SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
 COMBINATIONS = list(itertools.product(released.RELEASES, STAGES, SIGNALS))
 REPRESENTATIVE = [
-    ("0.4.0", "upgraded", "kill"),
+    ("0.5.0", "upgraded", "kill"),
+    pytest.param("0.4.0", "upgraded", "kill", marks=pytest.mark.long),
     pytest.param("0.2.0", "upgraded", "kill", marks=pytest.mark.long),
-    pytest.param("0.4.0", "finished", "kill", marks=pytest.mark.long),
+    pytest.param("0.5.0", "finished", "kill", marks=pytest.mark.long),
 ]
 MORE = soak(3, 30)  # messages that have to be acked in each stream before the next step
 

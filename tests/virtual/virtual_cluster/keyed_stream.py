@@ -19,7 +19,7 @@ PAUSE = 2.0  # between two appends of a writer
 class KeyedStream:
     """Call `create` and `start`, cause faults and end them, and call `finish`.
 
-    During an unfinished upgrade there can be no keyed stream, and the methods do nothing.
+    During an unfinished upgrade from 0.4.0 there can be no keyed stream, and the methods do nothing.
     """
 
     def __init__(self, cluster: Cluster) -> None:

@@ -33,11 +33,11 @@ SHORT_SYNC = 0.004  # lets a fault hit between two syncs of one job
 JOURNAL_LAG = 0.2
 
 
-def create_unfinished_upgrade(directory: Path, name: str) -> None:
-    """Create the first server of a cluster as an upgrade leaves it: a rollback is still possible."""
+def create_unfinished_upgrade(directory: Path, name: str, level: int = FEATURE_LEVEL - 1) -> None:
+    """Create the first server of a cluster as an upgrade from `level` leaves it, before it is finished."""
     data, members = DataDirectory.open(directory, name), RaftMembership(voters=frozenset({1}))
     cluster_id, entries = uuid.uuid4(), [RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(members))]
-    entries.append(RaftLogEntry(2, 1, EntryKind.COMMAND, FinishUpgradeOperation(FEATURE_LEVEL - 1).encode()))
+    entries.append(RaftLogEntry(2, 1, EntryKind.COMMAND, FinishUpgradeOperation(level).encode()))
     MetadataJournal.create(directory / METADATA_DIRECTORY, cluster_id, 1, entries=entries).close()
     data.join_cluster(cluster_id)
     data.close()

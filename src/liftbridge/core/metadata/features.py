@@ -55,7 +55,7 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 
 # The feature level of this version.
-FEATURE_LEVEL = 6
+FEATURE_LEVEL = 7
 # Releases below this level have no `FinishUpgradeOperation`. They use a feature as soon as all brokers
 # support it.
 EXPLICIT_UPGRADE_LEVEL = 5
@@ -79,7 +79,7 @@ FOLLOWING_LEVEL = 5
 TOPOLOGY_LEVEL = 6
 
 # The first release that supported each feature level.
-_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0"}
+_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0"}
 
 # What each feature level enables. `_GUARANTEES` require the level to be in effect, whereas `_FEATURES` only
 # require it to be usable (`ClusterState.usable_level`).
@@ -94,6 +94,7 @@ _FEATURES = {
     5: "pausing, moving and restoring queues, delayed jobs without a limit, mirrors that copy consumer "
     "state, settings and erasures",
     6: "keyed streams",
+    7: "giving up lost messages on all replicas",
 }
 
 # The feature level that each operation type needs. Every version supports the types that are not listed.
