@@ -1,7 +1,8 @@
-"""Searches for bugs with many runs of test_virtual_matrix.py and test_virtual_random.py.
+"""Searches for bugs with many runs of the scenarios in test_virtual_{matrix,random,damage}.py.
 
     matrix   every fault against every role, alone and with a restart of the other servers, and then all pairs
     random   random runs, without end
+    damage   damaged files, in runs that cover every combination of three choices
     all      the single faults of the leader, and then random runs and the other parts of the matrix in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
 
@@ -26,6 +27,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import test_virtual_damage as damage
 import test_virtual_matrix as matrix
 from virtual_cluster import line_counts
 from virtual_cluster.runs import Result, Run
@@ -54,7 +56,16 @@ def matrix_runs(seed: int) -> list[list[Run]]:
     return [*singles, list(itertools.chain(*restarts)), pairs]
 
 
+def damage_runs(seed: int) -> Iterator[Run]:
+    """Return the covering array in a random order. Another seed gives another array."""
+    cases, choices = damage.cases(seed), random.Random(seed)
+    choices.shuffle(cases)
+    return (Run(damage.__name__, "test_damage", {"case": case}, choices.randrange(10**6)) for case in cases)
+
+
 def planned_runs(kind: str, seed: int) -> Iterator[Run]:
+    if kind == "damage":
+        return damage_runs(seed)
     seeds = itertools.count(seed * 10**6)
     randoms = (Run("test_virtual_random", "test_random_faults", {}, each) for each in seeds)
     if kind == "random":
@@ -71,7 +82,7 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
 def source_version() -> str:
     """Return a digest of everything that decides the result of a run."""
     digest = hashlib.sha256()
-    for name in ("test_virtual_matrix.py", "test_virtual_random.py"):
+    for name in ("test_virtual_matrix.py", "test_virtual_random.py", "test_virtual_damage.py"):
         digest.update((TESTS / "virtual" / name).read_bytes())
     for folder in (
         line_counts.source_directory(),
@@ -155,7 +166,7 @@ class Search:
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("kind", choices=("matrix", "random", "all", "repeat"))
+    parser.add_argument("kind", choices=("matrix", "random", "damage", "all", "repeat"))
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(
         "--minutes", type=float, default=0, help="stop after this much CPU time; 0 for no limit"

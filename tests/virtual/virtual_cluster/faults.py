@@ -155,7 +155,7 @@ def _replica_exists(cluster: Cluster, name: str, segment: Path) -> bool:
     return cluster.directories[name].joinpath(*segment.parts[-4:-1]).exists()
 
 
-def _restart_supervised(cluster: Cluster, name: str) -> None:
+def restart_supervised(cluster: Cluster, name: str) -> None:
     """Start a server again whenever it exits for one of the documented reasons, as systemd would."""
 
     async def supervise() -> None:
@@ -165,7 +165,7 @@ def _restart_supervised(cluster: Cluster, name: str) -> None:
         if any(reason in logged for reason in REASONS_TO_EXIT):
             await trio.sleep(1)
             if not cluster.is_alive(name):
-                _restart_supervised(cluster, name)
+                restart_supervised(cluster, name)
         elif error is not None and not cluster.disks[name].fails:
             raise error
 
@@ -249,11 +249,11 @@ PROCESS_FAULTS = {
 FILE_FAULTS = {
     "lost-disk": Fault(_lose_disk, _restart, loses_data=True),
     "lost-logs": Fault(_lose_logs, _restart, loses_data=True),
-    "old-copy": Fault(_restore_old_copy, _restart_supervised, loses_data=True),
+    "old-copy": Fault(_restore_old_copy, restart_supervised, loses_data=True),
     "damaged-log": Fault(_damage("streams/*/*/*.log"), _restart, loses_data=True),
     "torn-logs": Fault(Cluster.stop, _restart_with_torn_logs, loses_data=True),
     "stray-segments": Fault(Cluster.stop, _restart_with_stray_segments, loses_data=True),
-    "damaged-metadata": Fault(_damage("metadata/*"), _restart_supervised, loses_data=True),
+    "damaged-metadata": Fault(_damage("metadata/*"), restart_supervised, loses_data=True),
 }
 DISK_FAULTS = {
     "slow-syncs": _slow(0.2, FAILOVER_SECONDS),

@@ -1,0 +1,99 @@
+"""Damages the files of one server, and checks that every acked message that any disk still has is served.
+
+`make virtual-damage` runs every combination of three choices. A case is written
+FILE,DAMAGE,ROLE,STATE,OTHERS,ACTIVITY,PAST. The seed chooses the victim, the bytes that are damaged, and
+whether the last messages were acked just before a kill.
+"""
+
+import itertools
+
+import pytest
+import trio
+from virtual_cluster.covering import covering_array
+from virtual_cluster.damage import DAMAGES, FILES, damage_files
+from virtual_cluster.damage_checks import UNRECORDED_SECONDS, DamageChecks
+from virtual_cluster.damage_setup import PASTS, ROLES, DamageSetup
+from virtual_cluster.faults import restart_supervised
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.servers import running, wait_exit
+from virtual_cluster.world import world
+
+STATES = ("running", "stopped", "killed")  # of the victim, during the damage
+# "late": all servers go down, and the only other replica with all messages starts long after the rest.
+# "on-time": the others keep running, or start together with the victim.
+OTHERS = ("on-time", "late")
+ACTIVITIES = ("active", "paused")
+DIMENSIONS = (FILES, DAMAGES, ROLES, STATES, OTHERS, ACTIVITIES, PASTS)
+LATE_SECONDS = 8  # longer than an election waits for an absent replica
+
+
+def cases(seed):
+    return [",".join(row) for row in covering_array(DIMENSIONS, seed)]
+
+
+def test_cases_cover_every_combination_of_three():
+    rows = [case.split(",") for case in cases(1)]
+    assert len(rows) < 450
+    for columns in itertools.combinations(range(len(DIMENSIONS)), 3):
+        covered = {tuple(row[column] for column in columns) for row in rows}
+        assert covered == set(itertools.product(*(DIMENSIONS[column] for column in columns)))
+
+
+async def take_down(cluster, names, how):
+    if how == "killed":
+        cluster.kill(*names)
+        return
+    for name in names:
+        cluster.stop(name)
+    for name in names:
+        await wait_exit(cluster, name)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "middle-segment,flip-middle,leader,running,on-time,active,compaction",
+        "last-segment,cut,follower,killed,on-time,active,truncation",
+        "indexes,deleted,last-in-sync,stopped,late,paused,retention",
+        "directory,older,follower,stopped,late,active,purge",
+        "derived,flip-end,only-copy,killed,late,active,plain",
+    ],
+)
+@scenario
+async def test_damage(cluster, case):
+    file, damage, role, state, others, activity, past = values = case.split(",")
+    assert all(value in known for value, known in zip(values, DIMENSIONS, strict=True)), DIMENSIONS
+    is_late, is_paused = others == "late", activity == "paused"
+    setup = DamageSetup(cluster, role, past)
+    victim = setup.victim
+    await setup.create(keyed=file == "derived" or world.choices.random() < 0.25)
+    await setup.assign_role(paused=is_paused, outdated_third=is_late)
+    if state == "running" or (state == "killed" and world.choices.random() < 0.5):
+        await trio.sleep(UNRECORDED_SECONDS + 0.1)
+
+    going_down = running(cluster) if is_late or world.choices.random() < 0.3 else [victim]
+    if state != "running":
+        await take_down(cluster, going_down, state)
+    damage_files(cluster.directories[victim], [setup.log_of(victim)], file, damage, setup.backups)
+    checks = DamageChecks(
+        setup,
+        killed_at=world.now() if state == "killed" else None,
+        manifest_damaged=file == "segment-and-manifest",
+        partner_is_late=is_late,
+    )
+    if state == "running":
+        if not is_paused:
+            await checks.read_through_damage()
+            if role in ("leader", "follower"):  # another replica has this message too
+                await setup.ledger.try_publish(victim)
+        await trio.sleep(UNRECORDED_SECONDS + 0.1)
+        await take_down(cluster, going_down, world.choices.choice(STATES[1:]))
+
+    for name in cluster.others(*running(cluster), *([setup.partner] if is_late else [])):
+        restart_supervised(cluster, name)
+    if is_late:
+        await trio.sleep(LATE_SECONDS)
+        if not is_paused:
+            await setup.ledger.try_publish(setup.third)
+        restart_supervised(cluster, setup.partner)
+    await checks.finish(paused=is_paused, detectable=not damage.startswith("flip"))

@@ -1,0 +1,137 @@
+"""The starting states of the damage search: a small log with a past, and a victim with a role.
+
+Invariant: the log has several segments and leader epochs. The seed chooses where they begin.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import trio
+
+from virtual_cluster.calls import all_messages, described, poll, reassign, rpc
+from virtual_cluster.cluster import Cluster
+from virtual_cluster.damage import Backup, back_up
+from virtual_cluster.ledger import Ledger
+from virtual_cluster.servers import QUIET, choose_leader, leader, start, stop, wait_isr
+from virtual_cluster.steps import STREAM, wait_healthy
+from virtual_cluster.world import world
+
+# "last-in-sync": the other two replicas have stopped, and the later one has all messages.
+# "only-copy": there are two replicas, and the victim alone has acked the last messages.
+ROLES = ("leader", "follower", "last-in-sync", "only-copy")
+PASTS = ("plain", "truncation", "retention", "compaction", "purge")
+SEGMENT_BYTES = 2800  # about eight messages
+CLEANER_SECONDS = 1
+
+
+class DamageSetup:
+    """A cluster of three servers with one stream.
+
+    Attributes:
+        victim: the server whose files are damaged.
+        partner: the replica that has the most messages apart from the victim.
+        third: a replica that may be outdated, or a server without a replica.
+        backups: earlier states of the victim's data directory.
+    """
+
+    def __init__(self, cluster: Cluster, role: str, past: str) -> None:
+        self.cluster, self._role, self._past = cluster, role, past
+        self.victim, self.partner, self.third = world.choices.sample(("s1", "s2", "s3"), 3)
+        self.replicas = [self.victim, self.partner, *(() if role == "only-copy" else (self.third,))]
+        self.ledger = Ledger()
+        self.backups: list[Backup] = []
+        self._stream_id = ""
+
+    def log_of(self, name: str) -> Path:
+        return self.cluster.directories[name] / "streams" / self._stream_id / "0"
+
+    async def create(self, *, keyed: bool) -> None:
+        """Form the cluster and fill the log. All replicas are then in sync, and the partner leads."""
+        min_isr = {"only-copy": 1, "last-in-sync": world.choices.choice((1, 2, 2))}.get(self._role, 2)
+        settings = {
+            "clustering.raft.snapshot.threshold": world.choices.choice((5, 8192)),
+            "streams.cleaner.interval": f"{CLEANER_SECONDS}s",
+            "streams.compact.min.dirty.percent": 1,
+        }
+        world.log(f"the victim is {self.victim}, its partner {self.partner}, minIsr {min_isr}; {settings}")
+        await self.cluster.form(QUIET | settings)
+        await wait_healthy(self.cluster)
+        async with self.cluster.client(self.victim) as client:
+            await client.create_stream(
+                STREAM,
+                replication_factor=len(self.replicas),
+                min_isr=min_isr,
+                segment_max_bytes=SEGMENT_BYTES,
+                compact_enabled=self._past == "compaction",
+                keyed=keyed,
+            )
+            self._stream_id = (await client.cluster.contents([STREAM]))[STREAM, 0].stream_id
+            if set((await described(self.victim)).replicas) != set(self.replicas):
+                await reassign(self.victim, self.replicas)
+            await choose_leader(self.cluster, self.victim)
+            await self._publish(self.victim, 3)
+            old = await self.ledger.publish(self.victim, 20, replacing=self._past == "compaction")
+            self._back_up()
+            if self._past == "truncation":
+                await self._diverge(self.victim)
+                await start(self.cluster, self.victim)
+                await wait_isr(self.cluster, *self.replicas)
+            elif self._past == "retention":
+                await client.cluster.edit_stream(STREAM, retention_max_messages=12)
+                await trio.sleep(2 * CLEANER_SECONDS)
+                await client.cluster.edit_stream(STREAM, retention_max_messages=0)
+                first = (await all_messages(self.victim))[0].offset
+                assert first, "retention has removed nothing"
+                self.ledger.removable = {each for each in self.ledger.acked if each.offset < first}
+            elif self._past == "compaction":
+                self.ledger.removable = set(old[::2][:-1])
+                await poll(
+                    lambda: all_messages(self.victim), lambda found: len(found) < len(self.ledger.acked)
+                )
+                await trio.sleep(CLEANER_SECONDS)
+            elif self._past == "purge":
+                first, erased = old[7].offset, old[10]
+                await client.cluster.purge_stream(STREAM, before_offset=first)
+                await client.cluster.delete_message(STREAM, erased.offset, partition=0)
+                self.ledger.purged = {erased, *(each for each in self.ledger.acked if each.offset < first)}
+        await choose_leader(self.cluster, self.partner)
+        for _ in range(2):
+            await self._publish(self.partner, world.choices.randint(2, 5))
+
+    async def assign_role(self, *, paused: bool, outdated_third: bool) -> None:
+        """Give the victim its role, and publish the last messages. Some servers may then be down."""
+        leading = self.partner if self._role == "follower" else self.victim
+        if self._role == "only-copy" and self._past == "truncation":
+            await self._diverge(self.partner)  # it still has these messages when the damage happens
+        else:
+            await choose_leader(self.cluster, leading)
+            await self._publish(leading, world.choices.randint(1, 2))
+            if self._role == "only-copy":
+                await stop(self.cluster, self.partner)
+            elif self._role == "last-in-sync" or outdated_third:
+                await stop(self.cluster, self.third)
+        await self._publish(leading, world.choices.randint(1, 2))
+        await self.ledger.publish(leading, world.choices.randint(2, 3))
+        if paused:
+            await rpc(leading, "PauseStream", name=STREAM)
+        if self._role == "last-in-sync":
+            await stop(self.cluster, self.partner)
+
+    async def _publish(self, server: str, count: int) -> None:
+        await self.ledger.publish(server, count)
+        self._back_up()
+
+    def _back_up(self) -> None:
+        self.backups.append(back_up(self.cluster.directories[self.victim]))
+
+    async def _diverge(self, name: str) -> None:
+        """Kill the leader when it has messages that are never committed, and wait for its successor."""
+        await trio.sleep(0.1)
+        self.cluster.network.cut(name, *self.cluster.others(name))
+        await self.ledger.publish_uncommitted(name, 3)
+        self._back_up()
+        self.cluster.kill(name)
+        self.cluster.network.heal(name, *self.cluster.others(name))
+        await trio.sleep(3)
+        await leader(self.cluster)
