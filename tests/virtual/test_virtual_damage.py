@@ -11,8 +11,8 @@ import pytest
 import trio
 from virtual_cluster.covering import covering_array
 from virtual_cluster.damage import DAMAGES, FILES, damage_files
-from virtual_cluster.damage_checks import UNRECORDED_SECONDS, DamageChecks
-from virtual_cluster.damage_setup import PASTS, ROLES, DamageSetup
+from virtual_cluster.damage_checks import DamageChecks
+from virtual_cluster.damage_setup import PASTS, RECORDED_SECONDS, ROLES, DamageSetup
 from virtual_cluster.faults import restart_supervised
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import running, wait_exit
@@ -68,8 +68,8 @@ async def test_damage(cluster, case):
     victim = setup.victim
     await setup.create(keyed=file == "derived" or world.choices.random() < 0.25)
     await setup.assign_role(paused=is_paused, outdated_third=is_late)
-    if state == "running" or (state == "killed" and world.choices.random() < 0.5):
-        await trio.sleep(UNRECORDED_SECONDS + 0.1)
+    if state == "killed" and world.choices.random() < 0.5:
+        await trio.sleep(RECORDED_SECONDS)
 
     going_down = running(cluster) if is_late or world.choices.random() < 0.3 else [victim]
     if state != "running":
@@ -86,7 +86,7 @@ async def test_damage(cluster, case):
             await checks.read_through_damage()
             if role in ("leader", "follower"):  # another replica has this message too
                 await setup.ledger.try_publish(victim)
-        await trio.sleep(UNRECORDED_SECONDS + 0.1)
+        await trio.sleep(RECORDED_SECONDS)
         await take_down(cluster, going_down, world.choices.choice(STATES[1:]))
 
     for name in cluster.others(*running(cluster), *([setup.partner] if is_late else [])):

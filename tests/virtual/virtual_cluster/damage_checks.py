@@ -40,14 +40,13 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.reasons import DAMAGED_OFFSETS_TRAILER
 from virtual_cluster import servers
 from virtual_cluster.calls import described, rpc, subscription
-from virtual_cluster.damage_setup import CLEANER_SECONDS, DamageSetup
+from virtual_cluster.damage_setup import CLEANER_SECONDS, UNRECORDED_SECONDS, DamageSetup
 from virtual_cluster.faults import restart_supervised
 from virtual_cluster.ledger import Message, intact_messages, offsets_of
 from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.steps import STREAM
 from virtual_cluster.world import world
 
-UNRECORDED_SECONDS = 1.5  # the manifest is written about once a second
 RECOVERY_SECONDS = 45  # a reader waits 30 s for a repair
 PROMISE = "will be copied"
 FAILURES = (CallEndedError, ConnectionError, LiftbridgeError)
@@ -123,9 +122,7 @@ class DamageChecks:
         if paused:
             if not self._destroyed:
                 await self._check_paused_repair(detectable=detectable)
-            if not await self._eventually(self._resume):
-                self._find("unhealthy", f"the partition cannot be resumed: {await self._status_text()}")
-                return
+            await self._eventually(self._resume, 5)  # without a leader, a later read resumes it
         if self._destroyed and await self._check_loss_is_reported():
             await self._accept_loss()
         if not await self._check_health():
@@ -168,7 +165,7 @@ class DamageChecks:
 
         async def serves_the_rest() -> bool:
             nonlocal reading, server
-            await self._read(server := await self._leader(), attempt := Reading())
+            await self._read(server := await self._leader(), attempt := Reading(), resume=True)
             reading = attempt
             return self._expected() <= reading.served
 
@@ -203,7 +200,8 @@ class DamageChecks:
         restart_supervised(self._cluster, victim)
 
     async def _check_health(self) -> bool:
-        if not (is_healthy := await self._eventually(self._is_healthy)):
+        seconds = 10 if self._findings and not self._stage else RECOVERY_SECONDS  # it has failed anyway
+        if not (is_healthy := await self._eventually(self._is_healthy, seconds)):
             self._find("unhealthy", await self._status_text())
         return is_healthy
 
@@ -218,7 +216,7 @@ class DamageChecks:
                 return False
             if name == self._setup.victim:
                 await trio.sleep(CLEANER_SECONDS * 1.2)  # the followers apply its start of the log
-            await self._read(name, reading := Reading())
+            await self._read(name, reading := Reading(), resume=True)
             return (await described(name)).leader == name
 
         if not await self._eventually(lead_and_read):

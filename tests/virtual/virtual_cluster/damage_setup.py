@@ -23,6 +23,8 @@ ROLES = ("leader", "follower", "last-in-sync", "only-copy")
 PASTS = ("plain", "truncation", "retention", "compaction", "purge")
 SEGMENT_BYTES = 2800  # about eight messages
 CLEANER_SECONDS = 1
+UNRECORDED_SECONDS = 1.5  # how long an ack may be missing from the manifest, which is written each second
+RECORDED_SECONDS = UNRECORDED_SECONDS + 0.1
 
 
 class DamageSetup:
@@ -98,6 +100,7 @@ class DamageSetup:
         await choose_leader(self.cluster, self.partner)
         for _ in range(2):
             await self._publish(self.partner, world.choices.randint(2, 5))
+        await trio.sleep(RECORDED_SECONDS)
 
     async def assign_role(self, *, paused: bool, outdated_third: bool) -> None:
         """Give the victim its role, and publish the last messages. Some servers may then be down."""
@@ -132,6 +135,6 @@ class DamageSetup:
         await self.ledger.publish_uncommitted(name, 3)
         self._back_up()
         self.cluster.kill(name)
-        self.cluster.network.heal(name, *self.cluster.others(name))
         await trio.sleep(3)
         await leader(self.cluster)
+        self.cluster.network.heal(name, *self.cluster.others(name))  # only now, because it delivers them
