@@ -1,8 +1,8 @@
 """Damages the files of one server, and checks that every acked message that any disk still has is served.
 
 `make virtual-damage` runs every combination of three choices. A case is written
-FILE,DAMAGE,ROLE,STATE,OTHERS,ACTIVITY,PAST. The seed chooses the victim, the bytes that are damaged, and
-whether the last messages were acked just before a kill.
+FILE,DAMAGE,ROLE,STATE,OTHERS,ACTIVITY,PAST. The seed chooses the victim, the bytes that are damaged,
+whether the last messages were acked just before a kill, and whether the victim's next start is interrupted.
 """
 
 import itertools
@@ -66,12 +66,15 @@ async def test_damage(cluster, case):
     is_late, is_paused = others == "late", activity == "paused"
     setup = DamageSetup(cluster, role, past)
     victim = setup.victim
-    await setup.create(keyed=file == "derived" or world.choices.random() < 0.25)
+    is_keyed = file == "derived" or world.choices.random() < 0.25
+    await setup.create(keyed=is_keyed, needs_middle_segment=file == "middle-segment")
     await setup.assign_role(paused=is_paused, outdated_third=is_late)
     if state == "killed" and world.choices.random() < 0.5:
         await trio.sleep(RECORDED_SECONDS)
 
-    going_down = running(cluster) if is_late or world.choices.random() < 0.3 else [victim]
+    going_down = [victim]
+    if is_late or world.choices.random() < 0.3:
+        going_down = [name for name in running(cluster) if name not in setup.cut_off]
     if state != "running":
         await take_down(cluster, going_down, state)
     damage_files(cluster.directories[victim], [setup.log_of(victim)], file, damage, setup.backups)
@@ -89,11 +92,14 @@ async def test_damage(cluster, case):
         await trio.sleep(RECORDED_SECONDS)
         await take_down(cluster, going_down, world.choices.choice(STATES[1:]))
 
-    for name in cluster.others(*running(cluster), *([setup.partner] if is_late else [])):
-        restart_supervised(cluster, name)
+    for name in cluster.others(setup.partner) if is_late else cluster.names:
+        setup.bring_back(name)
+    if world.choices.random() < 0.25:  # the next start must still know what this one has found
+        await trio.sleep(world.choices.uniform(0.1, 3))
+        restart_supervised(cluster, victim)
     if is_late:
         await trio.sleep(LATE_SECONDS)
         if not is_paused:
             await setup.ledger.try_publish(setup.third)
-        restart_supervised(cluster, setup.partner)
+        setup.bring_back(setup.partner)
     await checks.finish(paused=is_paused, detectable=not damage.startswith("flip"))

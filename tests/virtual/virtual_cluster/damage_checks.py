@@ -114,8 +114,13 @@ class DamageChecks:
         async with self._cluster.client() as self._client:
             await self._check_recovery(paused=paused, detectable=detectable)
         self._check_acks()
-        if gone := self._expected() - self._on_disks():
-            self._find("lost", f"no disk has the offsets {offsets_of(gone)} any more")
+        self._check_disks()
+        if "unhealthy" in self._findings and "lost" not in self._findings:
+            # An operator would try this, and it must not make things worse.
+            self._stage = f"after a restart of {self._setup.partner}, "
+            restart_supervised(self._cluster, self._setup.partner)
+            await trio.sleep(5)
+            self._check_disks()
         assert not self._findings, "; ".join(f"{kind}: {text}" for kind, text in self._findings.items())
 
     async def _check_recovery(self, *, paused: bool, detectable: bool) -> None:
@@ -262,6 +267,10 @@ class DamageChecks:
         if missing := self._expected() - reading.served:
             kind = "unserved" if missing <= self._on_disks() else "lost"
             self._find(kind, f"{server} leads without the offsets {offsets_of(missing)}")
+
+    def _check_disks(self) -> None:
+        if gone := self._expected() - self._on_disks():
+            self._find("lost", f"no disk has the offsets {offsets_of(gone)} any more")
 
     def _check_acks(self) -> None:
         """Each ack must have a higher offset than all earlier ones."""

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import trio
 
-from virtual_cluster.calls import all_messages, described, poll, reassign, rpc
+from virtual_cluster.calls import all_messages, described, isr, poll, poll_for, reassign, rpc
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.damage import Backup, back_up
+from virtual_cluster.faults import restart_supervised
 from virtual_cluster.ledger import Ledger
 from virtual_cluster.servers import QUIET, choose_leader, leader, start, stop, wait_isr
 from virtual_cluster.steps import STREAM, wait_healthy
@@ -35,6 +36,7 @@ class DamageSetup:
         partner: the replica that has the most messages apart from the victim.
         third: a replica that may be outdated, or a server without a replica.
         backups: earlier states of the victim's data directory.
+        cut_off: the servers that run, but cannot reach the others until `bring_back`.
     """
 
     def __init__(self, cluster: Cluster, role: str, past: str) -> None:
@@ -43,13 +45,16 @@ class DamageSetup:
         self.replicas = [self.victim, self.partner, *(() if role == "only-copy" else (self.third,))]
         self.ledger = Ledger()
         self.backups: list[Backup] = []
+        self.cut_off: tuple[str, ...] = ()
         self._stream_id = ""
 
     def log_of(self, name: str) -> Path:
         return self.cluster.directories[name] / "streams" / self._stream_id / "0"
 
-    async def create(self, *, keyed: bool) -> None:
+    async def create(self, *, keyed: bool, needs_middle_segment: bool) -> None:
         """Form the cluster and fill the log. All replicas are then in sync, and the partner leads."""
+        # A truncation begins a segment too, which gives a log of two segments that were never full.
+        rolls = needs_middle_segment or self._past != "truncation"
         min_isr = {"only-copy": 1, "last-in-sync": world.choices.choice((1, 2, 2))}.get(self._role, 2)
         settings = {
             "clustering.raft.snapshot.threshold": world.choices.choice((5, 8192)),
@@ -64,7 +69,7 @@ class DamageSetup:
                 STREAM,
                 replication_factor=len(self.replicas),
                 min_isr=min_isr,
-                segment_max_bytes=SEGMENT_BYTES,
+                segment_max_bytes=SEGMENT_BYTES if rolls else 1 << 20,
                 compact_enabled=self._past == "compaction",
                 keyed=keyed,
             )
@@ -110,7 +115,9 @@ class DamageSetup:
         else:
             await choose_leader(self.cluster, leading)
             await self._publish(leading, world.choices.randint(1, 2))
-            if self._role == "only-copy":
+            if self._role == "only-copy" and world.choices.random() < 0.5:
+                await self._cut_off_partner()
+            elif self._role == "only-copy":
                 await stop(self.cluster, self.partner)
             elif self._role == "last-in-sync" or outdated_third:
                 await stop(self.cluster, self.third)
@@ -120,6 +127,22 @@ class DamageSetup:
             await rpc(leading, "PauseStream", name=STREAM)
         if self._role == "last-in-sync":
             await stop(self.cluster, self.partner)
+
+    def bring_back(self, name: str) -> None:
+        """Start a server that is down, or reconnect one that is cut off."""
+        if name in self.cut_off:
+            self.cluster.network.heal(name, *self.cluster.others(name))
+        elif not self.cluster.is_alive(name):
+            restart_supervised(self.cluster, name)
+
+    async def _cut_off_partner(self) -> None:
+        """Unlike one that stops, this partner remembers what is only in its memory."""
+        await trio.sleep(0.1)
+        self.cut_off = (self.partner,)
+        for other in self.cluster.others(self.partner):
+            self.cluster.network.refuse(self.partner, other)
+        await trio.sleep(3)
+        await poll_for({self.victim}, lambda: isr(self.victim))
 
     async def _publish(self, server: str, count: int) -> None:
         await self.ledger.publish(server, count)

@@ -146,6 +146,13 @@ def _replace_disk() -> None:
     def no_sendfile(*_: object) -> None:
         raise OSError(errno.EINVAL, "the simulated disk cannot record this call")  # shutil then copies itself
 
+    def link_by_copying(source: Path, target: Path) -> None:
+        """The simulated disk has no hard links. The product only links a file that it then replaces."""
+        content = Path(source).read_bytes()
+        with open(target, "xb") as file:
+            file.write(content)
+
+    os.link = link_by_copying
     os.fsync = os.fdatasync = sync
     os.statvfs = lambda path: machine.disk.usage() if (machine := _machine()) else real_statvfs(path)
     os.sendfile = os.copy_file_range = no_sendfile
