@@ -141,6 +141,7 @@ class DamageSetup:
         self.cut_off = (self.partner,)
         for other in self.cluster.others(self.partner):
             self.cluster.network.refuse(self.partner, other)
+            self.cluster.network.refuse(other, self.partner)
         await trio.sleep(3)
         await poll_for({self.victim}, lambda: isr(self.victim))
 
