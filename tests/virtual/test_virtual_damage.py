@@ -26,6 +26,13 @@ ACTIVITIES = ("active", "paused")
 DIMENSIONS = (FILES, DAMAGES, ROLES, STATES, OTHERS, ACTIVITIES, PASTS)
 LATE_SECONDS = 8  # longer than an election waits for an absent replica
 
+# These need more than three choices to go wrong, and did in release 0.5.0 with the seed 1.
+KNOWN_LOSSES = (
+    "first-segment,deleted,leader,stopped,on-time,active,truncation",
+    "segment-and-index,deleted,last-in-sync,stopped,late,active,plain",
+    "last-segment,cut,only-copy,stopped,on-time,active,truncation",
+)
+
 
 def cases(seed):
     return [",".join(row) for row in covering_array(DIMENSIONS, seed)]
