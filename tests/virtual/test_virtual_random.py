@@ -33,7 +33,8 @@ FAMILIES = (
     (faults.PROCESS_FAULTS, 5),
     (faults.NETWORK_FAULTS, 3),
     (faults.DISK_FAULTS, 2),
-    (faults.FILE_FAULTS, 2),
+    (faults.FILE_FAULTS, 1),
+    (faults.DAMAGE_FAULTS, 2),
     (faults.OTHER_FAULTS, 1),
 )
 MIRROR_FAMILY = (faults.MIRROR_FAULTS, 4)

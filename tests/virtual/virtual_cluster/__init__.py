@@ -19,6 +19,12 @@ For the search:
     workload.py      its clients and checks, with probes.py, side_streams.py and truncations.py
     line_counts.py   which lines of the server it executes
 
+For the search of damaged files:
+    damage.py        the kinds of files and of damage, which faults.py also draws from
+    covering.py      chooses the cases
+    damage_setup.py  the starting states, with the messages of ledger.py
+    damage_checks.py what must hold afterwards
+
 The outside world:
     world.py         the clock, the randomness and the log of a run, and its machines and processes
     event_loop.py    one event loop for all processes

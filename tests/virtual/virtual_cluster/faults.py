@@ -14,9 +14,8 @@ from pathlib import Path
 import trio
 from chaos.progress import DISK_SECONDS, NATS_SECONDS
 
-from liftbridge._log import SEGMENT_HEADER_BYTES
-from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from virtual_cluster.cluster import Cluster
+from virtual_cluster.damage import DAMAGES, LOG_FILES, SERVER_FILES, back_up, damage_files
 from virtual_cluster.disk import JOURNAL, LOGS
 from virtual_cluster.world import world
 
@@ -79,7 +78,7 @@ def _copy_of(name: str) -> Path:
 
 
 def copy_disks(cluster: Cluster) -> None:
-    """Take the copies for the fault "old-copy", as snapshots of running machines."""
+    """Take the copies for "old-copy" and for older files, as snapshots of running machines."""
     for name in cluster.names:
         shutil.copytree(cluster.directories[name], _copy_of(name))
 
@@ -90,69 +89,46 @@ def _lose_disk(cluster: Cluster, name: str) -> None:
     shutil.rmtree(cluster.directories[name])
 
 
-def _lose_logs(cluster: Cluster, name: str) -> None:
-    """The server cannot notice the loss of a log that is less than a second old, so those stay."""
-    cluster.kill(name)
-    world.log(f"delete the logs of {name}")
-    directory = cluster.directories[name]
-    for line in (directory / INVENTORY_FILE).read_text().splitlines():
-        if (log := directory.joinpath("streams", *line.split()[:2])).exists():
-            shutil.rmtree(log)
-
-
 def _restore_old_copy(cluster: Cluster, name: str) -> None:
     _lose_disk(cluster, name)
     world.log(f"restore the old copy of {name}")
     shutil.copytree(_copy_of(name), cluster.directories[name])
 
 
-def _damage(pattern: str) -> Action:
-    def flip_bit(cluster: Cluster, name: str) -> None:
-        cluster.kill(name)
-        contents = {path: path.read_bytes() for path in sorted(cluster.directories[name].glob(pattern))}
-        if used := {path: size for path, content in contents.items() if (size := len(content.rstrip(b"\0")))}:
-            (path,) = world.choices.choices(list(used), list(used.values()))
-            content, position = bytearray(contents[path]), world.choices.randrange(used[path])
-            world.log(f"flip a bit at byte {position} of {path}")
-            content[position] ^= 1
-            path.write_bytes(content)
+def _restart_with_damage(*files: str) -> Action:
+    """Draw one of these kinds of files and a kind of damage, for all logs that two other servers have.
 
-    return flip_bit
+    The damage search excuses the loss of messages that were acked just before a kill, but the checks of the
+    workload cannot. A server that has not finished its shutdown therefore keeps the ends of its logs.
+    """
+
+    def restart(cluster: Cluster, name: str) -> None:
+        damages = ("flip-start", "flip-middle") if cluster.is_alive(name) else DAMAGES
+        cluster.kill(name)
+        file, damage = world.choices.choice(files), world.choices.choice(damages)
+        world.log(f"damage of {name}: {file}, {damage}")
+        directory, copy = cluster.directories[name], _copy_of(name)
+        logs = [log for log in sorted(directory.glob("streams/*/*/")) if _is_replicated(cluster, name, log)]
+        backup = {directory / path.relative_to(copy): content for path, content in back_up(copy).items()}
+        damage_files(directory, logs, file, damage, [backup])
+        restart_supervised(cluster, name)
+
+    return restart
 
 
 def _restart_with_stray_segments(cluster: Cluster, name: str) -> None:
     """A segment under a wrong name makes its log unreadable, so the server has to replace all of it."""
     cluster.kill(name)
     for path in cluster.directories[name].glob(f"streams/*/*/{0:020}.log"):
-        if sum(_replica_exists(cluster, other, path) for other in cluster.others(name)) > 1:
+        if _is_replicated(cluster, name, path.parent):
             world.log(f"copy {path} to a wrong name")
             shutil.copy(path, path.with_name(f"{10**9:020}.log"))
     cluster.start(name)
 
 
-def _restart_with_torn_logs(cluster: Cluster, name: str) -> None:
-    """Cut, overwrite or delete the segments. Unlike a flipped bit, this hides whole leader epochs."""
-    cluster.kill(name)
-    kind = world.choices.choice(("cut", "overwrite", "delete"))
-    for path in sorted(cluster.directories[name].glob("streams/*/*/*.log")):
-        content = path.read_bytes().rstrip(b"\0")
-        is_replicated = sum(_replica_exists(cluster, other, path) for other in cluster.others(name)) > 1
-        if len(content) <= SEGMENT_HEADER_BYTES or not is_replicated:
-            continue
-        first = world.choices.randrange(SEGMENT_HEADER_BYTES, len(content))
-        end = min(first + 4096, len(content))
-        world.log(f"{kind} {path} at byte {first}")
-        if kind == "delete":
-            path.unlink()
-        else:
-            path.write_bytes(
-                content[:first] + (b"" if kind == "cut" else b"?" * (end - first) + content[end:])
-            )
-    cluster.start(name)
-
-
-def _replica_exists(cluster: Cluster, name: str, segment: Path) -> bool:
-    return cluster.directories[name].joinpath(*segment.parts[-4:-1]).exists()
+def _is_replicated(cluster: Cluster, name: str, log: Path) -> bool:
+    others = (cluster.directories[other].joinpath(*log.parts[-3:]) for other in cluster.others(name))
+    return sum(map(Path.exists, others)) > 1
 
 
 def restart_supervised(cluster: Cluster, name: str) -> None:
@@ -248,12 +224,13 @@ PROCESS_FAULTS = {
 }
 FILE_FAULTS = {
     "lost-disk": Fault(_lose_disk, _restart, loses_data=True),
-    "lost-logs": Fault(_lose_logs, _restart, loses_data=True),
     "old-copy": Fault(_restore_old_copy, restart_supervised, loses_data=True),
-    "damaged-log": Fault(_damage("streams/*/*/*.log"), _restart, loses_data=True),
-    "torn-logs": Fault(Cluster.stop, _restart_with_torn_logs, loses_data=True),
     "stray-segments": Fault(Cluster.stop, _restart_with_stray_segments, loses_data=True),
-    "damaged-metadata": Fault(_damage("metadata/*"), restart_supervised, loses_data=True),
+}
+# Each of these draws from the kinds of damage.py.
+DAMAGE_FAULTS = {
+    "damaged-logs": Fault(Cluster.stop, _restart_with_damage(*LOG_FILES), loses_data=True),
+    "damaged-server-files": Fault(Cluster.stop, _restart_with_damage(*SERVER_FILES), loses_data=True),
 }
 DISK_FAULTS = {
     "slow-syncs": _slow(0.2, FAILOVER_SECONDS),
@@ -297,7 +274,9 @@ MIRROR_FAULTS = {
         lambda cluster, name: cluster.network.forget(MIRROR, name), _nothing, harmless=True
     ),
 }
-FAULTS = PROCESS_FAULTS | FILE_FAULTS | DISK_FAULTS | NETWORK_FAULTS | OTHER_FAULTS | MIRROR_FAULTS
+FAULTS = (
+    PROCESS_FAULTS | FILE_FAULTS | DAMAGE_FAULTS | DISK_FAULTS | NETWORK_FAULTS | OTHER_FAULTS | MIRROR_FAULTS
+)
 
 
 async def let_time_pass() -> None:
