@@ -1108,9 +1108,10 @@ cdef class LogSegment:
         self.last_crc = last_crc
         self.attributes = attributes
 
-    def follow(self, uint64_t epoch):
-        """Increase `last_epoch` to at least `epoch`, since a repair can change the previous segment's last epoch."""
+    def follow(self, uint64_t epoch, int64_t timestamp):
+        """Increase `last_epoch` and `last_timestamp` to at least those of a hole that precedes this segment."""
         self.last_epoch = max(self.last_epoch, epoch)
+        self.last_timestamp = max(self.last_timestamp, timestamp)
 
     # ---- reading ----
 

@@ -3,12 +3,12 @@
 import errno
 
 import pytest
+from liftbridge.log.start_note import START_NAME
 from log_helpers import numbered, open_log, segments
 from repair_helpers import spoil
 
 from liftbridge.log import inspect
 from liftbridge.log.inspect import InspectionFinding, LogInspector
-from liftbridge.log.start_note import START_NAME
 
 
 def build(directory, per_batch):

@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
+from liftbridge.log.start_note import START_NAME
 from log_helpers import (
     Record,
     batch,
@@ -43,7 +44,6 @@ from liftbridge.log.inspect import (
     InspectionFinding,
     LogInspector,
 )
-from liftbridge.log.start_note import START_NAME
 from liftbridge.proto import api_pb2
 
 ROUNDS = int(os.environ.get("LIFTBRIDGE_TORTURE_ROUNDS", "0"))

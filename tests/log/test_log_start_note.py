@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 
 import pytest
+from liftbridge.log.start_note import NOTES, START_NAME, note_start, read_start
 from log_helpers import STREAM, numbered, open_log, read_all, read_past_damage, segments
 
 from liftbridge.log import CorruptBatchError
@@ -12,7 +13,6 @@ from liftbridge.log.accept_loss import repair
 from liftbridge.log.files import index_path
 from liftbridge.log.inspect import InspectionFinding, LogInspector
 from liftbridge.log.segments import PassThroughCodecFactory
-from liftbridge.log.start_note import NOTES, START_NAME, note_start, read_start
 
 
 def build(directory: Path, **options: int):

@@ -33,7 +33,7 @@ class ReplicaLog:
     def __init__(self, start: int = 0) -> None:
         self.start_offset = start
         self.batches: list[Stored] = []
-        self.damage = ()
+        self.holes = ()
         self._base = start
         self._synced_batches = 0
         self._records: dict[int, tuple[int, str]] | None = None

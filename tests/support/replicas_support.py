@@ -40,7 +40,7 @@ class Replica:
         """The data path."""
         return self
 
-    def damage_changed(self, text: str) -> None:
+    def damage_changed(self, text: str, advice: str = "") -> None:
         self.text = text
 
     def fail(self, reason: str) -> None:

@@ -6,6 +6,8 @@ from functools import partial
 
 import pytest
 import trio
+from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
+from liftbridge.log.start_note import note_start
 from virtual_cluster.calls import (
     all_values,
     create,
@@ -38,8 +40,6 @@ from virtual_cluster.servers import (
 )
 from virtual_cluster.steps import STREAM, wait_healthy
 
-from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
-from liftbridge.log.start_note import note_start
 from liftbridge.proto import api_pb2
 
 VALUES = [b"%d" % number for number in range(100)]

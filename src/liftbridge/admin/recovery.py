@@ -31,8 +31,8 @@ from liftbridge.broker.datadir.identity import (
     DataDirectory,
     DataDirectoryError,
 )
+from liftbridge.broker.datadir.manifest import complete_migration
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
-from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.broker.metadata.initial_journal import (
     create_journal_from,
@@ -47,6 +47,8 @@ from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.recovery import has_never_run, recovered_state, successor_id
+from liftbridge.log.inspect import InspectionFinding, LogInspector
+from liftbridge.log.manifest import ManifestEntry
 
 _WITHOUT_METADATA = "Use another survivor, or copy its streams to a new cluster with `liftbridge log restore`"
 
@@ -105,12 +107,21 @@ class ClusterRecovery:
                 where = stream.stream_id, partition.id
                 if not segment_files(self._files.directory(*where)):
                     yield where, ("missing", f"no files here; replicas: {', '.join(partition.replicas)}")
+                elif self._lacks_committed(where):
+                    yield where, ("incomplete", "its log is damaged; see `liftbridge log verify`")
                 elif self.server_id not in (*partition.isr, *partition.elr):
                     yield where, ("incomplete", "this server was not in sync")
                 elif refill:
                     yield where, ("incomplete", f"this server was catching up, because {refill}")
                 elif rebooted and not stream.guarantees.synced:
                     yield where, ("incomplete", "a reboot may have lost messages that were not synced")
+
+    def _lacks_committed(self, where: PartitionKey) -> bool:
+        """Whether files are missing at the start of a log, or its last segment is damaged or too short."""
+        directory, entry = self._files.directory(*where), self._data.manifest.get(where)
+        last = int(segment_files(directory)[-1].stem)
+        items = LogInspector(directory, promised=entry, first_offset=last - 1).items()
+        return any(isinstance(item, InspectionFinding) and item.damage for item in items)
 
     def apply(self) -> Path:
         """Replace the metadata. Returns the directory with the old metadata."""
@@ -120,12 +131,15 @@ class ClusterRecovery:
         # Servers refuse the directory until the last step, because its identity names the old cluster.
         if data.format_version:
             store_format_version(data.path, data.format_version)  # part of it was in the old metadata
-        # A replica that is known to have lost messages would never be elected.
-        for name in (INVENTORY_FILE, REPLACED_FILE):
-            (data.path / name).unlink(missing_ok=True)
+        (data.path / REPLACED_FILE).unlink(missing_ok=True)
+        # The loss of the missing logs is accepted. They continue after the offsets that they had.
+        for where, (kind, _) in self.losses.items():
+            if kind == "missing" and (entry := data.manifest.get(where)) is not None:
+                data.manifest.put(where, ManifestEntry(start=max(entry.start, entry.committed)))
+        complete_migration(data.manifest)
         refill_known(data)
         # Former members may know a newer revision of this directory, which must not count as outdated.
-        revisions = DataDirRevisionStore(data.path, self.server_id)
+        revisions = DataDirRevisionStore(data.path, self.server_id, data.manifest)
         revisions.keep(())
         revisions.begin_anew()
         revisions.rise()

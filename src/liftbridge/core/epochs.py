@@ -2,32 +2,23 @@
 
 An epoch starts at the first offset that can belong to it. That is where the log ended when the epoch's leader
 took over, and where that leader wrote a control batch. The list of epochs is derived from the batches,
-segment by segment. Index files only cache it, so there is no separate epoch file that could contradict the
-log. A hole in the log therefore hides the epochs that began in it.
+segment by segment. The epochs that began in a hole come from the manifest (`log/promise.py`).
 
-Invariant: epochs increase, and their start offsets never decrease.
+Invariants:
+- Epochs increase, and their start offsets never decrease.
+- No epoch seems to end later than it did. Two logs that share an epoch are therefore equal up to the lower of
+  its two ends.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from typing import Protocol
+from itertools import zip_longest
+
+from liftbridge.core.offset_ranges import OffsetRanges
 
 Epochs = tuple[tuple[int, int], ...]
-
-
-class DamagedOffsets(Protocol):
-    """A hole in a log. `log.DamagedLogRange` implements it, and describes the attributes."""
-
-    @property
-    def first_offset(self) -> int: ...
-
-    @property
-    def next_offset(self) -> int: ...
-
-    @property
-    def last_epoch(self) -> int: ...
 
 
 def epochs_of(segments: Iterable[Epochs], start_offset: int) -> Epochs:
@@ -36,15 +27,15 @@ def epochs_of(segments: Iterable[Epochs], start_offset: int) -> Epochs:
     The last epoch that began before `start_offset` is kept as if it began there. An epoch that begins at the
     same offset as a later one is empty, but is kept because followers may ask for it.
     """
-    joined: list[tuple[int, int]] = []
+    epochs: list[tuple[int, int]] = []
     for entries in segments:
         for epoch, start in entries:
-            if not joined or epoch > joined[-1][0]:
-                joined.append((epoch, max(start, start_offset)))
+            if not epochs or epoch > epochs[-1][0]:
+                epochs.append((epoch, max(start, start_offset)))
     first = 0
-    while first + 1 < len(joined) and joined[first + 1][1] <= start_offset:
+    while first + 1 < len(epochs) and epochs[first + 1][1] <= start_offset:
         first += 1
-    return tuple(joined[first:])
+    return tuple(epochs[first:])
 
 
 def end_of_epoch(epochs: Sequence[tuple[int, int]], epoch: int, next_offset: int) -> tuple[int, int]:
@@ -65,13 +56,34 @@ def epoch_before(epochs: Iterable[tuple[int, int]], offset: int) -> int:
     return max((epoch for epoch, start in epochs if start < offset), default=0)
 
 
-def hole_before(damage: Iterable[DamagedOffsets], offset: int) -> tuple[int, int]:
-    """Return the first offset and the `last_epoch` of the hole that ends at `offset`, or `offset` and 0.
+def with_holes(stored: Epochs, hidden: Epochs, unrecorded: OffsetRanges, start_offset: int) -> Epochs:
+    """Return the epochs of a log with holes.
 
-    Adjacent holes count as one, because damage can continue across segments.
+    Arguments:
+        stored: the epochs according to its batches.
+        hidden: the epochs that are known to have begun in holes.
+        unrecorded: the holes about which nothing is known. Each is attributed to the epoch after it.
     """
-    holes = {each.next_offset: each for each in damage if each.first_offset < each.next_offset}
-    first = offset
-    while first in holes:
-        first = holes[first].first_offset
-    return first, holes[offset].last_epoch if first < offset else 0
+    firsts = {following: first for first, following in unrecorded}
+    starts = {epoch: firsts.get(start, start) for epoch, start in stored} | dict(hidden)
+    return epochs_of([tuple(sorted(starts.items(), key=lambda entry: entry[::-1]))], start_offset)
+
+
+def committed_epochs(epochs: Epochs, last_start: int) -> Epochs:
+    """Return the epochs that begin at or before `last_start`, without empty ones other than the last."""
+    return tuple(
+        (epoch, start)
+        for start, epoch in {start: epoch for epoch, start in epochs if start <= last_start}.items()
+    )
+
+
+def ends_of(epochs: Epochs, end: int) -> Epochs:
+    """Return each epoch of a log with the offset at which it ends. The last one ends at `end`."""
+    ends = (start for _, start in epochs[1:])
+    return tuple(zip_longest((epoch for epoch, _ in epochs), ends, fillvalue=end))
+
+
+def agreed_end(ends: Epochs, other_ends: Epochs) -> int:
+    """Return the offset below which two logs are known to be equal, given the ends of their epochs."""
+    others = dict(other_ends)
+    return max((min(end, others[epoch]) for epoch, end in ends if epoch in others), default=0)

@@ -37,6 +37,7 @@ from liftbridge.importing.unfinished import ImportProgress, PartitionImportProgr
 from liftbridge.importing.values import ValueDecryptor, seems_encrypted
 from liftbridge.log import Log, LogOptions
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
+from liftbridge.log.manifest import MANIFEST_FILE, Manifest, ManifestEntry
 from liftbridge.proto import original_pb2 as original
 
 
@@ -127,9 +128,19 @@ class DataDirectoryImporter:
             imported.streams = len(streams.by_name)
             # Discard any partial metadata from an interrupted import.
             shutil.rmtree(self._target / METADATA_DIRECTORY, ignore_errors=True)
+            self._write_manifest(jobs)
             write_metadata(data, state, unfinished.cluster_id, unfinished.node_id)
             unfinished.end()
             return imported
+
+    def _write_manifest(self, jobs: Sequence[_PartitionCopyJob]) -> None:
+        """Record where the logs start, or the server would look for earlier messages on other replicas."""
+        entries = {
+            (job.stream.stream_id, job.partition): ManifestEntry(start=job.segments[0].base_offset)
+            for job in jobs
+            if job.segments
+        }
+        Manifest(self._target / MANIFEST_FILE, entries).flush()
 
     def _check_target(self, directories: Sequence[Path]) -> None:
         target = self._target.resolve()

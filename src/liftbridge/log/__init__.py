@@ -1,8 +1,8 @@
 """The commit log of a partition. docs/internals/storage.md describes its files.
 
 A `Log` (`log.py`) consists of `writer.py`, `reader.py` and `maintenance.py`, which covers retention,
-truncation, compaction, erasure and repair. `recovery.py` opens it, and `flusher.py` syncs all logs of a
-process. `inspect.py` reads the files independently, for the command `liftbridge log`.
+truncation, compaction, erasure and repair. `recovery.py` opens it and compares it with `manifest.py`.
+`flusher.py` syncs all logs of a process. `inspect.py` reads the files independently, for `liftbridge log`.
 """
 
 from liftbridge._log import BatchBuilder, CorruptBatchError, ReceivedBatches, differing_digests, xxh64
@@ -20,12 +20,12 @@ from liftbridge.log.errors import (
 from liftbridge.log.files import delete_log
 from liftbridge.log.flusher import GroupCommitFlusher
 from liftbridge.log.log import Log
-from liftbridge.log.loss_note import forget_loss, note_loss
 from liftbridge.log.options import LogOptions
 from liftbridge.log.range_reader import RepairDataChunk, read_range
-from liftbridge.log.range_repair import RangeMismatchError, ReplicaBatchRange
-from liftbridge.log.recovery import DamagedLogRange, is_evidence_of_log
+from liftbridge.log.range_repair import RangeMismatchError, ReplicaBatchRange, given_up_range
+from liftbridge.log.recovery import DamagedLogRange, has_log_files
 from liftbridge.log.resources import SharedLogResources
+from liftbridge.log.set_aside import KEPT_DAYS, discard_log
 from liftbridge.log.throttle import DiskBandwidthThrottle
 
 __all__ = [
@@ -45,9 +45,10 @@ __all__ = [
     "ReceivedBatches",
     "GroupCommitFlusher",
     "delete_log",
-    "is_evidence_of_log",
-    "note_loss",
-    "forget_loss",
+    "discard_log",
+    "KEPT_DAYS",
+    "has_log_files",
+    "given_up_range",
     "LogError",
     "CorruptBatchError",
     "LogDamagedError",

@@ -2,9 +2,12 @@
 
 The server keeps serving the intact parts of a damaged log, and every read of a hole (a range of lost offsets)
 fails. An operator can decide that readers may skip the lost offsets, as they skip offsets that compaction has
-removed. Each damaged segment is then rewritten as a sparse segment with all of its intact batches, and its
-header records the range of offsets that it covers. The damaged file is kept as `<name>.damaged`, which no
-server reads.
+removed. The offsets are never used again.
+
+A log without other replicas is changed at once. Each damaged segment is rewritten as a sparse segment with
+all of its intact batches, and its header records the range of offsets that it covers. A replicated log keeps
+its holes, because only the cluster can give up messages on all replicas (`broker/replication/repairer.py`).
+In both cases, the damaged file is kept as `<name>.damaged`, which no server reads.
 
 Invariants: no good record is lost. A crash leaves the old file or the new one, and repeating the repair
 completes it.
@@ -21,6 +24,7 @@ from pathlib import Path
 
 from liftbridge.log.files import replace_log_file
 from liftbridge.log.header import SegmentHeader
+from liftbridge.log.manifest import ManifestEntry
 from liftbridge.log.range_repair import undamaged_parts
 from liftbridge.log.recovery import DamagedLogRange, recover
 from liftbridge.log.segments import CodecFactory, SealedSegment, key_slots, pieces
@@ -31,40 +35,51 @@ DAMAGED_SUFFIX = ".damaged"
 
 @dataclass(frozen=True)
 class RepairedSegment:
-    """A segment that was rewritten without its damaged parts. `kept` is the path of the damaged original."""
+    """A damaged segment. `kept` is the path of the damaged original.
+
+    `is_rewritten` is false if the cluster still has to give up its lost offsets.
+    """
 
     path: Path
     kept: Path
     damage: tuple[DamagedLogRange, ...]
+    is_rewritten: bool
 
 
 def repair(
-    directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecFactory
+    directory: Path,
+    stream_id: uuid.UUID,
+    partition: int,
+    codecs: CodecFactory,
+    promised: ManifestEntry | None = None,
+    *,
+    replicated: bool = False,
 ) -> list[RepairedSegment]:
     """Drop the damaged parts of a log that no server has open. Blocks.
 
-    Reads the whole log. Returns the segments that were rewritten. Raises the errors of `recover`, and OSError
-    if there is no space for the new files.
+    Reads the whole log, which must contain what is `promised`. Returns the damaged segments. Raises the
+    errors of `recover`, and OSError if there is no space for the new files.
     """
-    found = recover(directory, stream_id, partition, codecs, deep=True)
+    found = recover(directory, stream_id, partition, codecs, promised=promised, deep=True)
     repaired = []
     for sealed in found.sealed:
         if sealed.damaged:
             damage = tuple(each for each in found.damage if each.path == sealed.path)
-            kept = _rewrite_as_sparse(sealed, stream_id, partition)
-            repaired.append(RepairedSegment(sealed.path, kept, damage))
+            kept = sealed.path.with_name(sealed.path.name + DAMAGED_SUFFIX)
+            kept.unlink(missing_ok=True)
+            os.link(sealed.path, kept)
+            sync_directory(directory)
+            rewrites = not replicated or all(each.first_offset == each.next_offset for each in damage)
+            if rewrites:
+                _rewrite_as_sparse(sealed, stream_id, partition)
+            repaired.append(RepairedSegment(sealed.path, kept, damage, rewrites))
     return repaired
 
 
-def _rewrite_as_sparse(sealed: SealedSegment, stream_id: uuid.UUID, partition: int) -> Path:
-    """Replace a segment by a sparse one with its undamaged batches. Returns the path of the old file."""
+def _rewrite_as_sparse(sealed: SealedSegment, stream_id: uuid.UUID, partition: int) -> None:
+    """Replace a segment by a sparse one with its undamaged batches."""
     segment = sealed.open(believe_index=False)
     slots = key_slots(segment)
     header = SegmentHeader(stream_id, partition, sealed.base_offset, time.time_ns(), sealed.next_offset)
-    kept = sealed.path.with_name(sealed.path.name + DAMAGED_SUFFIX)
-    kept.unlink(missing_ok=True)
-    os.link(sealed.path, kept)
-    sync_directory(sealed.path.parent)
     stretches = (pieces(segment, start, stop) for start, stop, _ in undamaged_parts(segment))
     replace_log_file(sealed.path, chain([header.encode(slots)], chain.from_iterable(stretches)))
-    return kept

@@ -4,7 +4,7 @@ Each segment that contains such a record is rewritten without it, as in compacti
 (`segment_swap.py`). The active segment is sealed first. An encrypted segment gets a new data key.
 
 The file `erased` in the log's directory stores how many erasures this replica has completed. It has the
-format described in `start_note.py`, with the magic "LBERASED". If it is lost, none count as complete.
+format described in `notes.py`, with the magic "LBERASED". If it is lost, none count as complete.
 
 Invariants:
 
@@ -24,8 +24,8 @@ from pathlib import Path
 
 from liftbridge._log import CorruptBatchError
 from liftbridge.log.compaction import CompactionRun
+from liftbridge.log.notes import read_number, write_number
 from liftbridge.log.reader import LogReader
-from liftbridge.log.start_note import read_number, write_number
 from liftbridge.log.state import LogState, SegmentSnapshot
 
 _NOTE_NAME = "erased"

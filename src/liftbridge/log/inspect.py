@@ -5,6 +5,7 @@ code with the server's reader (`layout.py` explains why). It reads the files in 
 one batch at a time, and yields what it finds, with an `InspectionFinding` for each deviation. The server's
 write order determines what counts as damage (docs/internals/storage.md):
 
+- The manifest says where the log starts and how far it is committed. What the files lack of that is damage.
 - A crash can lose unsynced data only at the end of the last file. A bad batch there, without a good one after
   it, is an incomplete write, which the server truncates when it restarts. A bad batch anywhere else, or one
   that was synced according to an index file, is a hole in the log.
@@ -25,8 +26,10 @@ import re
 import uuid
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
+from liftbridge.core.offset_ranges import OffsetRanges, without
 from liftbridge.log import layout
 from liftbridge.log.inspection_results import (
     InspectedBatch,
@@ -37,6 +40,8 @@ from liftbridge.log.inspection_results import (
     Item,
 )
 from liftbridge.log.layout import HEADER_BLOCK, LogFormatError, UnknownVersionError
+from liftbridge.log.manifest import UNKNOWN_START, ManifestEntry
+from liftbridge.log.migration import OLD_NOTES, with_old_notes
 from liftbridge.log.segment_scan import (
     ADVICE_NOTHING,
     ADVICE_RESTORE,
@@ -44,6 +49,7 @@ from liftbridge.log.segment_scan import (
     BufferedFile,
     SegmentScan,
 )
+from liftbridge.log.set_aside import KEPT_DAYS, is_set_aside
 
 __all__ = [
     "LogInspector",
@@ -61,9 +67,12 @@ _DERIVED_NAME = re.compile(r"[0-9]{20}\.(?:summary|keys)")
 _SWAP = ".swap"
 _TEMPORARY_SUFFIXES = (".tmp", ".cleaned")
 _DAMAGED_SUFFIX = ".damaged"
-_START_NOTES = ("start", "start.copy")
-_LOSS_NOTE = "incomplete"
-_NOTES = (*_START_NOTES, _LOSS_NOTE, "compaction", "erased", "sync-failed")  # the other known files
+_NOTES = (*OLD_NOTES, "compaction", "erased", "sync-failed")  # the other known files
+_ADVICE_MISSING = (
+    "start the server, which copies the messages from any replica that has them, or restore the files. "
+    "Otherwise give them up with `liftbridge log repair`"
+)
+_ADVICE_ACCEPTED = "start the server; the cluster gives these messages up unless a running replica has them"
 
 
 def is_segment_name(name: str) -> bool:
@@ -75,6 +84,12 @@ def _base_of(path: Path) -> int:
     return int(path.name[:20])
 
 
+def _is_within(finding: InspectionFinding, ranges: OffsetRanges) -> bool:
+    """Whether a finding names the offsets that it has lost, and all of them are in `ranges`."""
+    first, following = finding.first_offset, finding.next_offset
+    return first is not None and following is not None and not without([(first, following)], ranges)
+
+
 def _ignore(count: int) -> None:
     pass
 
@@ -83,6 +98,7 @@ class LogInspector:
     """A read-only checker of one partition's log directory.
 
     Arguments:
+        promised: the log's entry in the manifest, if it has one.
         live: a server may be writing. An incomplete end of the last file is then not reported.
         first_offset: segments that end at or below this offset are skipped.
         read: called with the number of bytes of each read, to show progress.
@@ -97,12 +113,14 @@ class LogInspector:
         self,
         directory: Path,
         *,
+        promised: ManifestEntry | None = None,
         live: bool = False,
         first_offset: int = 0,
         read: Callable[[int], None] = _ignore,
     ) -> None:
         self.directory = directory
         self.live = live
+        self._promised = promised
         self.totals = InspectionTotals()
         self.start_offset: int | None = None
         self.next_offset: int | None = None
@@ -125,7 +143,24 @@ class LogInspector:
 
     def items(self) -> Iterator[Item]:
         """Yield everything in the order of the offsets. Raises OSError if the directory cannot be listed."""
-        names = sorted(entry.name for entry in self.directory.iterdir())
+        accepted = () if self._promised is None else self._promised.accepted
+        for item in self._items():
+            if (
+                accepted
+                and isinstance(item, InspectionFinding)
+                and item.damage
+                and _is_within(item, accepted)
+            ):
+                yield replace(item, kind="accepted", damage=False, advice=_ADVICE_ACCEPTED)
+            else:
+                yield item
+
+    def _items(self) -> Iterator[Item]:
+        is_gone = self._promised is not None and not self.directory.exists()
+        names = [] if is_gone else sorted(entry.name for entry in self.directory.iterdir())
+        promised = self._promised or ManifestEntry()
+        with suppress(OSError):
+            promised = with_old_notes(promised, self.directory, names)
         names = yield from self._finish_swaps(names)
         paths = [self.directory / name for name in names if _SEGMENT_NAME.fullmatch(name.removesuffix(_SWAP))]
         in_place: list[InspectedSegment] = []
@@ -137,54 +172,54 @@ class LogInspector:
                 yield from self._unreadable(path, error)
                 continue
             (in_place if self._is_in_place(segment) else misplaced).append(segment)
-        yield from self._compare_with_start_note(in_place)
+        yield from self._compare_start(promised, in_place)
         if in_place and self._is_incomplete_file(in_place[-1]):
             yield from self._report_incomplete_file(in_place.pop())
         for segment, after in zip(in_place, [*in_place[1:], None], strict=False):
             if after is None or after.base_offset > self.first_offset:
                 yield from self._segment(segment, after)
         self.next_offset = self._chain.next_offset
-        yield from self._compare_with_loss_note()
+        yield from self._compare_end(promised, has_files=bool(paths))
         for segment in misplaced:
             yield segment
             yield self._misplaced(segment)
         yield from self._other_files(names, {_base_of(path) for path in paths})
 
-    def _read_note(self, name: str, magic: bytes) -> int:
-        """Return the offset in a note, or -1 if it is missing or damaged."""
-        with suppress(LogFormatError, OSError), BufferedFile(self.directory / name, _ignore) as file:
-            return layout.parse_note(file.at(0, HEADER_BLOCK), magic)
-        return -1
-
-    def _compare_with_loss_note(self) -> Iterator[InspectionFinding]:
-        """Report the committed offsets that a server has found missing at the end, unless they are back."""
-        end, committed = self.next_offset, self._read_note(_LOSS_NOTE, layout.LOSS_MAGIC)
-        if end is not None and end <= committed:
-            path = self.directory / _LOSS_NOTE
-            text = f"the log ends at offset {end}, but messages up to offset {committed} were committed"
-            advice = (
-                "restore the segments from a copy, or start the server; it copies the messages from another "
-                "replica, or `liftbridge cluster status` says how to continue"
-            )
-            yield InspectionFinding("incomplete", True, path, text, advice, None, None, end, committed + 1)
-
-    def _compare_with_start_note(self, in_place: list[InspectedSegment]) -> Iterator[InspectionFinding]:
-        """Drop segments below the stored start offset from `in_place`, and report a missing first one."""
-        start = max(self._read_note(name, layout.START_MAGIC) for name in _START_NOTES)
-        if start < 0:
-            return
+    def _compare_start(
+        self, promised: ManifestEntry, in_place: list[InspectedSegment]
+    ) -> Iterator[InspectionFinding]:
+        """Drop segments below the start of the log from `in_place`, and report a missing first one."""
+        start = promised.start
         while len(in_place) > 1 and in_place[1].base_offset <= start:
             path = in_place.pop(0).path
             if not self.live:
                 text = "the server was stopped while retention removed this file"
                 yield InspectionFinding("leftover", False, path, text, ADVICE_NOTHING)
-        first = in_place[0].base_offset if in_place else None
-        if first is None or first > start:
+        if in_place and UNKNOWN_START < start < (first := in_place[0].base_offset):
             path = self.directory / f"{start:020d}.log"
             text = f"the log begins at offset {start}, and the file that begins there is missing"
-            advice = "restore the missing file from a copy or another replica"
-            yield InspectionFinding("missing", True, path, text, advice, None, None, start, first)
+            yield InspectionFinding("missing", True, path, text, _ADVICE_MISSING, None, None, start, first)
             self.start_offset = start
+
+    def _compare_end(self, promised: ManifestEntry, *, has_files: bool) -> Iterator[InspectionFinding]:
+        """Report the committed offsets that are missing at the end of the log."""
+        start, last, end = max(promised.start, 0), promised.committed - 1, self.next_offset
+        if has_files and end is None:
+            return  # other findings say why the end is unknown
+        missing = without([(start, promised.committed)], [(0, end or 0)])
+        if missing and has_files:
+            text = f"the log ends at offset {end}, but messages up to offset {last} were committed"
+            yield InspectionFinding(
+                "incomplete", True, self.directory, text, _ADVICE_MISSING, None, None, *missing[0]
+            )
+        elif missing:
+            text = f"all its segments are missing, with the offsets {start} to {last}"
+            yield InspectionFinding(
+                "missing", True, self.directory, text, _ADVICE_MISSING, None, None, *missing[0]
+            )
+        elif not has_files and not promised.trusted:
+            text = "all its segments are missing, and the manifest does not say what they had"
+            yield InspectionFinding("missing", True, self.directory, text, _ADVICE_MISSING)
 
     def _finish_swaps(self, names: list[str]) -> Generator[InspectionFinding, None, list[str]]:
         """Return the names of the files that would remain if every interrupted compaction was completed."""
@@ -392,6 +427,12 @@ class LogInspector:
                 if not self.live:
                     text = "a temporary file that a stopped server has left behind"
                     yield InspectionFinding("leftover", False, path, text, ADVICE_NOTHING)
+            elif is_set_aside(name):
+                text = "messages that the server has removed from the log, and that may have been committed"
+                advice = (
+                    f"`liftbridge log restore` can read it; the server deletes it within {KEPT_DAYS} days"
+                )
+                yield InspectionFinding("kept", False, path, text, advice)
             elif name.endswith(_DAMAGED_SUFFIX):
                 text = "a damaged file that a repair has replaced and kept"
                 yield InspectionFinding(

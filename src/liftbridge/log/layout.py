@@ -65,9 +65,6 @@ _INDEX_ENTRY = struct.Struct("<IIq")
 _INDEX_DIGEST = 16
 INDEX_MAX = 64 * 1024 * 1024  # four times the index of the largest segment
 
-START_MAGIC = b"LBSTART1"
-LOSS_MAGIC = b"LBCOMMIT"
-_NOTE = struct.Struct("<8sq")
 
 _CHECKSUM = struct.Struct("<I")
 _I64_MAX = (1 << 63) - 1
@@ -491,15 +488,3 @@ def parse_index(content: bytes) -> IndexFile:
 
 
 # ---- notes ----
-
-
-def parse_note(content: bytes, expected_magic: bytes) -> int:
-    """Return the offset in a start note or a loss note."""
-    if len(content) != _NOTE.size + _CHECKSUM.size:
-        raise LogFormatError("the note has an impossible length")
-    magic, offset = _NOTE.unpack_from(content)
-    if magic != expected_magic or offset < 0:
-        raise LogFormatError("the note has a wrong magic number or a negative offset")
-    if content[_NOTE.size :] != _CHECKSUM.pack(crc32c(content[: _NOTE.size])):
-        raise LogFormatError("the checksum of the note does not match")
-    return int(offset)

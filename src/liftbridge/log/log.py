@@ -6,6 +6,8 @@ A log is a directory of segments. `Log` holds three components that work on them
 - `reader` reads messages and batches (`reader.py`).
 - `maintenance` runs retention, truncation, compaction, erasure and repair (`maintenance.py`).
 
+The manifest says what the log must contain (`promise.py`), and what its files lack are holes (`holes.py`).
+
 Each component documents which threads may call it. The attributes of `Log` can be read in any thread.
 """
 
@@ -17,16 +19,22 @@ from contextlib import suppress
 from pathlib import Path
 
 from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, DeduplicationState, KeyTable
-from liftbridge.core.epochs import epochs_of
+from liftbridge.core.epochs import Epochs
+from liftbridge.core.offset_ranges import OffsetRanges
 from liftbridge.log.encryption_keys import MasterKeyring
+from liftbridge.log.holes import LogHoles
 from liftbridge.log.known import ids_of, learn_known
 from liftbridge.log.maintenance import LogMaintenance
+from liftbridge.log.manifest import ManifestEntry
+from liftbridge.log.migration import OLD_NOTES
 from liftbridge.log.options import LogOptions
+from liftbridge.log.promise import LogPromise
 from liftbridge.log.range_repair import ReplicaBatchRange
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange, RecoveredLog, begin_encryption, recover
 from liftbridge.log.resources import SharedLogResources
 from liftbridge.log.segment_codecs import SegmentCodecFactory
+from liftbridge.log.set_aside import is_set_aside
 from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.writer import LogWriter
 
@@ -35,14 +43,14 @@ class Log:
     """The commit log of one partition, created by `Log.open`.
 
     `scanned_bytes` is how much recovery had to scan, and `truncated_bytes` how much of an incomplete last
-    write it removed. `noted_commit` is the last committed offset according to `loss_note.py`, or -1.
+    write it removed.
     """
 
     __slots__ = (
         "__weakref__",
+        "_holes",
         "_state",
         "maintenance",
-        "noted_commit",
         "reader",
         "scanned_bytes",
         "truncated_bytes",
@@ -53,10 +61,11 @@ class Log:
         self._state = state
         self.scanned_bytes = found.scanned_bytes
         self.truncated_bytes = found.truncated_bytes
-        self.noted_commit = found.noted_commit
-        self.writer = LogWriter(state, found.noted_start)
+        self._holes = LogHoles(state, found)
+        self.writer = LogWriter(state)
         self.reader = LogReader(state, self.writer)
-        self.maintenance = LogMaintenance(state, self.writer, self.reader, found.damage)
+        kept = tuple(filter(is_set_aside, found.names))
+        self.maintenance = LogMaintenance(state, self.writer, self.reader, self._holes, kept)
 
     @classmethod
     def open(
@@ -67,6 +76,7 @@ class Log:
         partition: int,
         options: LogOptions,
         keyring: MasterKeyring | None = None,
+        replicated: bool = False,
         create: bool = True,
         power_lost: bool = False,
         shared: SharedLogResources | None = None,
@@ -75,6 +85,7 @@ class Log:
 
         Arguments:
             keyring: the master keys for encrypted segments.
+            replicated: whether other replicas may have messages that this log lacks.
             create: create the log if it has no segments, instead of raising LogMissingError.
             power_lost: the machine may have lost power since the log was last open, losing unsynced data.
 
@@ -82,16 +93,28 @@ class Log:
         MissingKeyError, LogError, OSError.
         """
         codecs = SegmentCodecFactory(stream_id, partition, options, keyring)
-        found = recover(directory, stream_id, partition, codecs, create=create, power_lost=power_lost)
+        shared, key = shared or SharedLogResources(), (stream_id, partition)
+        entry = shared.manifest.get(key) or ManifestEntry(trusted=shared.manifest.is_intact)
+        found = recover(
+            directory,
+            stream_id,
+            partition,
+            codecs,
+            promised=entry,
+            replicated=replicated,
+            create=create,
+            power_lost=power_lost,
+        )
         if options.encryption:
             begin_encryption(found, stream_id, partition, codecs)
         segments = SegmentSnapshot(tuple(found.sealed), found.active)
-        state = LogState(
-            directory, stream_id, partition, options, codecs, segments, shared or SharedLogResources()
-        )
+        old_notes_in = None if OLD_NOTES.keys().isdisjoint(found.names) else directory
+        promise = LogPromise(shared.manifest, key, found.promised, old_notes_in)
+        state = LogState(directory, stream_id, partition, options, codecs, segments, shared, promise)
         state.shared.clock.check()  # recovery may have created a segment
         found.damage = sorted([*found.damage, *learn_known(state)], key=lambda each: each.first_offset)
         log = cls(state, found)
+        log.record_commit(found.promised.committed, trusted=entry.trusted)
         log.maintenance.index_keys()
         return log
 
@@ -122,6 +145,22 @@ class Log:
         state.codecs.configure(options)
         state.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
         self.maintenance.configure_keys()
+
+    def record_commit(self, committed: int, *, trusted: bool) -> bool:
+        """Promise in the manifest that the log has all offsets below `committed`. Does not block.
+
+        Returns whether the call is worth repeating, because the log is busy or still syncs its offsets.
+        """
+        state = self._state
+        if not state.lock.acquire(blocking=state.closed):
+            return True
+        try:
+            before, committed = state.promise.entry, min(committed, self.next_offset)
+            entry = self._holes.promise(committed, self.synced_offset, trusted=trusted)
+            state.promise.update(entry)
+            return entry.synced < entry.committed and entry != before
+        finally:
+            state.lock.release()
 
     def hide(self, offsets: tuple[int, ...], purged: int = 0) -> None:
         """Set the offsets (ascending) that reads of messages skip. The files do not change.
@@ -157,7 +196,27 @@ class Log:
     @property
     def damage(self) -> tuple[DamagedLogRange, ...]:
         """The damage that opening the log found and that is still in it."""
-        return self.maintenance.damage
+        return self._holes.damage
+
+    @property
+    def holes(self) -> OffsetRanges:
+        """The offsets that are lost to that damage."""
+        return self._holes.ranges
+
+    @property
+    def unrecorded_holes(self) -> OffsetRanges:
+        """The part of `holes` whose leader epochs are unknown."""
+        return self._holes.unrecorded
+
+    @property
+    def doubtful_end(self) -> int:
+        """The end of a first hole that retention may explain, because the start is unknown; 0 for none."""
+        return self._holes.doubtful_end
+
+    @property
+    def promised(self) -> ManifestEntry:
+        """What the log must contain, according to the manifest."""
+        return self._state.promise.entry
 
     @property
     def known(self) -> DeduplicationState:
@@ -198,12 +257,14 @@ class Log:
         return self._state.segments.active.last_epoch
 
     @property
-    def epochs(self) -> tuple[tuple[int, int], ...]:
+    def epochs(self) -> Epochs:
         """The leader epochs and the first offset that can belong to each, the oldest first."""
-        segments = self._state.segments
-        return epochs_of(
-            [*(each.summary.epochs for each in segments.sealed), segments.active.epochs], segments.start
-        )
+        return self._holes.epochs
+
+    @property
+    def epoch_ends(self) -> Epochs:
+        """The leader epochs and the offset up to which each is known to reach, the oldest first."""
+        return self._holes.epoch_ends
 
     @property
     def may_expire(self) -> bool:

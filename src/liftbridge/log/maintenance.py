@@ -26,12 +26,12 @@ Tests: tests/log/test_log_retention.py, tests/core/test_epochs.py.
 
 from __future__ import annotations
 
-import errno
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 
 from liftbridge._log import (
     ATTRIBUTE_EXPIRY,
@@ -44,12 +44,14 @@ from liftbridge.log.compaction import CompactionResult, CompactionRun
 from liftbridge.log.erasure import ErasureResult, erase_records, sealed_early
 from liftbridge.log.errors import CleaningStoppedError
 from liftbridge.log.files import remove_segment
+from liftbridge.log.holes import LogHoles
 from liftbridge.log.keys import KeyIndexer
 from liftbridge.log.range_repair import ReplicaBatchRange, SegmentRepairOperation, first_bounds
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.segment_swap import swap_steps
-from liftbridge.log.segments import SealedSegment
+from liftbridge.log.segments import SealedSegment, write_segment
+from liftbridge.log.set_aside import delete_set_aside, due_for_deletion, set_aside
 from liftbridge.log.size_limits import (
     amounts,
     copy_end,
@@ -59,7 +61,6 @@ from liftbridge.log.size_limits import (
     is_oversized,
     total,
 )
-from liftbridge.log.start_note import note_start, read_start
 from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.throttle import DiskBandwidthThrottle
 from liftbridge.log.truncation import LogTruncationOperation, begin_anew
@@ -73,25 +74,27 @@ class LogMaintenance:
     """The maintenance operations of one log."""
 
     __slots__ = (
-        "_damage",
         "_expiries",
         "_expiries_clock",
+        "_holes",
         "_keys",
         "_lock",
         "_reader",
         "_removed",
+        "_set_aside",
         "_state",
         "_urgent",
         "_writer",
     )
 
     def __init__(
-        self, state: LogState, writer: LogWriter, reader: LogReader, damage: Sequence[DamagedLogRange]
+        self, state: LogState, writer: LogWriter, reader: LogReader, holes: LogHoles, kept: tuple[str, ...]
     ) -> None:
         self._state = state
         self._writer = writer
         self._reader = reader
-        self._damage = tuple(damage)
+        self._holes = holes
+        self._set_aside = kept  # the directories of `set_aside.py`
         self._expiries: dict[SealedSegment, int] = {}  # cached expiry times of the oldest segments
         self._expiries_clock = state.shared.clock.history  # a jump of the clock invalidates `_expiries`
         self._removed: tuple[SealedSegment, ...] = ()  # segments whose files are not deleted yet
@@ -99,12 +102,6 @@ class LogMaintenance:
         self._urgent = 0  # number of running or waiting repairs and erasures
         self._keys: KeyIndexer | None = None
         self.configure_keys()
-
-    @property
-    def damage(self) -> tuple[DamagedLogRange, ...]:
-        """The damage that opening the log found, unless it was repaired, truncated or deleted since."""
-        start = self._state.segments.start
-        return tuple(each for each in self._damage if each.first_offset >= start or each.next_offset > start)
 
     # ---- the index of keys ----
 
@@ -206,6 +203,8 @@ class LogMaintenance:
             count = sum(each.next_offset <= min(offset, durable) for each in sealed)
             self._removed += sealed[:count]
             state.segments = SegmentSnapshot(sealed[count:], state.segments.active)
+            if count:
+                state.promise.note_start(state.segments.start)
         self._delete_removed()
         first = sealed[count] if count < len(sealed) else None
         if first is not None and offset < first.next_offset <= durable and self._is_cut_by(first, offset):
@@ -221,17 +220,10 @@ class LogMaintenance:
             return
         if old.holes or start <= sealed.base_offset:
             return
+        self._store_start(start)  # or recovery would find the old segment overlapping its copy
         cleaned, new = copy_end(state, old, position, start)
         with self._writer.sync_lock:
             state.check_usable()
-            self._writer.noted_start = None
-            note_start(state.directory, start)
-            # If the new start offset was not stored, recovery would find the old segment overlapping its
-            # copy.
-            if read_start(state.directory) != start:
-                cleaned.unlink()
-                raise OSError(errno.EIO, "the start of the log cannot be stored", str(state.directory))
-            self._writer.noted_start = start
             try:
                 cleaned.rename(new.path)
                 sync_directory(state.directory)
@@ -247,11 +239,16 @@ class LogMaintenance:
         self._removed += (sealed,)
         self._delete_removed()
 
+    def _store_start(self, offset: int) -> None:
+        with self._state.lock:
+            self._state.promise.note_start(offset)
+        self._state.promise.store()
+
     def _delete_removed(self) -> None:
         """Delete the files of removed segments, the oldest first, so that a crash leaves no gap."""
+        if self._removed:
+            self._state.promise.store()
         with self._writer.sync_lock:
-            if self._removed:
-                self._writer.note_start()
             deleted = 0
             try:
                 for sealed in self._removed:
@@ -260,6 +257,45 @@ class LogMaintenance:
                     deleted += 1
             finally:
                 self._removed = self._removed[deleted:]
+
+    def shorten_first_hole(self, offset: int) -> None:
+        """Let a log that begins with a hole begin at `offset`, which is inside the hole or at its end.
+
+        This is for offsets that retention or a purge has removed. Raises the errors of `retain`.
+        """
+        state = self._state
+        with self._preempting_compaction():
+            self._remove_before(offset)
+            first = next(iter(state.segments.sealed), None)
+            if first is None or first.base_offset >= offset:
+                return
+            self._store_start(offset)
+            if first.size:
+                return  # `fill` marks the offsets as removed, and keeps the batches after them
+            path = write_segment(state.directory, state.header(offset, first.created), state.codecs)
+            with state.lock:
+                rest = replace(first, path=path, base_offset=offset, sparse=False)
+                state.segments = SegmentSnapshot((rest, *state.segments.sealed[1:]), state.segments.active)
+            self._holes.repaired(first.path, self._reader.damage_at(offset))
+            self._removed += (first,)
+            self._delete_removed()
+
+    def has_expired_copies(self, now_ns: int, purged: int) -> bool:
+        """Return whether `drop_expired_copies` has something to do. Does not block."""
+        return bool(self._set_aside and self._expired_copies(now_ns, purged))
+
+    def _expired_copies(self, now_ns: int, removed_below: int) -> list[str]:
+        return due_for_deletion(self._set_aside, now_ns, max(removed_below, self._state.segments.start))
+
+    def drop_expired_copies(self, now_ns: int, purged: int) -> None:
+        """Delete the messages that were set aside, if their time is up. Raises OSError."""
+        with self._lock:
+            self._drop_copies(self._expired_copies(now_ns, purged))
+
+    def _drop_copies(self, names: list[str]) -> None:
+        for name in names:
+            delete_set_aside(self._state.directory, name)
+            self._set_aside = tuple(each for each in self._set_aside if each != name)
 
     def _retained_start(self, now_ns: int, lead_ns: int) -> int:
         """Return the start offset that retention calls for at `now_ns`. Blocks. Raises OSError, LogError."""
@@ -312,6 +348,21 @@ class LogMaintenance:
 
     # ---- truncation ----
 
+    def set_aside(self, offset: int) -> Path | None:
+        """Keep a copy of what `truncate` would remove, and return its directory, or None if that is nothing.
+
+        Raises the errors of `truncate`, but the log stays usable.
+        """
+        state = self._state
+        with self._lock, self._writer.sync_lock, state.lock:
+            state.check_usable()
+            if offset >= self._writer.open_active().next_offset:
+                return None
+            kept = LogTruncationOperation(state, ()).set_aside(max(offset, state.segments.start))
+            if kept is not None:
+                self._set_aside += (kept.name,)
+            return kept
+
     def truncate(self, offset: int) -> int:
         """Remove everything from `offset` on, and return the new next offset.
 
@@ -322,13 +373,7 @@ class LogMaintenance:
         """
         with self._lock:
             try:
-                end = self._truncate(offset)
-                self._damage = tuple(
-                    each if each.next_offset <= end else replace(each, next_offset=end, last_epoch=0)
-                    for each in self._damage
-                    if each.first_offset < end
-                )
-                return end
+                return self._truncate(offset)
             finally:
                 if self._state.keys is not None and self._state.keys.complete_from and not self._state.failed:
                     self._index_keys(everything=True)
@@ -343,6 +388,7 @@ class LogMaintenance:
                 offset == active.next_offset
                 and active.end > SEGMENT_HEADER_BYTES
                 and active.boundary(offset)[0] == active.end
+                and all(start < offset for _, start in state.promise.hidden_epochs)
             ):
                 return active.next_offset
             if keys is not None:
@@ -358,6 +404,7 @@ class LogMaintenance:
                 state.failed = error
                 raise
             writer.replace_segments(tuple(sealed), fresh)
+            self._holes.truncated(fresh.next_offset)
             state.replacements += 1
             return fresh.next_offset
 
@@ -377,7 +424,6 @@ class LogMaintenance:
                 state.failed = error
                 raise
             writer.replace_segments((), fresh)
-            writer.noted_start = None
             state.replacements += 1
 
     # ---- compaction ----
@@ -481,26 +527,52 @@ class LogMaintenance:
         the records may already be erased.
         """
         state = self._state
-
-        def compaction(offset: int) -> CompactionRun:
-            self._seal(offset)
-            return self._compaction(throttle, state.check_usable)
-
         with self._preempting_compaction():
             state.check_usable()
             self._delete_removed()
             if any(offset < state.segments.start for offset in offsets):
                 sync_directory(state.directory)  # retention does not make its deletions durable
-            done = erase_records(state, self._reader, offsets, compaction)
-            self._index_keys(everything=bool(done.removed))
-            return done
+            self._drop_copies(self._expired_copies(time.time_ns(), max(offsets, default=-1) + 1))
+            return self._erase(offsets, throttle)
+
+    def give_up(self, first: int, following: int, throttle: DiskBandwidthThrottle) -> list[Path]:
+        """Remove the records of a range that the cluster has given up, and return where they are set aside.
+
+        Raises CorruptBatchError while one of their segments is damaged, and the errors of `erase`.
+        """
+        state, kept = self._state, list[Path]()
+        with self._preempting_compaction():
+            while first < min(following, state.segments.active.next_offset):
+                offsets, first = self._reader.offsets_in(first, following)
+                if not offsets:
+                    continue
+                self._seal(offsets[0])
+                sealed = state.segments.holder(offsets[0])
+                assert sealed is not None, "it was just sealed"
+                for each in self._reader.damage_at(offsets[0]):
+                    raise CorruptBatchError(
+                        each.path, each.position, each.reason, each.first_offset, each.next_offset
+                    )
+                kept.append(set_aside(state.directory, sealed.base_offset, [sealed.path]))
+                self._set_aside += (kept[-1].name,)
+                self._erase(offsets, throttle)
+        return kept
+
+    def _erase(self, offsets: Sequence[int], throttle: DiskBandwidthThrottle) -> ErasureResult:
+        def compaction(offset: int) -> CompactionRun:
+            self._seal(offset)
+            return self._compaction(throttle, self._state.check_usable)
+
+        done = erase_records(self._state, self._reader, offsets, compaction)
+        self._index_keys(everything=bool(done.removed))
+        return done
 
     # ---- repair ----
 
     def fill(self, offset: int, copied: Sequence[ReplicaBatchRange]) -> list[DamagedLogRange]:
         """Repair the segment that contains `offset` with batches from another replica.
 
-        `copied` holds committed ranges in offset order; only those that are damaged here are used. Returns
+        `copied` holds ranges in offset order; only those that are damaged here are used. Returns
         the damage that remains in the segment. Raises RangeMismatchError if a batch does not fit,
         LogFailedError, LogClosedError, or OSError, after which the log is still usable and nothing is lost.
         """
@@ -529,17 +601,13 @@ class LogMaintenance:
             behind=first_bounds(segments.sealed[at + 1 :], active),
             install=self._install_repaired,
         ).run(copied)
-        epochs = {each.next_offset: each.last_epoch for each in self.damage if each.last_epoch}
-        left = [replace(each, last_epoch=epochs.get(each.next_offset, 0)) for each in left]
-        self._damage = (*(each for each in self.damage if each.path != sealed.path), *left)
+        self._holes.repaired(sealed.path, left)
         return left
 
     def _install_repaired(self, old: SealedSegment, new: Sequence[LogSegment]) -> SealedSegment:
         state = self._state
         sealed = [SealedSegment.of(each, state.codecs) for each in new]
         self._install([old], list(zip(sealed, new, strict=True)))
-        # Update the active segment's leader epoch, which was unknown if all batches of the log were damaged.
-        state.segments.active.follow(new[-1].last_epoch)
         for each in new:
             if not each.holes:
                 state.try_write_index(each)

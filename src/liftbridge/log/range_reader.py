@@ -34,11 +34,10 @@ class RepairDataChunk:
 def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[RepairDataChunk]:
     """Return the pieces for the offsets in [`first`, `following`), or for a prefix of that range. Blocks.
 
-    `following` must not be past the end of the log. Batches without records at `first` and at `following` are
+    Batches without records at `first` and at `following` are
     included. The batches total at most `max_bytes`, except that the first may be larger.
     Raises OSError or LogError.
     """
-    assert following <= log.next_offset, (following, log)
     pieces: list[RepairDataChunk] = []
     place, epoch, size = first, 0, 0
     while size < max_bytes and (place < following or not pieces):

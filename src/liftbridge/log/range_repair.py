@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment, ReceivedBatches, gap_batches
+from liftbridge.core.epochs import Epochs
 from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.errors import LogError
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
@@ -38,7 +39,6 @@ from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.segment_swap import cleaned_path
 from liftbridge.log.segments import (
     LOST,
-    MAX_TIMESTAMP,
     CodecFactory,
     PreviousBatchInfo,
     SealedSegment,
@@ -54,7 +54,6 @@ from liftbridge.util.durable_files import write_all
 if TYPE_CHECKING:
     from liftbridge._log import BodyCodec
 
-_MAX_EPOCH = (1 << 64) - 1
 MISSING = "the data before the next file is missing"
 # Sync interval while a new file is written. One long sync at the end would delay the syncs of all logs.
 _SYNC_BYTES = 16 << 20
@@ -80,8 +79,18 @@ class ReplicaBatchRange:
 class EpochAndTimestampLimits:
     """The epoch and timestamp of the first batch after a hole, which bound the batches inside the hole."""
 
-    epoch: int = _MAX_EPOCH
-    timestamp: int = MAX_TIMESTAMP
+    epoch: int
+    timestamp: int
+
+
+def given_up_range(first: int, following: int, epochs: Epochs) -> ReplicaBatchRange:
+    """Return what fills a hole whose messages are given up: gaps that keep the log's leader `epochs`."""
+    starts = [(epoch, max(first, start)) for epoch, start in epochs if start < following] or [(0, first)]
+    ends = [*(start for _, start in starts[1:]), following]
+    gaps = b"".join(
+        gap_batches(start, end, epoch, 0) for (epoch, start), end in zip(starts, ends, strict=True)
+    )
+    return ReplicaBatchRange(first, following, ReceivedBatches(gaps, first))
 
 
 def examine(sealed: SealedSegment, last_crc: int = -1) -> tuple[LogSegment | None, list[DamagedLogRange]]:
@@ -117,7 +126,10 @@ def damage_of(segment: LogSegment) -> list[DamagedLogRange]:
 
 
 def first_bounds(sealed: Iterable[SealedSegment], active: LogSegment) -> EpochAndTimestampLimits:
-    """Return the epoch and timestamp of the first intact batch in these segments, as upper bounds."""
+    """Return the epoch and timestamp of the first intact batch in these segments, as upper bounds.
+
+    Without one, the bounds are those with which the log continues, because it may do so at any time.
+    """
     for each in sealed:
         with suppress(FileNotFoundError):
             segment = each.open()
@@ -132,7 +144,7 @@ def first_bounds(sealed: Iterable[SealedSegment], active: LogSegment) -> EpochAn
     with suppress(CorruptBatchError):
         if active.end > SEGMENT_HEADER_BYTES:
             return _bounds_at(active, SEGMENT_HEADER_BYTES)
-    return EpochAndTimestampLimits()
+    return EpochAndTimestampLimits(active.last_epoch, active.last_timestamp)
 
 
 def _bounds_at(segment: LogSegment, position: int) -> EpochAndTimestampLimits:

@@ -359,6 +359,14 @@ class LogReader:
         """
         return bool(self.digests(offset, offset + 1, READ_CHUNK_BYTES)[0])
 
+    def offsets_in(self, offset: int, limit: int) -> tuple[list[int], int]:
+        """Return the offsets of the records in [`offset`, `limit`), up to the end of one segment. Blocks.
+
+        Also returns the offset at which to continue. Raises the errors of `digests`.
+        """
+        digests, following, _ = self.digests(offset, limit, self._state.options.segment_bytes)
+        return memoryview(digests).cast("q")[::2].tolist(), following
+
     def batch_with(self, offset: int) -> tuple[Path, int, bytes] | None:
         """Return the file, position and header of the batch that contains `offset`, or None. Blocks.
 

@@ -18,10 +18,13 @@ Everything else is damage: something that was written is missing or has changed.
 damaged data. The lost offsets become a hole, everything before and after it is served, and nothing is
 deleted. A damaged segment gets no new records. The log continues in a new one.
 
+The manifest says where the log starts and how far it must reach. If files are missing at either end, an empty
+segment is created there. The gap between two segments is then a hole like any other.
+
 Invariants:
 
 - The recovered log is a prefix of what was written. Only damaged bytes are missing from it, as holes.
-- An offset that is synced according to an index file is never given to another record.
+- An offset that the manifest or an index file shows to have existed is never given to another record.
 - An interrupted and repeated recovery has the same result.
 - Without any index file, an undamaged log opens with the same content, only slower.
 """
@@ -32,11 +35,10 @@ import os
 import re
 import time
 import uuid
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment
-from liftbridge.core.epochs import Epochs, epoch_before
 from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError, LogMissingError
 from liftbridge.log.files import (
@@ -52,7 +54,8 @@ from liftbridge.log.files import (
 )
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import SegmentSummary, ends_with, load_index, read_summary, try_write_index
-from liftbridge.log.loss_note import read_loss
+from liftbridge.log.manifest import UNKNOWN_START, ManifestEntry
+from liftbridge.log.migration import with_old_notes
 from liftbridge.log.segment_swap import CLEANED_SUFFIX, SWAP_SUFFIX, finish_swaps
 from liftbridge.log.segments import (
     CodecFactory,
@@ -68,11 +71,9 @@ from liftbridge.log.segments import (
     truncation_point,
     write_segment,
 )
-from liftbridge.log.start_note import note_start, recover_start
 from liftbridge.util.durable_files import TEMPORARY_SUFFIX, make_missing_directories, sync_directory
 
-MISSING = "the next file is missing, and only its index remains"
-ALL_MISSING = "the log had files, and all are missing"
+MISSING = "the data at these offsets is missing"
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log")
 
 
@@ -80,8 +81,7 @@ _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log")
 class DamagedLogRange:
     """A damaged part of a file, which begins at the byte `position`.
 
-    The offsets in [`first_offset`, `next_offset`) are lost. That range may be empty. `last_epoch` is the
-    leader epoch of the last lost message if an index file has shown it, and otherwise 0.
+    The offsets in [`first_offset`, `next_offset`) are lost. That range may be empty.
     """
 
     path: Path
@@ -89,7 +89,6 @@ class DamagedLogRange:
     first_offset: int
     next_offset: int
     reason: str
-    last_epoch: int = field(default=0, compare=False)
 
     def __str__(self) -> str:
         lost = (
@@ -108,8 +107,9 @@ class RecoveredLog:
         active: the active segment, open for writing.
         truncated_bytes: how many bytes of an unfinished last write were removed.
         damage: all damage that was found, in the order of the offsets.
-        noted_start: the stored start offset (`start_note.py`), or None if there is none.
-        noted_commit: the last committed offset according to `loss_note.py`, or -1.
+        promised: the log's entry in the manifest, with what an earlier release has noted.
+        indexed: what the index files of damaged and lost segments said about them, by base offset.
+        names: the files that the directory had.
     """
 
     active: LogSegment
@@ -117,8 +117,9 @@ class RecoveredLog:
     scanned_bytes: int
     truncated_bytes: int
     damage: list[DamagedLogRange]
-    noted_start: int | None = None
-    noted_commit: int = -1
+    promised: ManifestEntry
+    indexed: dict[int, SegmentSummary]
+    names: list[str]
 
 
 def recover(
@@ -127,6 +128,8 @@ def recover(
     partition: int,
     codecs: CodecFactory,
     *,
+    promised: ManifestEntry | None = None,
+    replicated: bool = False,
     create: bool = True,
     power_lost: bool = False,
     deep: bool = False,
@@ -134,6 +137,8 @@ def recover(
     """Recover the log in a directory. Blocks.
 
     Arguments:
+        promised: what the log must contain.
+        replicated: other replicas exist, so that an unknown start is not taken from the files.
         create: create the log if it has no segments, instead of raising LogMissingError.
         power_lost: a power failure may have destroyed unsynced data since the log was open.
         deep: also scan segments that have a valid index file, in order to find all damage.
@@ -141,17 +146,25 @@ def recover(
     Raises LogIdentityMismatchError if the files belong to another stream; LogDamagedError if two files have
     the same offsets, or if a newer version has written them; LogError if a key is missing; OSError.
     """
-    cut = 0
+    cut, indexed = 0, dict[int, SegmentSummary]()
     while True:
         recovery = _LogRecovery(directory, stream_id, partition, codecs, deep)
-        recovery.truncated_bytes = cut
-        found = recovery.run(create=create, power_lost=power_lost)
+        recovery.truncated_bytes, recovery.indexed = cut, indexed
+        found = recovery.run(promised or ManifestEntry(), replicated, create=create, power_lost=power_lost)
         if found is not None:
             return found
         cut, create = recovery.truncated_bytes, True  # the truncation may have removed all files
 
 
-def is_evidence_of_log(name: str) -> bool:
+def has_log_files(directory: Path) -> bool:
+    """Whether a directory has any trace of a log. Blocks. Raises OSError."""
+    try:
+        return any(_is_evidence_of_log(entry.name) for entry in directory.iterdir())
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
+def _is_evidence_of_log(name: str) -> bool:
     """Whether a file is a segment, becomes one, or shows where one was. Without any, the log is missing."""
     return name.removesuffix(TEMPORARY_SUFFIX).endswith((SEGMENT_SUFFIX, SWAP_SUFFIX, INDEX_SUFFIX))
 
@@ -193,23 +206,23 @@ class _LogRecovery:
         self.truncated_bytes = 0
         self.damage: list[DamagedLogRange] = []
         self.lost_segment_indexes: list[Path] = []  # index files at the end of the log without a segment
-        # All lower offsets once existed, according to the start offset file or an index without its segment.
+        # All lower offsets once existed, according to the manifest or an index without its segment.
         self.synced_offset = 0
-        self.noted_start: int | None = None
         self.proven_offset = 0  # all offsets below it were on disk once
-        self.indexed_epochs: dict[int, Epochs] = {}  # the epochs in each index file, by its next offset
+        self.indexed: dict[int, SegmentSummary] = {}  # by base offset
         # Intact segments that follow a damaged one. Their index files are written at the end of recovery: an
         # index tells a later recovery that all earlier data was synced, which may not be true yet.
         self.unindexed: list[LogSegment] = []
 
-    def run(self, *, create: bool, power_lost: bool) -> RecoveredLog | None:
-        """Return the result, or None if the log was truncated and has to be recovered again."""
+    def run(
+        self, promised: ManifestEntry, replicated: bool, *, create: bool, power_lost: bool
+    ) -> RecoveredLog | None:
+        """Return the result, or None if the files were changed and have to be recovered again."""
         names = self._prepare_directory(create=create)
-        paths = self._from_start(self._clean_up(names))
-        if not paths and self.lost_segment_indexes:
-            # All segment files are lost. Create an empty one at the first known offset, so that the lost
-            # offsets become a hole in the log.
-            paths = [self._write_empty(int(self.lost_segment_indexes.pop(0).stem))]
+        promised = with_old_notes(promised, self.directory, names)
+        self.synced_offset = max(promised.start, promised.committed)
+        start = max(promised.start, 0) if replicated else promised.start
+        paths = self._from_start(self._clean_up(names), start)
         # Remember the first offset before an empty file is removed below. If retention has deleted all other
         # files, that file's name may be the only record of the log's offset.
         first = int(paths[0].stem) if paths else self.synced_offset
@@ -221,6 +234,9 @@ class _LogRecovery:
             return None
         if active is None:
             active = self._begin(self.sealed[-1].next_offset if self.sealed else first)
+        if active.next_offset < self.synced_offset:
+            self._write_empty(self.synced_offset)
+            return None
         sync_directory(self.directory)
         for segment in self.unindexed:
             try_write_index(segment, self.stream_id, self.partition)
@@ -230,12 +246,15 @@ class _LogRecovery:
         # Delete the indexes of lost segments: the active segment's base offset now records the log's end.
         for path in self.lost_segment_indexes:
             path.unlink()
-        if self.noted_start is None and self.sealed:  # the start offset file was lost
-            self.noted_start = self.sealed[0].base_offset
-            note_start(self.directory, self.noted_start)
-        loss = read_loss(self.directory, names)
         return RecoveredLog(
-            active, self.sealed, self.scanned_bytes, self.truncated_bytes, self.damage, self.noted_start, loss
+            active,
+            self.sealed,
+            self.scanned_bytes,
+            self.truncated_bytes,
+            self.damage,
+            promised,
+            self.indexed if self.damage else {},
+            names,
         )
 
     def _prepare_directory(self, *, create: bool) -> list[str]:
@@ -247,7 +266,7 @@ class _LogRecovery:
             names = self._names()
         except (FileNotFoundError, NotADirectoryError):
             names = []
-        if not create and not any(map(is_evidence_of_log, names)):
+        if not create and not any(map(_is_evidence_of_log, names)):
             raise LogMissingError(f"the files in {self.directory} are gone")
         if not any(map(_SEGMENT_NAME.fullmatch, names)):
             make_missing_directories(self.directory)  # a directory is durable before its first segment
@@ -305,28 +324,19 @@ class _LogRecovery:
                 (self.directory / name).unlink()
         return paths
 
-    def _from_start(self, paths: list[Path]) -> list[Path]:
-        """Return the files from the stored start offset on, replacing a lost first file by an empty one."""
-        start = self.noted_start = recover_start(self.directory)
-        if start is None:
-            return paths
-        if len(paths) > 1 and int(paths[1].stem) <= start:  # retention was interrupted
-            # Make the stored start offset durable first. If a crash lost it, the files that are deleted below
-            # would be reported as lost.
-            sync_directory(self.directory)
-        while len(paths) > 1 and int(paths[1].stem) <= start:
+    def _from_start(self, paths: list[Path], start: int) -> list[Path]:
+        """Return the files from the start of the log on, replacing a lost first file by an empty one."""
+        if start == UNKNOWN_START:
+            known = (int(path.stem) for path in (*paths[:1], *self.lost_segment_indexes))
+            start = next(known, self.synced_offset)
+        while len(paths) > 1 and int(paths[1].stem) <= start:  # retention was interrupted
             self._remove(paths.pop(0))
             sync_directory(self.directory)
-        if not paths and not self.lost_segment_indexes:
-            self.damage.append(
-                DamagedLogRange(segment_path(self.directory, start), 0, start, start, ALL_MISSING)
-            )
-        if paths and int(paths[0].stem) > start:
-            following = int(paths[0].stem)
-            self.proven_offset = max(self.proven_offset, following)  # all offsets up to here were once synced
-            paths = [self._write_empty(start), *paths]
-        self.synced_offset = max(self.synced_offset, start)
-        return paths
+        if paths and int(paths[0].stem) <= start:
+            return paths
+        if paths:
+            self.proven_offset = max(self.proven_offset, int(paths[0].stem))  # this much was once synced
+        return [self._write_empty(start), *paths]
 
     def _proves_loss(self, index: Path, paths: list[Path]) -> bool:
         """Return whether an index file proves that records at the end of the log are lost.
@@ -418,13 +428,12 @@ class _LogRecovery:
         summary = read_summary(index_path(path), self.stream_id, self.partition, int(path.stem))
         if summary is not None:
             self.proven_offset = max(self.proven_offset, summary.next_offset)
-            self.indexed_epochs.setdefault(summary.next_offset, summary.epochs)
+            self.indexed.setdefault(int(path.stem), summary)
         return summary
 
     def _note_holes(self, segment: LogSegment) -> None:
         for first, following, position, _, reason in segment.holes:
-            epoch = epoch_before(self.indexed_epochs.get(following, ()), following)
-            self.damage.append(DamagedLogRange(segment.path, position, first, following, reason, epoch))
+            self.damage.append(DamagedLogRange(segment.path, position, first, following, reason))
 
     def _scan_through(self, segment: LogSegment, size: int) -> str:
         reason = scan_through(segment, size)
@@ -548,8 +557,8 @@ class _LogRecovery:
         reason = segment.scan(size)
         self.scanned_bytes += segment.end - begin
         good = good and self._check_data_key(segment)
-        is_short = summary is not None and segment.end < summary.end
-        must_seal = not good or is_short or segment.end_offset >= 0 or self.lost_segment_indexes
+        is_short = segment.next_offset < self.synced_offset or (summary and segment.end < summary.end)
+        must_seal = not good or is_short or segment.end_offset >= 0
         if must_seal or (segment.end < size and segment.find_batch(segment.end, size) >= 0):
             self._seal_last(segment, size, reason, summary, good)
             return None
@@ -581,13 +590,14 @@ class _LogRecovery:
     def _seal_last(
         self, segment: LogSegment, size: int, reason: str, summary: SegmentSummary | None, good: bool
     ) -> None:
-        """Seal a damaged last segment, and report what it lacks according to its index file."""
+        """Seal a damaged last segment, and report what it lacks according to its index and the manifest."""
         synced_end, synced_offset = (summary.end, summary.next_offset) if summary is not None else (0, 0)
-        reason = self._scan_through(segment, size) or reason or "the file is shorter than it was"
+        found = self._scan_through(segment, size) or reason
+        reason = found or "the file is shorter than it was"
         if segment.next_offset < synced_offset:
             segment.add_final_hole(synced_offset, max(size, segment.end), reason)
         if segment.next_offset < self.synced_offset:
-            segment.add_final_hole(self.synced_offset, max(size, segment.end), MISSING)
+            segment.add_final_hole(self.synced_offset, max(size, segment.end), found or MISSING)
         if segment.next_offset < segment.end_offset:
             segment.add_final_hole(segment.end_offset, max(size, segment.end), reason)
         if segment.next_offset == segment.base_offset and segment.end == SEGMENT_HEADER_BYTES:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from liftbridge.log.clock import TimestampCorrector
+from liftbridge.log.manifest import Manifest
 from liftbridge.log.open_files import OpenLogFileLimiter
 from liftbridge.log.segments import OpenSegmentCache
 
 
 class SharedLogResources:
-    """The known errors of the machine's clock, and the limits on open active and sealed segments."""
+    """The manifest, the known errors of the machine's clock, and the limits on open segments."""
 
-    def __init__(self) -> None:
+    def __init__(self, manifest: Manifest | None = None) -> None:
+        self.manifest = manifest or Manifest()
         self.clock = TimestampCorrector()
         self.open_files = OpenLogFileLimiter()
         self.open_segments = OpenSegmentCache()

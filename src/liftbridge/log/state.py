@@ -24,6 +24,7 @@ from liftbridge.log.errors import LogClosedError, LogFailedError
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import try_write_index
 from liftbridge.log.options import LogOptions
+from liftbridge.log.promise import LogPromise
 from liftbridge.log.resources import SharedLogResources
 from liftbridge.log.segment_codecs import SegmentCodecFactory
 from liftbridge.log.segments import PreviousBatchInfo, SealedSegment
@@ -91,6 +92,7 @@ class LogState(LogAppendState):
         "erased",
         "known",
         "partition",
+        "promise",
         "replacements",
         "shared",
         "stream_id",
@@ -108,6 +110,7 @@ class LogState(LogAppendState):
         codecs: SegmentCodecFactory,
         segments: SegmentSnapshot,
         shared: SharedLogResources,
+        promise: LogPromise,
     ) -> None:
         self.directory = directory
         self.stream_id = stream_id
@@ -116,6 +119,7 @@ class LogState(LogAppendState):
         self.codecs = codecs
         self.segments = segments
         self.shared = shared
+        self.promise = promise
         self.attributes = 0
         for each in segments.sealed:
             self.attributes |= each.summary.attributes

@@ -1,6 +1,7 @@
 """Truncates a log at an offset. After any crash, the log has its old end or the new one.
 
-First, the data that stays is synced. Then the files after the cut are deleted, the newest first. A new active
+First, the data that stays is synced, and the manifest stops promising the rest. Then the files after the cut
+are deleted, the newest first. A new active
 segment is created at the cut. Its file name, the base offset, tells recovery that all lower offsets existed.
 Finally, the file with the cut is truncated. If recovery finds the new segment empty and the previous file too
 long, it completes the truncation.
@@ -24,21 +25,26 @@ import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
 
 from liftbridge._log import CorruptBatchError, LogSegment
 from liftbridge.log.compaction_state import truncate_state
-from liftbridge.log.files import index_path, remove_derived, sync_data
+from liftbridge.log.files import index_path, remove_derived, replace_log_file, segment_path, sync_data
+from liftbridge.log.recovery import MISSING
 from liftbridge.log.segments import (
     PreviousBatchInfo,
     SealedSegment,
+    key_slots,
     open_segment,
+    pieces,
     rescan_active,
     scan_to,
     truncate_segment,
     truncation_point,
     write_segment,
 )
-from liftbridge.log.start_note import remove_notes
+from liftbridge.log.set_aside import set_aside
 from liftbridge.log.state import LogState
 from liftbridge.util.durable_files import sync_directory
 
@@ -63,6 +69,8 @@ class LogTruncationOperation:
         index_path(active.path).unlink(missing_ok=True)
         count, position, start, lost = self._find_cut(files, offset)
         self._sync(files[:count])
+        if log.promise.note_truncation(start):
+            log.promise.store()
         for each in reversed(files[count:]):
             self._drop(each, keep_file=each.base_offset == start)
         files = files[:count]
@@ -74,6 +82,27 @@ class LogTruncationOperation:
             path, os.O_RDWR, log.codecs, files[-1].behind if files else PreviousBatchInfo()
         )
         return files, fresh
+
+    def set_aside(self, offset: int) -> Path | None:
+        """Keep what `run` would remove in a directory of its own, and return that. Blocks.
+
+        Returns None if that is no message. Raises CorruptBatchError or OSError, and leaves the log unchanged.
+        """
+        log, active = self.log, self.log.segments.active
+        files = [*log.segments.sealed, SealedSegment.of(active, log.codecs)]
+        count, position, start, _ = self._find_cut(files, offset)
+        removed = [each.path for each in files[count:] if each.summary.count]
+        cut = files[count - 1] if count and start < files[count - 1].next_offset else None
+        if not removed and not (cut and cut.summary.count):
+            return None
+        sync_data(active.fileno())
+        kept = set_aside(log.directory, start, removed)
+        if cut is not None:
+            old = active if cut.path == active.path else cut.open()
+            header = log.header(start, cut.created, old.end_offset).encode(key_slots(old))
+            end = pieces(old, position, min(old.end, old.size))
+            replace_log_file(segment_path(kept, start), chain([header], end))
+        return kept
 
     def _find_cut(self, files: list[SealedSegment], offset: int) -> tuple[int, int, int, bool]:
         """Locate the truncation point for `offset`.
@@ -110,7 +139,7 @@ class LogTruncationOperation:
         index_path(sealed.path).unlink(missing_ok=True)
         sync_directory(self.log.directory)
         if not keep_file:
-            sealed.path.unlink()
+            sealed.path.unlink(missing_ok=True)
             sync_directory(self.log.directory)
         remove_derived(sealed.path)
 
@@ -127,7 +156,7 @@ class LogTruncationOperation:
         truncate_segment(sealed.path, position, following, lost=lost)
         remove_derived(sealed.path)
         segment, _ = open_segment(sealed.path, os.O_RDWR, self.log.codecs, before)
-        scan_to(segment, segment.size, following, "the data at these offsets is missing")
+        scan_to(segment, segment.size, following, MISSING)
         if not segment.holes:
             self.log.try_write_index(segment)
         return SealedSegment.of(segment, self.log.codecs)
@@ -144,7 +173,8 @@ def begin_anew(log: LogState, offset: int) -> LogSegment:
     directory = log.directory
     old = [*(each.path for each in log.segments.sealed), log.segments.active.path]
     truncate_state(directory, 0)
-    remove_notes(directory)
+    log.promise.note_reset()
+    log.promise.store()
     for path in old:
         index_path(path).unlink(missing_ok=True)
     sync_directory(directory)
@@ -153,5 +183,6 @@ def begin_anew(log: LogState, offset: int) -> LogSegment:
         remove_derived(path)
     sync_directory(directory)
     path = write_segment(directory, log.header(offset, time.time_ns()), log.codecs)
+    log.promise.note_start(offset)
     fresh, _ = open_segment(path, os.O_RDWR, log.codecs, PreviousBatchInfo())
     return fresh

@@ -19,6 +19,7 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     EDIT_STREAM: _ClassVar[OperationKind]
     PURGE_STREAM: _ClassVar[OperationKind]
     ERASE_MESSAGES: _ClassVar[OperationKind]
+    GIVE_UP_OFFSETS: _ClassVar[OperationKind]
     CHECK_MIRROR: _ClassVar[OperationKind]
     STOP_MIRROR: _ClassVar[OperationKind]
     PROMOTE_MIRROR: _ClassVar[OperationKind]
@@ -49,6 +50,7 @@ ADD_PARTITIONS: OperationKind
 EDIT_STREAM: OperationKind
 PURGE_STREAM: OperationKind
 ERASE_MESSAGES: OperationKind
+GIVE_UP_OFFSETS: OperationKind
 CHECK_MIRROR: OperationKind
 STOP_MIRROR: OperationKind
 PROMOTE_MIRROR: OperationKind
@@ -261,6 +263,28 @@ class EraseMessages(_message.Message):
     confirmed_by: _containers.RepeatedScalarFieldContainer[str]
     ids: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., confirmed: _Optional[int] = ..., confirmed_by: _Optional[_Iterable[str]] = ..., ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class OffsetRange(_message.Message):
+    __slots__ = ("first", "next")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    next: int
+    def __init__(self, first: _Optional[int] = ..., next: _Optional[int] = ...) -> None: ...
+
+class GiveUpOffsets(_message.Message):
+    __slots__ = ("name", "stream_id", "partition", "offsets", "leader_epoch")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    partition: int
+    offsets: OffsetRange
+    leader_epoch: int
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Union[OffsetRange, _Mapping]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class JoinGroup(_message.Message):
     __slots__ = ("group_id", "consumer_id", "streams", "coordinator", "instance", "replaced")
@@ -589,7 +613,7 @@ class BrokerRecord(_message.Message):
     def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ..., machine: _Optional[str] = ..., unfit: bool = ...) -> None: ...
 
 class PartitionState(_message.Message):
-    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids")
+    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids", "given_up")
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     ISR_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -613,6 +637,7 @@ class PartitionState(_message.Message):
     ERASED_FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
     ERASED_END_FIELD_NUMBER: _ClassVar[int]
     ERASED_IDS_FIELD_NUMBER: _ClassVar[int]
+    GIVEN_UP_FIELD_NUMBER: _ClassVar[int]
     replicas: _containers.RepeatedScalarFieldContainer[str]
     isr: _containers.RepeatedScalarFieldContainer[str]
     leader: str
@@ -636,7 +661,8 @@ class PartitionState(_message.Message):
     erased_forgotten: int
     erased_end: int
     erased_ids: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    given_up: _containers.RepeatedCompositeFieldContainer[OffsetRange]
+    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class StreamState(_message.Message):
     __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas")
@@ -1162,20 +1188,22 @@ class StalledLeader(_message.Message):
     def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., leader_epoch: _Optional[int] = ..., was_in_sync: bool = ...) -> None: ...
 
 class ReplicaPosition(_message.Message):
-    __slots__ = ("replica", "last_epoch", "next_offset", "synced_offset", "lost", "damaged")
+    __slots__ = ("replica", "last_epoch", "next_offset", "synced_offset", "lost", "damaged", "awaits")
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     LAST_EPOCH_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     SYNCED_OFFSET_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_FIELD_NUMBER: _ClassVar[int]
     replica: ReplicaId
     last_epoch: int
     next_offset: int
     synced_offset: int
     lost: bool
     damaged: int
-    def __init__(self, replica: _Optional[_Union[ReplicaId, _Mapping]] = ..., last_epoch: _Optional[int] = ..., next_offset: _Optional[int] = ..., synced_offset: _Optional[int] = ..., lost: bool = ..., damaged: _Optional[int] = ...) -> None: ...
+    awaits: int
+    def __init__(self, replica: _Optional[_Union[ReplicaId, _Mapping]] = ..., last_epoch: _Optional[int] = ..., next_offset: _Optional[int] = ..., synced_offset: _Optional[int] = ..., lost: bool = ..., damaged: _Optional[int] = ..., awaits: _Optional[int] = ...) -> None: ...
 
 class HeartbeatAnswer(_message.Message):
     __slots__ = ("not_controller", "confirmed", "reason", "wanted", "applied")
@@ -1360,28 +1388,44 @@ class PartitionLeft(_message.Message):
     def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., group: _Optional[str] = ..., messages: _Optional[bytes] = ..., later: bool = ...) -> None: ...
 
 class ReadRange(_message.Message):
-    __slots__ = ("partition", "leader_epoch", "first", "next", "skip")
+    __slots__ = ("partition", "leader_epoch", "first", "next", "skip", "epochs", "same_epochs_only", "unclean_epoch")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
     SKIP_FIELD_NUMBER: _ClassVar[int]
+    EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    SAME_EPOCHS_ONLY_FIELD_NUMBER: _ClassVar[int]
+    UNCLEAN_EPOCH_FIELD_NUMBER: _ClassVar[int]
     partition: ReplicaId
     leader_epoch: int
     first: int
     next: int
     skip: int
-    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., leader_epoch: _Optional[int] = ..., first: _Optional[int] = ..., next: _Optional[int] = ..., skip: _Optional[int] = ...) -> None: ...
+    epochs: _containers.RepeatedCompositeFieldContainer[EpochEnd]
+    same_epochs_only: bool
+    unclean_epoch: int
+    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., leader_epoch: _Optional[int] = ..., first: _Optional[int] = ..., next: _Optional[int] = ..., skip: _Optional[int] = ..., epochs: _Optional[_Iterable[_Union[EpochEnd, _Mapping]]] = ..., same_epochs_only: bool = ..., unclean_epoch: _Optional[int] = ...) -> None: ...
+
+class EpochEnd(_message.Message):
+    __slots__ = ("epoch", "end")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    end: int
+    def __init__(self, epoch: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
 
 class RangeAnswer(_message.Message):
-    __slots__ = ("refusal", "pieces", "size")
+    __slots__ = ("refusal", "pieces", "size", "log_start")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     PIECES_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
+    LOG_START_FIELD_NUMBER: _ClassVar[int]
     refusal: str
     pieces: _containers.RepeatedCompositeFieldContainer[RangePiece]
     size: int
-    def __init__(self, refusal: _Optional[str] = ..., pieces: _Optional[_Iterable[_Union[RangePiece, _Mapping]]] = ..., size: _Optional[int] = ...) -> None: ...
+    log_start: int
+    def __init__(self, refusal: _Optional[str] = ..., pieces: _Optional[_Iterable[_Union[RangePiece, _Mapping]]] = ..., size: _Optional[int] = ..., log_start: _Optional[int] = ...) -> None: ...
 
 class RangePiece(_message.Message):
     __slots__ = ("first", "next", "batches", "damaged")

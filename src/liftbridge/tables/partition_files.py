@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment
+from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.client._subscribe.subscription import logger
 from liftbridge.client._tables.query import EARLIEST
 from liftbridge.client._tables.table import TableError
@@ -27,8 +28,9 @@ from liftbridge.log.errors import LogError
 from liftbridge.log.files import INDEX_SUFFIX, READ_CHUNK_BYTES
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import load_index, read_summary
+from liftbridge.log.manifest import UNKNOWN_START, ManifestEntry
+from liftbridge.log.migration import OLD_NOTES, with_old_notes
 from liftbridge.log.segments import scan_through, scan_to
-from liftbridge.log.start_note import read_start
 from liftbridge.native._table import PartitionScanCursor
 
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log(\.swap)?")
@@ -94,8 +96,8 @@ class PartitionSegmentReader:
         return files
 
     def _start(self, files: dict[int, Path]) -> int:
-        noted = read_start(self.directory)
-        return min(files) if noted is None else noted
+        start = with_old_notes(promise_of(self.directory) or ManifestEntry(), self.directory, OLD_NOTES).start
+        return min(files) if start == UNKNOWN_START else start
 
     def _open(self, path: Path, base: int, following: int | None) -> LogSegment | None:
         """Open a segment. `following` is the base offset of the next segment, or None for the last.

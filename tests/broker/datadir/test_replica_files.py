@@ -5,9 +5,9 @@ from __future__ import annotations
 import uuid
 
 import pytest
+from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
 
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager, held_elsewhere
-from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
 from liftbridge.core.metadata.broker_operations import (
     FenceBrokerOperation,
     RegisterBrokerOperation,

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
+from liftbridge.core.replication.position import election_position
 from replication_cases import log_of, partition
 
 from liftbridge.core.metadata.comparison import LogEndPosition
-from liftbridge.core.replication.position import election_position
 from liftbridge.log import DamagedLogRange
 
 

@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import Any
 
 import compaction_helpers  # noqa: F401 - for `run_code`, which would import it in every fork
+import liftbridge.log.start_note
 import repair_helpers  # noqa: F401
 import trio
 from log_helpers import MEMORY, numbered, open_log
 
 import liftbridge.log.maintenance
 import liftbridge.log.recovery
-import liftbridge.log.start_note
 import liftbridge.log.writer
 from disk.workload import EVERYTHING, OPTIONS, Workload, note_nothing
 from disk.writer import write

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 from calls import create, publish
+from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from rounds import soak
 from servers import NO_FAILOVER, Servers, described, until, values
 
-from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from liftbridge.proto import api_pb2
 
 # More than any disk has, so no message may be stored.

@@ -26,9 +26,9 @@ from calls import (
 )
 from gufo.liftbridge.client import LiftbridgeClient
 from harness import Nats, Server
+from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from rounds import soak
 
-from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from liftbridge.broker.internal_streams.cursor_positions import CursorPosition
 from liftbridge.broker.internal_streams.cursor_table import CursorTable, CursorTableError
 from liftbridge.proto import api_pb2, internal_pb2

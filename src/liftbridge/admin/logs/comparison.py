@@ -12,6 +12,7 @@ from pathlib import Path
 
 from liftbridge import client as lc
 from liftbridge.admin.logs.files import read_records
+from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.client import Message, PartitionContents
 from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectionFinding
@@ -73,7 +74,7 @@ async def compare_partition(
         if finding.first_offset is not None and finding.next_offset is not None:
             damaged.add(finding.first_offset, finding.next_offset - 1)
 
-    records = read_records(LogInspector(directory, live=True), note_damage)
+    records = read_records(LogInspector(directory, promised=promise_of(directory), live=True), note_damage)
     record = next(records, None)
     start = contents.first_offset if record is None else record.offset
     async for message in _messages(client, name, int(directory.absolute().name), contents, found.lost):

@@ -5,13 +5,25 @@ from __future__ import annotations
 import fcntl
 import os
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.logs import LOG_DIRECTORIES
 from liftbridge.broker.datadir.identity import LOCK_FILE
+from liftbridge.broker.datadir.manifest import (
+    complete_migration,
+    load_manifest,
+    log_key,
+    mark_unrecorded,
+    promised_logs,
+)
+from liftbridge.broker.datadir.revision import server_id_in
+from liftbridge.broker.metadata.journal import JournalError
+from liftbridge.broker.metadata.stored_state import read_stored_state
+from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.core.offset_ranges import joined
 from liftbridge.log.accept_loss import RepairedSegment, repair
 from liftbridge.log.batch_codec import BatchCodec
 from liftbridge.log.encryption_keys import MasterKeyring, key_of, unwrap
@@ -20,15 +32,20 @@ from liftbridge.log.header import KEY_SLOTS
 from liftbridge.log.inspect import InspectionFinding, LogInspector, is_segment_name
 from liftbridge.log.inspection_results import InspectedBatch, InspectedSegment
 from liftbridge.log.layout import HEADER_BLOCK, ParsedLogRecord, parse_records
+from liftbridge.log.manifest import ManifestEntry
 from liftbridge.log.segments import PassThroughCodecFactory
 
 
-def find_partitions(directory: Path) -> list[Path]:
-    """Return the sorted partition directories at or below `directory`. Raises CommandError or OSError."""
+def find_partitions(directory: Path, *, with_missing: bool = False) -> list[Path]:
+    """Return the sorted partition directories at or below `directory`. Raises CommandError or OSError.
+
+    `with_missing` adds those that the manifest lists, but that do not exist or have no segment.
+    """
     if not directory.is_dir():
         raise CommandError(f"{directory}: there is no such directory; name {LOG_DIRECTORIES}")
     if any(is_segment_name(entry.name) for entry in directory.iterdir()):
         return [directory]
+    promised = _promised_below(directory) if with_missing else []
     streams = directory / "streams"
     if streams.is_dir():
         directory = streams
@@ -36,9 +53,19 @@ def find_partitions(directory: Path) -> list[Path]:
     for stream in sorted(directory.iterdir()):
         if _is_uuid(stream.name) and stream.is_dir():
             found += _partitions_of(stream)
+    found += sorted(set(promised).difference(found))
     if not found:
         raise CommandError(f"{directory}: there is no log in it; name {LOG_DIRECTORIES}")
     return found
+
+
+def _promised_below(directory: Path) -> list[Path]:
+    """Return the logs that the manifest lists in a data directory, or in a directory up to that of a log."""
+    own = directory.absolute()
+    for data_dir in (own, *list(own.parents)[:3]):
+        if logs := promised_logs(data_dir):
+            return [directory / each.relative_to(own) for each in logs if each.is_relative_to(own)]
+    return []
 
 
 def _partitions_of(stream: Path) -> Iterator[Path]:
@@ -151,11 +178,39 @@ def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repai
         raise CommandError(
             f"{partition}: no segment header identifies the stream; restore one segment file from a copy"
         )
+    key, data_dir = (inspector.stream_id, inspector.partition), partition.absolute().parent.parent.parent
     with _lock_data_directory(partition):
+        manifest, streams = load_manifest(data_dir), _stored_streams(data_dir)
+        entry = manifest.get(key) if log_key(partition.absolute()) == key else None
+        # Without the metadata, leave the decision to the server that the manifest belongs to.
+        replicated = entry is not None
+        if streams is not None:
+            counts = (
+                len(each.replicas)
+                for stream in streams
+                if stream.stream_id == key[0]
+                for each in stream.partitions
+                if each.id == key[1]
+            )
+            replicated = next(counts, 1) > 1
         try:
-            return repair(partition, inspector.stream_id, inspector.partition, PassThroughCodecFactory())
+            repaired = repair(partition, *key, PassThroughCodecFactory(), entry, replicated=replicated)
         except LogError as error:
             raise CommandError(str(error)) from error
+        if left := [damage for each in repaired if not each.is_rewritten for damage in each.damage]:
+            mark_unrecorded(manifest, server_id_in(data_dir), streams or ())
+            accepted = joined((each.first_offset, each.next_offset) for each in left)
+            manifest.put(key, (manifest.get(key) or ManifestEntry())._replace(accepted=accepted))
+            complete_migration(manifest)
+    return repaired
+
+
+def _stored_streams(data_dir: Path) -> Collection[StreamRecord] | None:
+    """Return the streams in the metadata of a data directory, or None if that cannot be read."""
+    try:
+        return read_stored_state(data_dir)[1].streams.values()
+    except (JournalError, OSError):
+        return None
 
 
 @contextmanager

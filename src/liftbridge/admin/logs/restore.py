@@ -28,6 +28,7 @@ from liftbridge.backup.export import BLOCK_BYTES, is_unfinished
 from liftbridge.backup.plan import RestoreOptions
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.restore import StreamRestorer
+from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.broker.datadir.revision import server_id_in
 from liftbridge.broker.metadata.journal import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
@@ -187,7 +188,9 @@ class LogRestorer:
         def on_damage(finding: InspectionFinding) -> None:
             self._reporter.note(f"{finding.path}: {finding.text}; the damaged messages are skipped")
 
-        inspector = LogInspector(log, live=True, first_offset=max(offset, partition.purged))
+        inspector = LogInspector(
+            log, promised=promise_of(log), live=True, first_offset=max(offset, partition.purged)
+        )
         where, erased = {"stream": stream.name, "partition": partition.id}, set(partition.erasures.offsets)
         pending, size = list[bytes](), 0
         for record in read_records(inspector, on_damage):

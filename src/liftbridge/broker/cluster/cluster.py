@@ -55,7 +55,7 @@ from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.boot_marker import boot_id
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
-from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
+from liftbridge.broker.datadir.manifest import store_manifest
 from liftbridge.broker.metadata.controller import ControllerStartError, MetadataController
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER
 from liftbridge.broker.metadata.initial_journal import (
@@ -88,8 +88,6 @@ MAX_LOGGED_PARTITIONS = 10
 PROMOTION_TIMEOUT = 5.0
 # How long a stopping server waits until others lead its partitions.
 TRANSFER_TIMEOUT = 5.0
-# How often the server checks whether new replicas have their files.
-INVENTORY_INTERVAL = 1.0
 # After its registration is refused, a server waits this long to learn whether it was removed.
 REMOVAL_NOTICE_SECONDS = 5.0
 # How long servers of earlier versions need to answer a discovery request.
@@ -127,7 +125,6 @@ class ClusterMembershipManager:
         self.refill = ""
         self.internal_factors = replication_factors(config)
         self._fresh = False  # whether this server created or joined its cluster during this startup
-        self._inventory: ReplicaFileInventory | None = None
         self._controller: MetadataController | None = None
         self._sessions: BrokerSessionManager | None = None
         self._registration: BrokerRegistrationTask | None = None
@@ -177,12 +174,6 @@ class ClusterMembershipManager:
         """The metadata controller, available after `open`."""
         assert self._controller is not None, "open() must be called first"
         return self._controller
-
-    @property
-    def inventory(self) -> ReplicaFileInventory:
-        """The list of the replicas that have files here, available after `open`."""
-        assert self._inventory is not None, "open() must be called first"
-        return self._inventory
 
     @property
     def sessions(self) -> BrokerSessionManager:
@@ -278,11 +269,9 @@ class ClusterMembershipManager:
             self._controller = await self._start_controller()
         self._known.state = self._former.state = self._controller.state
         self.refill = await trio.to_thread.run_sync(expected_refill, self._data)
-        await self._exchange.renew()
         streams = tuple(self._controller.state.streams.values())
-        self._inventory = await trio.to_thread.run_sync(
-            ReplicaFileInventory, self._data.path, self._data.server_id, streams
-        )
+        await trio.to_thread.run_sync(store_manifest, self._data.manifest, self._data.server_id, streams)
+        await self._exchange.renew()
         return self._controller
 
     async def _start_discovery(self) -> None:
@@ -404,7 +393,6 @@ class ClusterMembershipManager:
             await self._discovery.ask()
             task_status.started()
             moving = ReplicaReassigner(controller, self.internal_factors)
-            nursery.start_soon(self._keep_inventory)
             raft = controller.consensus
             nursery.start_soon(
                 self._exchange.run, lambda: (roles.stored(), raft.core.term, raft.core.log.persisted)
@@ -465,28 +453,6 @@ class ClusterMembershipManager:
             "its own"
         )
 
-    async def _keep_inventory(self) -> None:
-        """Keep `ReplicaFileInventory`, the on-disk list of local replicas, up to date."""
-        inventory, state, seen = self.inventory, self.controller.state, 0
-        await self.sessions.wait_active()  # before that, the replicas of this server are not known
-        if lost := inventory.lost_of(state.streams.values()):
-            logger.error(
-                "%s has lost the logs of %d partitions: %s. They are copied from other servers. To recover "
-                "messages that no other server has, stop this server and restore the directory",
-                self._data.path / "streams",
-                len(lost),
-                _first_of([f"{stream_id}/{number}" for stream_id, number in lost]),
-            )
-        while True:
-            if state.changed_since(seen):
-                index = state.applied_index
-                try:
-                    if await trio.to_thread.run_sync(inventory.look, tuple(state.streams.values())):
-                        seen = index
-                except OSError as error:
-                    logger.warning("the list of partitions with files cannot be stored: %s", error)
-            await trio.sleep_until(next_check(INVENTORY_INTERVAL))
-
     async def _note_refill(self) -> None:
         """Finish the startup bookkeeping once this server is active.
 
@@ -531,9 +497,7 @@ class ClusterMembershipManager:
             for partition in stream.partitions
             if self.controller.broker in partition.replicas and len(partition.replicas) > 1
         ]
-        unreadable = {replica for replica, position in positions(held).items() if position.lost}
-        missing = {replica for replica, count in self.inventory.lost.items() if count > 1}
-        return tuple(unreadable | missing)
+        return tuple(replica for replica, position in positions(held).items() if position.lost)
 
     async def wait_active(self) -> None:
         """Wait until this server is an active member and, if it should be, a Raft voter.

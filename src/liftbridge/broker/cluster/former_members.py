@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 import trio
 
@@ -44,8 +43,8 @@ Identify = Callable[[str, Sequence[Address]], Awaitable[ServerIdentity | None]]
 class _OutdatingRevisionStore(DataDirRevisionStore):
     """The revisions of data directories, according to which those of former members are outdated."""
 
-    def __init__(self, data_dir: Path, server_id: str, former: Callable[[], list[str]]) -> None:
-        super().__init__(data_dir, server_id)
+    def __init__(self, data: DataDirectory, former: Callable[[], list[str]]) -> None:
+        super().__init__(data.path, data.server_id, data.manifest)
         self._former = former
 
     @property
@@ -63,7 +62,7 @@ class FormerMemberGuard:
 
     def __init__(self, data: DataDirectory, discovery: ServerDiscovery, identify: Identify) -> None:
         self.state: ClusterState | None = None
-        self.revisions = _OutdatingRevisionStore(data.path, data.server_id, self._outdated)
+        self.revisions = _OutdatingRevisionStore(data, self._outdated)
         self._data, self._discovery, self._identify = data, discovery, identify
         self._file = data.path / REPLACED_FILE
 

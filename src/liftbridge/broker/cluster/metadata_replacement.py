@@ -20,7 +20,7 @@ import trio
 
 from liftbridge.broker.cluster.discovery import ServerDiscovery
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.metadata.initial_journal import replace_journal
+from liftbridge.broker.metadata.initial_journal import DAMAGED_METADATA, replace_journal
 
 # How long the server looks for other members of its cluster, which may all be starting at the same time.
 SEARCH_TIMEOUT = 10.0
@@ -48,7 +48,7 @@ async def replace_metadata(
     if len(others) < REQUIRED_MEMBERS:
         return False
     await trio.to_thread.run_sync(data.join_cluster, cluster_id)
-    kept = await trio.to_thread.run_sync(replace_journal, data, "its metadata was damaged")
+    kept = await trio.to_thread.run_sync(replace_journal, data, DAMAGED_METADATA)
     logger.error(
         "%s. The metadata is copied from %s; the damaged files are in %s", reason, ", ".join(others), kept
     )

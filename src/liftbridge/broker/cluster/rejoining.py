@@ -22,7 +22,6 @@ from __future__ import annotations
 import logging
 
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from liftbridge.broker.metadata.initial_journal import replace_journal
 from liftbridge.util.durable_files import replace_file
 
@@ -61,7 +60,6 @@ class RejoinState:
         if not (self.removed and self.allowed):
             return False
         old = replace_journal(self._data, "it was removed from the cluster")
-        (self._data.path / INVENTORY_FILE).unlink(missing_ok=True)
         self.note_member()
         logger.warning(
             "this server was removed from its cluster, and joins it again because clustering.rejoin has "

@@ -49,7 +49,7 @@ from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import NoResponse, PeerRequest
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, WithdrawReplicasOperation
-from liftbridge.core.metadata.comparison import LogEndPosition
+from liftbridge.core.metadata.comparison import AwaitedReplicas, LogEndPosition
 from liftbridge.core.metadata.controller_decisions import FORCED, ControllerDecisionMaker, HeartbeatResult
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
@@ -416,10 +416,16 @@ def _encode(replica: PartitionKey, position: LogEndPosition) -> internal_pb2.Rep
         synced_offset=position.synced_offset,
         lost=position.lost,
         damaged=position.damaged,
+        awaits=position.awaits,
     )
 
 
 def _decode(message: internal_pb2.ReplicaPosition) -> tuple[PartitionKey, LogEndPosition]:
     return decode_key(message.replica), LogEndPosition(
-        message.last_epoch, message.next_offset, message.synced_offset, message.lost, message.damaged
+        message.last_epoch,
+        message.next_offset,
+        message.synced_offset,
+        message.lost,
+        message.damaged,
+        AwaitedReplicas(min(message.awaits, AwaitedReplicas.ALL)),
     )

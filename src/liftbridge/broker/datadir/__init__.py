@@ -7,8 +7,8 @@
 - `boot_marker.py` detects whether the machine may have lost power since the last run.
 - `clock.py` detects jumps of the machine's clock.
 - `free_space.py` refuses messages when the disk is almost full. `reserve.py` keeps room for the metadata.
-- `replica_files.py` finds and deletes the files of partition replicas. `replica_inventory.py` notices when
-  they are lost.
+- `replica_files.py` finds and deletes the files of partition replicas.
+- `manifest.py` opens the record of what those files must contain.
 - `revision.py` detects a directory that was restored from an outdated copy.
 - `foreign_data.py` refuses directories of the original Liftbridge server and unfinished imports.
 """

@@ -29,6 +29,7 @@ from google.protobuf.message import DecodeError
 
 from liftbridge._log import crc32c
 from liftbridge.broker.datadir.format_version import NewerFormatError, read_format_version
+from liftbridge.broker.datadir.manifest import load_manifest
 from liftbridge.broker.datadir.revision import server_id_in
 from liftbridge.proto import internal_pb2
 from liftbridge.util.durable_files import (
@@ -61,6 +62,7 @@ class DataDirectory:
     Attributes:
         cluster_id: None until the server has created or joined a cluster.
         format_version: the version at the time of opening.
+        manifest: what the logs must contain.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class DataDirectory:
         self.server_id = server_id
         self.cluster_id = cluster_id
         self.format_version = format_version
+        self.manifest = load_manifest(path)
         self._lock = lock
         self._hook = hook
 

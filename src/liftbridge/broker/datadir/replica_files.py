@@ -21,9 +21,11 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from liftbridge.broker.datadir.manifest import log_key
 from liftbridge.core.metadata.brokers import RegisteredBroker
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.log import delete_log
+from liftbridge.log.manifest import Manifest
 
 logger = logging.getLogger("liftbridge.streams")
 
@@ -42,9 +44,10 @@ def held_elsewhere(partition: PartitionRecord, brokers: Mapping[str, RegisteredB
 class ReplicaDirectoryManager:
     """The files of the partition replicas that `broker` stores below the directory `root`."""
 
-    def __init__(self, root: Path, broker: str) -> None:
+    def __init__(self, root: Path, broker: str, manifest: Manifest | None = None) -> None:
         self._root = root
         self._broker = broker
+        self._manifest = manifest or Manifest()
 
     def prepare(self) -> None:
         """Create the root directory if it is missing. Raises OSError."""
@@ -56,7 +59,7 @@ class ReplicaDirectoryManager:
         return directory if partition_id is None else directory / str(partition_id)
 
     def clean_up(self, streams: Mapping[str, StreamRecord], deleted: Collection[str]) -> list[PartitionKey]:
-        """Delete the directories of deleted streams.
+        """Delete the directories of deleted streams, and the manifest's entries of logs that are not needed.
 
         Returns the partitions that are no longer assigned to this broker but still have files here.
 
@@ -77,6 +80,14 @@ class ReplicaDirectoryManager:
                 away = {model.id for model in stream.partitions if self._broker not in model.replicas}
                 if away:
                     left += [(stream.stream_id, each) for each in _partitions_in(directory) if each in away]
+        held = {
+            (stream.stream_id, model.id)
+            for stream in streams.values()
+            for model in stream.partitions
+            if self._broker in model.replicas
+        }
+        unused = set(self._manifest.logs()).difference(held)
+        self._manifest.remove([key for key in unused if not self.directory(*key).exists()])
         return left
 
     def keep(self, directory: Path, what: str) -> None:
@@ -93,7 +104,10 @@ class ReplicaDirectoryManager:
 
     def delete(self, directory: Path) -> None:
         """Delete the directory of a stream or partition. Errors are logged."""
+        logs = [directory, *(directory / str(number) for number in _partitions_in(directory))]
+        self._manifest.remove(filter(None, map(log_key, logs)))
         try:
+            self._manifest.flush_before_deletion()
             delete_log(directory)
         except OSError as error:
             # The leftover files are harmless, and the next startup retries the deletion.

@@ -6,7 +6,9 @@ restored from an outdated copy (`core/metadata/revision.py`).
 The file `revision` has a line for each known server, with its id and its revision. The first line is for this
 server.
 
-Invariant: a revision is on disk before it is sent to another server.
+The manifest has the revision too, so each of the two files shows whether the other one is outdated.
+
+Invariant: a revision is on disk, first in the manifest, before it is sent to another server.
 
 `rise` and `save` block. Use them in worker threads.
 """
@@ -20,6 +22,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from liftbridge.core.metadata.revision import RANDOM_BITS, DataDirectoryRevision
+from liftbridge.log.manifest import Manifest
 from liftbridge.util.durable_files import replace_file
 
 REVISION_FILE = "revision"
@@ -30,11 +33,12 @@ _MAX_SERVERS = 4096
 class DataDirRevisionStore(DataDirectoryRevision):
     """The revisions of this server's data directory and of those of other servers."""
 
-    def __init__(self, data_dir: Path, server_id: str) -> None:
+    def __init__(self, data_dir: Path, server_id: str, manifest: Manifest | None = None) -> None:
+        self._manifest = manifest or Manifest()
         self._file = data_dir / REVISION_FILE
         self.server_id = server_id
         self._known = _read(self._file)
-        super().__init__(self._known.pop(server_id, 0))
+        super().__init__(max(self._known.pop(server_id, 0), self._manifest.revision))
         self._saved = dict(self._known)
         self._noise = secrets.randbits(RANDOM_BITS)  # the same for all revisions of this process
 
@@ -61,6 +65,7 @@ class DataDirRevisionStore(DataDirectoryRevision):
     def rise(self, steps: int = 1) -> None:
         """Store a new revision. Raises OSError."""
         revision = self.following(self._noise, steps)
+        self._manifest.flush(revision)
         self._write(revision)
         self.issue(revision)
 
@@ -86,10 +91,15 @@ def server_id_in(data_dir: Path) -> str:
     return next(iter(_read(data_dir / REVISION_FILE)), "")
 
 
+def stored_revision(data_dir: Path) -> int:
+    """Return the revision of a data directory according to its file, or 0."""
+    return next(iter(_read(data_dir / REVISION_FILE).values()), 0)
+
+
 def _read(file: Path) -> dict[str, int]:
     """Return the stored revisions, or {} if the file is missing or unreadable.
 
-    In that case, the directory looks like an outdated copy to the other servers.
+    Without the manifest, the directory then looks like an outdated copy to the other servers.
     """
     try:
         lines = [line.split() for line in file.read_text().splitlines()]

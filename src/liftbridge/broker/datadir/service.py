@@ -30,7 +30,7 @@ class StorageService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._path = services.data.path
-        self.log_resources = SharedLogResources()
+        self.log_resources = SharedLogResources(services.data.manifest)
         self.flusher = GroupCommitFlusher(services.read_cycle)
         self.space = DiskSpaceMonitor(self._path, services.config.streams.disk_min_free)
         self._trials_began: list[float] = []

@@ -40,6 +40,7 @@ from liftbridge.core.raft import (
 from liftbridge.util.durable_files import replace_file, sync_directory
 
 REFILL_FILE = "refill"
+DAMAGED_METADATA = "its metadata was damaged"
 _NEW_DIRECTORY = "metadata.new"
 _OLD_DIRECTORY = "metadata.replaced"
 
@@ -94,8 +95,7 @@ def create_initial_journal(data: DataDirectory, decision: NewClusterDecision | J
     else:
         cluster_id = decision.cluster_id
         logger.info("joining cluster %s of %s", cluster_id, ", ".join(decision.servers))
-        lost = "data directory was empty" if data.cluster_id is None else "metadata was damaged"
-        _expect_refill(data, f"its {lost}")
+        _expect_refill(data, "its data directory was empty" if data.cluster_id is None else DAMAGED_METADATA)
     try:
         MetadataJournal.create(data.path / METADATA_DIRECTORY, cluster_id, node_id, entries=entries).close()
         data.join_cluster(cluster_id)
@@ -169,4 +169,6 @@ def refill_known(data: DataDirectory) -> None:
 
 
 def _expect_refill(data: DataDirectory, reason: str) -> None:
-    replace_file(data.path / REFILL_FILE, reason.encode())
+    # The manifest still shows whether the logs have lost anything with the metadata.
+    if reason != DAMAGED_METADATA or not data.manifest.is_intact:
+        replace_file(data.path / REFILL_FILE, reason.encode())

@@ -280,10 +280,11 @@ class LogCleaner:
         retains = partition.state is ReplicaState.LEADING and log.needs_retention(now)
         if partition.state is ReplicaState.FOLLOWING:
             start = max(start, partition.leader_start)
-        if not retains and not log.ends_before(start):
+        if not retains and not log.ends_before(start) and not log.has_expired_copies(now, start):
             return None
 
         def remove() -> int:
+            log.drop_expired_copies(now, start)
             removed = log.drop_before(start) if log.ends_before(start) else 0
             return removed + (log.retain(now, committed, lead_ns=lead) if retains else 0)
 

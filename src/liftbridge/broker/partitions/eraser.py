@@ -9,6 +9,8 @@ The metadata drops old erasures that all replicas have completed. A log that has
 erasure must be an old copy, for example from a disk snapshot. It is deleted, and the leader's log is copied.
 If no other replica is in sync, the log is used anyway, and an error is logged.
 
+A replica that still has offsets that the cluster has given up removes them too, so that it equals the others.
+
 Invariants:
 - An erasure is confirmed when it and all earlier ones are complete here, and their offsets are committed
   here. No truncation and no other replica can bring these messages back once all replicas have confirmed.
@@ -27,14 +29,23 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
+from pathlib import Path
 
 import trio
 
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.replication.replica import KEPT_ASIDE
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import ErasedOffsetList
-from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, Log, LogClosedError, LogError
+from liftbridge.log import (
+    CleaningStoppedError,
+    CorruptBatchError,
+    DiskBandwidthThrottle,
+    Log,
+    LogClosedError,
+    LogError,
+)
 from liftbridge.log.erasure import note_completed, read_completed
 from liftbridge.util.backoff import ExponentialBackoff
 
@@ -55,6 +66,7 @@ class _ErasureProgress:
 
     Attributes:
         gone: the erased offsets that are known to be absent from all files.
+        given_up: the ranges that the cluster has given up and that are absent too.
         confirmed: the number of completed erasures recorded in the log's directory. None until it is read.
         hindrance: why the last attempt failed, or "" if it succeeded.
         attempted: the erasures that the metadata listed at the last attempt.
@@ -64,6 +76,7 @@ class _ErasureProgress:
     log: Log
     replacements: int
     gone: set[int] = field(default_factory=set)
+    given_up: set[tuple[int, int]] = field(default_factory=set)
     confirmed: int | None = None
     hindrance: str = ""
     attempted: ErasedOffsetList | None = None
@@ -92,7 +105,7 @@ class LogEraser:
     def add(self, partition: PartitionReplica) -> None:
         """Start applying the erasures that the metadata lists for a partition, until the
         partition is closed."""
-        if partition.model.erasures.offsets:
+        if partition.model.erasures.offsets or partition.model.erasures.given_up:
             self._partitions.setdefault(partition, None)
             self._wake.set()
 
@@ -230,11 +243,29 @@ class LogEraser:
                     f"the segment with offset {done.damaged[0]} is damaged; if no replica can repair it, "
                     "accept the loss with `liftbridge log repair`"
                 )
+        await self._remove_given_up(partition, progress)
         complete = _complete(partition, progress)
         if complete > progress.confirmed and partition.model.erasures.forgotten == erasures.forgotten:
             await trio.to_thread.run_sync(note_completed, log.directory, complete)
             progress.confirmed = complete
         return hindrance
+
+    async def _remove_given_up(self, partition: PartitionReplica, progress: _ErasureProgress) -> None:
+        for each in _reached_given_up(partition, progress):
+            remove = partial(progress.log.maintenance.give_up, *each, self._throttle)
+            try:
+                for kept in await trio.to_thread.run_sync(remove):
+                    partition.data.messages_changed()
+                    logger.warning(KEPT_ASIDE, partition, "messages that the cluster has given up", kept)
+            except CorruptBatchError as error:
+                partition.report_damage(int(Path(error.path).stem), "cleaner")
+            progress.given_up.add(each)  # a repair starts a new `_ErasureProgress`
+
+
+def _reached_given_up(partition: PartitionReplica, progress: _ErasureProgress) -> list[tuple[int, int]]:
+    """Return the ranges that are given up and may be in the log. It would copy later ones from its leader."""
+    ranges, end = partition.model.erasures.given_up, progress.log.next_offset
+    return [each for each in ranges if each[1] <= end and each not in progress.given_up]
 
 
 def _complete(partition: PartitionReplica, progress: _ErasureProgress) -> int:
@@ -252,6 +283,8 @@ def _is_due(partition: PartitionReplica, progress: _ErasureProgress) -> bool:
         return True
     if progress.hindrance:
         return progress.not_before <= trio.current_time()
+    if _reached_given_up(partition, progress):
+        return True
     if progress.confirmed == erasures.count and len(progress.gone) == len(erasures.offsets):
         return False
     end = progress.log.next_offset

@@ -10,12 +10,19 @@ Tests: tests/system/clustering/test_deposed_leader.py.
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 
-from liftbridge.broker.partition_health import PartitionProblemCause
+from liftbridge.broker.partition_health import (
+    PartitionHealthProblem,
+    PartitionProblemCategory,
+    PartitionProblemCause,
+)
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
+
+logger = logging.getLogger("liftbridge.partition")
 
 
 class FollowerRole(ReplicaRole):
@@ -65,6 +72,27 @@ class FollowerRole(ReplicaRole):
         super().end()
         if self.fetcher is not None:
             self.fetcher.end()
+        self.conflicts(None)
+
+    def conflicts(self, offset: int | None) -> None:
+        """Report that this replica cannot follow without discarding committed messages, and leave the ISR."""
+        replica, problem = self._replica, None
+        if offset is not None:
+            replicator = replica.services.replicator
+            own, last, directory = replicator.broker, replica.high_watermark, replica.directory
+            problem = PartitionHealthProblem(
+                PartitionProblemCause.REPLICAS_DIFFER,
+                f"{own} cannot follow, because it keeps the committed offsets {offset} to {last}, which the "
+                "leader has lost",
+                f"if that lasts, stop {own}, save them with `liftbridge log restore {directory} STREAM "
+                f"--offset {offset}`, delete that directory, and start it again",
+                stores=True,
+            )
+            if replica.problems.get(PartitionProblemCategory.CONFLICT) is None:
+                logger.error("%s: %s", replica, problem)
+            if replicator.broker in replica.model.isr:
+                replicator.withdraw(replica, lost=False)
+        replica.problems.set(PartitionProblemCategory.CONFLICT, problem)
 
     def synced(self, offset: int) -> None:
         """Report the synced offset to the leader."""

@@ -7,8 +7,7 @@ not wake the task.
 
 Invariants:
 - Only this task opens and closes the log, and only it begins to lead or to follow.
-- A log that is known to have lost messages is not used while an election may rely on it. The loss stays
-  visible to the next start: a missing log is not created, and a short one gets a note (`log/loss_note.py`).
+- An opened log is used only as its verdict allows (`core/replication/verdict.py`).
 - A role begins after all tasks of the previous one have ended.
 - A failed log is closed and unused before its directory is opened again.
 - When the task ends for any reason, the log is closed and no thread is using its directory.
@@ -31,7 +30,6 @@ from math import inf
 import trio
 
 from liftbridge.broker.config import ServerConfig
-from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds_until_idle
 from liftbridge.broker.partitions.cleaner import LogCleaner
@@ -44,10 +42,11 @@ from liftbridge.broker.partitions.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.retry_scheduler import ReplicaRetryScheduler
 from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
-from liftbridge.broker.replication.replica import key_of
+from liftbridge.broker.replication.replica import KEPT_ASIDE, key_of
 from liftbridge.broker.time_slices import TaskPacer
-from liftbridge.core.epochs import epoch_before, hole_before
-from liftbridge.log import LogError, MasterKeyring, delete_log, forget_loss, note_loss
+from liftbridge.core.epochs import epoch_before
+from liftbridge.core.replication.verdict import Duty
+from liftbridge.log import MasterKeyring, discard_log
 from liftbridge.log.encryption_keys import MasterKeyError
 
 # How long a leader that closes waits for messages that NATS has already sent to it.
@@ -77,7 +76,6 @@ class ReplicaLifecycle:
         autopause: IdlePartitionPauser,
         wait_current: Callable[[], Awaitable[None]],
         *,
-        inventory: ReplicaFileInventory,
         power_lost: bool,
     ) -> None:
         self._keyring = config.keyring
@@ -89,7 +87,7 @@ class ReplicaLifecycle:
         self._eraser = eraser
         self._autopause = autopause
         self._wait_current = wait_current
-        self._inventory = inventory
+        self._manifest = services.log_resources.manifest
         self._power_lost = power_lost
         self._retries = ReplicaRetryScheduler()
         self._pacer = TaskPacer()
@@ -98,12 +96,9 @@ class ReplicaLifecycle:
     async def run(self, partition: PartitionReplica) -> None:
         """Run a replica until `PartitionReplica.stop` or cancellation. Nobody else may use its directory."""
         try:
-            if key_of(partition) in self._inventory.lost:  # the registration reports this loss
-                await self._wait_registered(partition)
             async with self._opening:
-                opened = not partition.closing and await self._open(partition)
-            if opened:
-                await self._handle_damage(partition)
+                if not partition.closing:
+                    await self._open(partition)
             while not partition.closing:
                 await self._pacer.wait()
                 try:
@@ -129,18 +124,17 @@ class ReplicaLifecycle:
                 await self._close(partition)
 
     async def _open(self, partition: PartitionReplica) -> bool:
-        """Open the log. If that fails or reveals a loss, take the partition offline and return False."""
-        data = partition.data
-        must_exist = self._may_be_candidate(partition) and self._inventory.had_files(key_of(partition))
+        """Open the log. If that fails, or it must not be used yet, go offline and return False."""
+        data, entry = partition.data, self._manifest.get(key_of(partition))
+        # Without its files and a trusted entry, nothing tells what a log has lost. It is replaced with an
+        # empty one only when the cluster knows that. Until this server has registered, it cannot tell.
+        is_relied_on = data.verdict.duty is Duty.WITHDRAW or not self._replicator.broker_epoch
         try:
             await data.open_log(
-                self._keyring, create=not must_exist, power_lost=self._power_lost and not partition.checked
+                self._keyring,
+                create=entry is None or entry.trusted or not is_relied_on,
+                power_lost=self._power_lost and not partition.checked,
             )
-            end, committed = data.log.next_offset, max(data.high_watermark, data.log.noted_commit)
-            is_short = committed >= end
-            unreported = is_short and self._may_be_candidate(partition)
-            if not unreported and data.log.noted_commit >= 0:
-                await trio.to_thread.run_sync(forget_loss, data.directory)
         except Exception as error:  # one bad log must not affect other partitions
             offline = partition.offline
             same_disk = offline is not None and offline.problem.cause is PartitionProblemCause.WRITE_FAILED
@@ -148,67 +142,14 @@ class ReplicaLifecycle:
             partition.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
             return False
         partition.checked = True
-        if unreported:
-            await self._take_short_log_offline(partition, committed)
-            return False
-        if is_short:
-            logger.error("%s: the disk has lost messages from offset %d to %d", partition, end, committed)
-            data.high_watermark = min(data.high_watermark, end - 1)
-        return True
-
-    async def _handle_damage(self, partition: PartitionReplica) -> bool:
-        """Report the damage of an opened log for repair. Returns False if the replica is taken offline.
-
-        If the log ends in a hole, a candidate withdraws, with one exception (`core/replication/position.py`).
-        Any other replica truncates the hole. It may have diverged, and a repair would hide that by appending
-        the leader's epochs.
-        """
-        data, end = partition.data, partition.data.log.next_offset
-        hole_start, _ = hole_before(data.log.damage, end)
-        if hole_start < end:
-            await self._wait_registered(partition)  # until then, the candidates may be out of date
-        self._repairer.opened(partition, data.log.damage)
-        if hole_start == end or partition.closing:
-            return True
-        if data.position is None:
-            reason = "the end of its log is damaged; another replica has to lead"
+        if partition.is_named_leader and data.verdict.duty is Duty.STEP_DOWN:
+            reason = "the end of its log is damaged, so its leader epoch has to end"
             partition.take_offline(
-                PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False)
+                PartitionHealthProblem(PartitionProblemCause.LOG_UNREADABLE, reason, reads=False)
             )
             return False
-        if len(partition.model.replicas) > 1 and not partition.is_candidate:
-            logger.warning("%s: the damaged end of its log is truncated at offset %d", partition, hole_start)
-            try:
-                await trio.to_thread.run_sync(data.log.maintenance.truncate, hole_start)
-            except (OSError, LogError) as error:
-                data.fail(f"the log could not be truncated at offset {hole_start}: {error}")
-                return False
-            data.high_watermark = min(data.high_watermark, hole_start - 1)
-            data.truncated()
+        self._repairer.opened(partition, data.log.damage)
         return True
-
-    async def _wait_registered(self, partition: PartitionReplica) -> None:
-        while not (self._replicator.broker_epoch or partition.closing):
-            partition.set_ready()  # a server registers only when all of its replicas are ready
-            await partition.sleep()
-            partition.clear_ready()
-
-    def _may_be_candidate(self, partition: PartitionReplica) -> bool:
-        """Whether an election may rely on the log. Until the server has registered, it cannot tell."""
-        return partition.is_candidate or not self._replicator.broker_epoch
-
-    async def _take_short_log_offline(self, partition: PartitionReplica, committed: int) -> None:
-        """Take a replica offline whose log lacks committed messages, and note the loss for the next start."""
-        end = partition.data.log.next_offset
-        reason = f"its log ends at offset {end}, but messages up to offset {committed} were committed"
-        if len(partition.model.replicas) > 1:
-            reason += "; another replica has to lead"
-        partition.take_offline(PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False))
-        if committed > partition.data.log.noted_commit:
-            try:
-                await trio.to_thread.run_sync(note_loss, partition.data.directory, committed)
-            except OSError as error:  # the next retry repeats it
-                logger.error("%s: a restart would forget this loss: %s", partition, error)  # noqa: TRY400
 
     # -- leading and following ---------------------------------------------------------------------------
 
@@ -287,12 +228,17 @@ class ReplicaLifecycle:
         """Reject messages until the next retry is due, the cluster has learned of a loss, or the log can be
         replaced by a copy of the leader's."""
         was_replaceable, epoch = self._is_replaceable(partition, offline), self._replicator.broker_epoch
-        was_candidate = partition.is_candidate
+        was_candidate = partition.is_candidate or not epoch
         with self._retries.delay(partition, offline.problem.cause):
             while not partition.closing:
                 if self._is_replaceable(partition, offline) and not was_replaceable:
                     return
-                if offline.is_lost and was_candidate and not partition.is_candidate:
+                if (
+                    offline.is_lost
+                    and was_candidate
+                    and self._replicator.broker_epoch
+                    and not partition.is_candidate
+                ):
                     return
                 if epoch != self._replicator.broker_epoch:
                     # This server has registered with a new epoch, and the controller rejects proposals with
@@ -325,7 +271,7 @@ class ReplicaLifecycle:
             partition.withdraw(lost=True)
             return
         data.outdated = False
-        opened = await self._open(partition) and await self._handle_damage(partition)
+        opened = await self._open(partition)
         if not opened and not (await self._delete_log(partition, offline) and await self._open(partition)):
             partition.withdraw(lost=offline.is_lost)
             return
@@ -347,8 +293,13 @@ class ReplicaLifecycle:
         if timeout.cancelled_caught or not self._is_replaceable(partition, offline):
             return False
         logger.warning("%s: its log is deleted, and copied again from %s", partition, partition.model.leader)
+        # An outdated log must not be kept, because it has erased messages.
+        discard = partial(discard_log, partition.data.directory, keep=not partition.data.outdated)
+        self._manifest.remove([key_of(partition)])
         try:
-            await trio.to_thread.run_sync(delete_log, partition.data.directory)
+            await trio.to_thread.run_sync(self._manifest.flush_before_deletion)
+            if kept := await trio.to_thread.run_sync(discard):
+                logger.warning(KEPT_ASIDE, partition, "its old segments", kept)
         except OSError as error:
             logger.error("%s: its log cannot be deleted: %s", partition, error)  # noqa: TRY400
             return False
@@ -391,6 +342,7 @@ class ReplicaLifecycle:
                 logger.warning("%s: the log could not be closed: %s", partition, error)
         if partition.leader_role is not None:
             partition.leader_role.closed(paused=partition.state is ReplicaState.PAUSED)
+        partition.record_commit()
         partition.transition(ReplicaEvent.CLOSED, ReplicaRole())
         if partition.state is ReplicaState.PAUSED:
             partition.data.release()

@@ -229,6 +229,11 @@ class PartitionReplica:
         return self._fetcher is not None and self._fetcher.machine.complete
 
     @property
+    def matches_leader(self) -> bool:
+        """Whether this replica leads, or its log is confirmed to be a prefix of the leader's."""
+        return self.leader_role is not None or (self._fetcher is not None and self._fetcher.machine.accepted)
+
+    @property
     def fill_progress(self) -> tuple[int, int] | None:
         """The numbers of committed messages that this follower has and lacks. None if the follower is in the
         ISR or is not fetching."""
@@ -364,12 +369,11 @@ class PartitionReplica:
 
     # -- problems ----------------------------------------------------------------------------------------
 
-    def damage_changed(self, text: str) -> None:
+    def damage_changed(self, text: str, advice: str = "") -> None:
         """Set the problem that describes known damage to the log, or clear it if `text` is empty."""
-        problem = (
-            PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, text, stores=True) if text else None
-        )
-        self._problems.set(PartitionProblemCategory.DAMAGE, problem)
+        problem = PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, text, advice, stores=True)
+        self._problems.set(PartitionProblemCategory.DAMAGE, problem if text else None)
+        self.data.recorded = None
 
     def differences_changed(self, texts: Sequence[str]) -> None:
         """Set the problem that describes differences between the replicas, or clear it if there are none."""
@@ -442,6 +446,12 @@ class PartitionReplica:
             previous, self.data.role = self.data.role, role
             previous.end()
         self.waiters.wake()
+
+    def record_commit(self) -> None:
+        """Update the log's entry in the manifest."""
+        fetcher = self._fetcher
+        is_complete = self.leader_role is not None or (fetcher is not None and fetcher.machine.complete)
+        self.data.record_commit(is_complete=is_complete)
 
     def begin_role(self) -> LeaderRole | FollowerRole | None:
         """Create the role that the metadata assigns. Returns None if the replica is closing or offline."""
@@ -550,6 +560,8 @@ class PartitionReplica:
         before, self.model, self.data.model = self.model, model, model
         if (model.erasures, model.purged) != (before.erasures, before.purged):
             self.data.hide_removed()
+        if model is not before:
+            self._services.repairer.retry(self)
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         """Apply the stream's changed settings or subjects. Call this after `apply_metadata`."""

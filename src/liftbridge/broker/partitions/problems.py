@@ -81,7 +81,8 @@ class PartitionProblems:
         for a leader."""
         own = self._found
         if not leads:
-            return own.get(PartitionProblemCategory.METADATA) or self._flaw
+            conflict = own.get(PartitionProblemCategory.CONFLICT)
+            return conflict or own.get(PartitionProblemCategory.METADATA) or self._flaw
         space = None if self._space is None else self._space.problem
         return (
             own.get(PartitionProblemCategory.SUBSCRIPTION)

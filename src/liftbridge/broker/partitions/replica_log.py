@@ -43,7 +43,13 @@ from liftbridge.broker.time_slices import BurstLogger
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.erasures import ERASED_ID
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
-from liftbridge.core.replication.position import election_position
+from liftbridge.core.replication.verdict import (
+    LogCondition,
+    Verdict,
+    condition_of,
+    election_position,
+    verdict_on,
+)
 from liftbridge.log import (
     BatchBuilder,
     GroupCommitFlusher,
@@ -110,6 +116,7 @@ class ReplicaLog(ReplicaProgress):
             messages are removed or changed.
         sync_times, commit_times: when offsets were synced here, and committed here as the leader.
         erasures_before: how many erasures were complete on all replicas when this log was last empty.
+        recorded: the high watermark that the manifest has, or None if the log's entry is due anyway.
         on_segment_full: called when an append begins a new segment. The cleaner sets it.
         outdated: whether the log may still contain erased messages that the metadata no
             longer lists (`eraser.py`).
@@ -117,6 +124,7 @@ class ReplicaLog(ReplicaProgress):
 
     # Slots save memory: instances with more than 30 attributes cannot use key-sharing dicts.
     __slots__ = (
+        "_is_torn",
         "_last_bounds",
         "_log",
         "_refusals",
@@ -127,6 +135,7 @@ class ReplicaLog(ReplicaProgress):
         "on_segment_full",
         "outdated",
         "problems",
+        "recorded",
         "repaired",
         "services",
         "space",
@@ -170,6 +179,8 @@ class ReplicaLog(ReplicaProgress):
         self.erasures_before = 0
         self.outdated = False
         self.on_segment_full: Callable[[], None] | None = None
+        self.recorded: int | None = self.high_watermark
+        self._is_torn = False
         self._log: Log | None = None
         self._last_bounds: tuple[int, int] | None = None
         self._refusals: list[tuple[int, bytes]] | None = (
@@ -237,10 +248,20 @@ class ReplicaLog(ReplicaProgress):
 
     @property
     def position(self) -> LogEndPosition | None:
-        """The end of the log, for the election of a leader. None without an open log, or with a lost end."""
+        """The end of the log, for the election of a leader. None without an open log."""
         if self._log is None:
             return None
-        return election_position(self._log, self.model, self.services.replicator.broker)
+        return election_position(self._log, self.high_watermark + 1, self.verdict)
+
+    @property
+    def verdict(self) -> Verdict:
+        """What follows from the condition of the log. One that is not open counts as unusable."""
+        log, broker = self._log, self.services.replicator.broker
+        if log is None:
+            return verdict_on(LogCondition.UNUSABLE, self.model, broker, 0)
+        entry = log.promised
+        condition = condition_of(log, trusted=entry.trusted, torn=self._is_torn, accepted=entry.accepted)
+        return verdict_on(condition, self.model, broker, log.last_epoch)
 
     @property
     def rivals(self) -> set[str]:
@@ -265,6 +286,7 @@ class ReplicaLog(ReplicaProgress):
                 partition=self.model.id,
                 options=self.settings.log,
                 keyring=keyring,
+                replicated=len(self.model.replicas) > 1,
                 create=create,
                 power_lost=power_lost,
                 shared=self.services.log_resources,
@@ -273,7 +295,20 @@ class ReplicaLog(ReplicaProgress):
         self._log.configure(self.settings.log)  # the settings may have changed in the meantime
         self._log.writer.on_segment_full = self._segment_full
         self.sync_times.continue_at(self._log.next_offset)
+        known = max(self.high_watermark + 1, self._log.promised.committed)
+        self.high_watermark, self.recorded = min(known, self._log.next_offset) - 1, None
+        self._is_torn = self._is_torn or (self._log.truncated_bytes > 0 and not power_lost)
         self.hide_removed()
+
+    def record_commit(self, *, is_complete: bool) -> None:
+        """Update the log's entry in the manifest. `is_complete` means that it has every committed message."""
+        if self._log is None:
+            self.recorded = self.high_watermark
+            return
+        trusted = is_complete or self._log.promised.trusted
+        self._is_torn = self._is_torn and not is_complete
+        again = self._log.record_commit(self.high_watermark + 1, trusted=trusted)
+        self.recorded = None if again or self._is_torn or not trusted else self.high_watermark
 
     def _segment_full(self) -> None:
         if self.on_segment_full is not None:
@@ -309,6 +344,7 @@ class ReplicaLog(ReplicaProgress):
         with suppress(OSError, LogError):  # the failure has already been reported
             await trio.to_thread.run_sync(self._log.close)
         await idle()
+        self.record_commit(is_complete=False)
         self._last_bounds = self.bounds
         self._log = None
 
@@ -321,13 +357,6 @@ class ReplicaLog(ReplicaProgress):
         """Carry over the offsets and message times from the `ReplicaLog` that this one replaces."""
         self.received = before.received
         self._last_bounds = before.bounds
-
-    def keep_committed(self, before: ReplicaLog) -> None:
-        """Carry over the high watermark from the closed `ReplicaLog` that this one replaces.
-
-        Without it, a leader could mistake a replica that has lost committed messages for a complete one.
-        """
-        self.high_watermark = max(self.high_watermark, before.high_watermark)
 
     def release(self) -> None:
         """Release the log of a paused partition. Its offsets stay available."""

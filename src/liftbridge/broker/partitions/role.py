@@ -79,6 +79,9 @@ class ReplicaRole:
     def synced(self, offset: int) -> None:
         """Handle a completed sync of all offsets below `offset`."""
 
+    def conflicts(self, offset: int | None) -> None:
+        """Handle that the leader lacks the committed messages from `offset` on, or no longer does (None)."""
+
     def written(self) -> None:
         """Handle newly appended batches from the leader."""
 

@@ -25,6 +25,7 @@ from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
+from liftbridge.broker.partitions.commit_recorder import CommitRecorder
 from liftbridge.broker.partitions.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.leadership_transfer import LeadershipTransfer
@@ -89,7 +90,6 @@ class PartitionService(BaseServerService):
             config,
             services.data.path,
             controller,
-            inventory=cluster.inventory,
             confirmer=self.confirmer,
             connections=connections,
             storage=storage,
@@ -100,7 +100,8 @@ class PartitionService(BaseServerService):
             autopause=self._autopause,
         )
         controller.subscribe(self.streams.on_operation, self.streams.on_restored)
-        controller.subscribe(replication.replicator.on_operation, replication.replicator.update_brokers)
+        controller.subscribe(replication.on_operation, replication.replicator.update_brokers)
+        self._recorder = CommitRecorder(storage.log_resources.manifest, self.streams)
         self._progress = CatchUpProgress(self.streams, cluster.refill)
         self._scrub_rate = DiskBandwidthThrottle(config.streams.scrub_rate)
         self.scrubber = LogScrubber(
@@ -139,6 +140,7 @@ class PartitionService(BaseServerService):
             await self.tasks.start(self._cleaner.run)
             self.tasks.start_soon(self.eraser.run)
         await self.tasks.start(self.streams.run)
+        self.tasks.start_soon(self._recorder.run)
         self.tasks.start_soon(self._progress.run)
         self.tasks.start_soon(self._mark_cut_off)
         self.tasks.start_soon(self._autopause.run, self.pausing.pause_idle)
@@ -175,6 +177,7 @@ class PartitionService(BaseServerService):
         self._cleaner.stop()
         self._scrub_rate.stop()
         await self.streams.stop()
+        await self._recorder.flush()
         with trio.move_on_after(LAST_ACKS_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._acks.drain)

@@ -46,7 +46,6 @@ from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager, held_elsewhere
-from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
@@ -175,7 +174,6 @@ class ReplicaManager:
         data_dir: Path,
         controller: MetadataController,
         *,
-        inventory: ReplicaFileInventory,
         confirmer: LeaderConfirmer,
         connections: ConnectionService,
         storage: StorageService,
@@ -187,7 +185,9 @@ class ReplicaManager:
     ) -> None:
         self._config = config
         self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
-        self._files = ReplicaDirectoryManager(data_dir / "streams", controller.broker)
+        self._files = ReplicaDirectoryManager(
+            data_dir / "streams", controller.broker, storage.log_resources.manifest
+        )
         self._state = state = controller.state
         self._broker = controller.broker
         self._wait_current = controller.wait_current
@@ -224,7 +224,6 @@ class ReplicaManager:
             eraser,
             autopause,
             self._wait_current,
-            inventory=inventory,
             power_lost=storage.power_lost,
         )
         self._local: dict[uuid.UUID, _LocalStreamReplicas] = {}
@@ -596,22 +595,17 @@ class ReplicaManager:
             self._adjust_paused(local, partition)
         else:
             reservation = local.reserve(model.id)
-            self._nursery.start_soon(
-                self._run_replica, local, partition, previous, reservation, name="replica"
-            )
+            self._nursery.start_soon(self._run_replica, local, partition, reservation, name="replica")
 
     async def _run_replica(
         self,
         local: _LocalStreamReplicas,
         partition: PartitionReplica,
-        previous: PartitionReplica | None,
         reservation: Awaitable[None],
     ) -> None:
-        """Run a replica as soon as its directory is available. `previous` is the object that it replaces."""
+        """Run a replica as soon as its directory is available."""
         await reservation
-        if previous is not None:
-            partition.data.keep_committed(previous.data)
-        del previous, reservation  # do not keep these alive for the life of the replica
+        del reservation  # do not keep it alive for the life of the replica
         local.running[partition.model.id] = partition
         try:
             await self._lifecycle.run(partition)

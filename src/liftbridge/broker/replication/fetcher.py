@@ -16,9 +16,8 @@ from typing import Protocol
 
 import trio
 
-from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.peers import LinkToLeader
-from liftbridge.broker.replication.replica import ReplicatedLog, isolated, key_of
+from liftbridge.broker.replication.replica import KEPT_ASIDE, ReplicatedLog, isolated, key_of
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.follower import (
     AppendBatchesAction,
@@ -29,10 +28,12 @@ from liftbridge.core.replication.follower import (
     TruncateLogAction,
     WaitForMetadataAction,
 )
-from liftbridge.core.replication.messages import ReplicationDataMessage, ToFollower
+from liftbridge.core.replication.messages import FetchAcceptedResponse, ReplicationDataMessage, ToFollower
 from liftbridge.log import LogError, ReceivedBatches
 
 RETRY_DELAY = 0.5
+# How often a follower that has more committed messages than its leader checks whether that was repaired.
+CONFLICT_RETRY_DELAY = 2.0
 
 logger = logging.getLogger("liftbridge.replication")
 
@@ -110,7 +111,7 @@ class ReplicaFetcher:
 
     def begin(self) -> None:
         """Start a session with the leader, if possible."""
-        if self.link is not None and self._idle is None and not self._stopped and not self.machine.damaged:
+        if self.link is not None and self._idle is None and not self._stopped:
             self.asked = trio.current_time()
             self.link.send(self.key, self.machine.begin())
 
@@ -154,7 +155,10 @@ class ReplicaFetcher:
             if action.retry:
                 self._spawn(self._begin_later)
         elif isinstance(action, FailReplicaAction):
-            self._damaged(action)
+            self.partition.role.conflicts(action.offset)
+            self._spawn(partial(self._begin_later, CONFLICT_RETRY_DELAY))
+        elif isinstance(message, FetchAcceptedResponse):
+            self.partition.role.conflicts(None)
         self.partition.role.advanced()
 
     def _append(self, message: ReplicationDataMessage, count: int, payload: bytes) -> None:
@@ -187,12 +191,15 @@ class ReplicaFetcher:
 
         self.partition.role.spawn(run)
 
-    async def _begin_later(self) -> None:
-        await trio.sleep(RETRY_DELAY)
+    async def _begin_later(self, delay: float = RETRY_DELAY) -> None:
+        await trio.sleep(delay)
         self.begin()
 
     async def _truncate(self, action: TruncateLogAction | ResetLogAction) -> None:
-        """Remove the records that the leader does not have, in a worker thread."""
+        """Remove the records that the leader does not have, in a worker thread.
+
+        They are set aside first. If the leader has lost them unnoticed, they were committed.
+        """
         assert self._idle is not None
         log = self.partition.log
         cut = log.maintenance.truncate if isinstance(action, TruncateLogAction) else log.maintenance.begin_at
@@ -202,8 +209,11 @@ class ReplicaFetcher:
             action.offset,
             log.next_offset,
         )
+        self.partition.high_watermark = min(self.partition.high_watermark, action.offset - 1)
         try:
             with trio.CancelScope(shield=True):
+                if kept := await trio.to_thread.run_sync(log.maintenance.set_aside, action.offset):
+                    logger.info(KEPT_ASIDE, self.partition, "the truncated messages", kept)
                 await trio.to_thread.run_sync(cut, action.offset)
             self.partition.truncated()
         except (OSError, LogError) as error:
@@ -222,13 +232,6 @@ class ReplicaFetcher:
         """Wait for the end of a truncation."""
         while self._idle is not None:
             await self._idle.wait()
-
-    def _damaged(self, action: FailReplicaAction) -> None:
-        self.partition.fail(
-            f"the leader's log ends at offset {action.offset}, but messages up to offset "
-            f"{action.high_watermark} were committed here: one of the two has lost committed messages",
-            PartitionProblemCause.LOG_DAMAGED,
-        )
 
     def end(self) -> None:
         """Stop following this leader in this epoch."""

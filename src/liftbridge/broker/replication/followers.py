@@ -297,7 +297,7 @@ class LedPartitionRegistry:
 class PartitionFollowerTracker:
     """The followers of one partition, in one leader epoch. `committed_at` is the time of the last commit."""
 
-    __slots__ = ("_led", "_logged", "_repairing", "_sessions", "committed_at", "key", "machine", "partition")
+    __slots__ = ("_led", "_repairing", "_sessions", "committed_at", "key", "machine", "partition")
 
     def __init__(
         self, led: LedPartitionRegistry, partition: ReplicatedLog, machine: LeaderStateMachine
@@ -309,7 +309,6 @@ class PartitionFollowerTracker:
         self.committed_at = -math.inf
         self._sessions: dict[FollowerLink, _FetchSession] = {}
         self._repairing = False
-        self._logged: tuple[str, ...] = ()  # the followers that `_log_blocked` has logged
 
     @property
     def high_watermark(self) -> int:
@@ -426,8 +425,6 @@ class PartitionFollowerTracker:
                 follower.send_soon()
             self._led.check_isr(self)
             self._moved(before, now)
-        else:
-            self._log_blocked(fetch.broker)
 
     def _moved(self, before: int, now: float) -> None:
         """Propagate the high watermark if it has advanced from `before`, and send any acks now due."""
@@ -503,29 +500,15 @@ class PartitionFollowerTracker:
             session.last_sent = last_sent
         return data
 
-    def _log_blocked(self, broker: str) -> None:
-        """Log once how to continue if a hole in this log blocks a follower."""
-        if (hole := self.machine.blocked_by.get(broker)) and broker not in self._logged:
-            self._logged += (broker,)
-            logger.error(
-                "%s: %s cannot follow, because it may have the only copy of the damaged offsets %d to %d, "
-                "and the damage prevents comparing the logs. Unless another replica repairs them, run "
-                "`liftbridge log restore` on its files to save them as a new stream. Then stop this server "
-                "and run `liftbridge log repair`",
-                self.partition,
-                broker,
-                hole[0],
-                hole[-1],
-            )
-
     def _unreadable(self, offset: int, error: Exception) -> tuple[int, bool]:
         """Handle an error from reading the log for a follower: start a repair or fail the partition."""
-        if isinstance(error, CorruptBatchError) and offset <= self.partition.high_watermark:
+        is_needed = offset <= self.partition.high_watermark or len(self.machine.isr.committed) == 1
+        if isinstance(error, CorruptBatchError) and is_needed:
             if not self._repairing:
                 self._repairing = True
                 self.partition.role.spawn(partial(self._send_when_repaired, offset))
         elif not isinstance(error, LogClosedError):  # a closed log means that the role is changing
-            # Uncommitted messages cannot be repaired from other replicas, so let another replica lead.
+            # No other replica may ever get these messages, so let one of them lead without them.
             self.partition.fail(f"the data for its followers cannot be read: {error}")
         return 0, False
 

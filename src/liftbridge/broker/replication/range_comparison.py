@@ -16,11 +16,11 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, asked_replica
+from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError
 from liftbridge.broker.replication.replica import RepairableReplica, key_of
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.metadata.operation_format import encode_key
+from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.log import CorruptBatchError, Log, LogError, differing_digests, xxh64
 from liftbridge.proto import internal_pb2
 
@@ -75,9 +75,30 @@ class ReplicaRangeComparator:
         self._damaged = damaged
         requests.serve(COMPARE_RANGE, self._answer)
 
+    def _asked_replica(self, question: internal_pb2.CompareRange) -> RepairableReplica:
+        """Return the local replica if it can be compared with the leader. Raises RangeRequestRefusedError."""
+        broker, replica = self._broker, self._find(decode_key(question.partition))
+        if replica is None:
+            raise RangeRequestRefusedError(f"{broker} has no replica of the partition")
+        model, committed = replica.model, replica.data.high_watermark
+        if model.leader_epoch != question.leader_epoch:
+            raise RangeRequestRefusedError(
+                f"{broker} is in leader epoch {model.leader_epoch}, not {question.leader_epoch}"
+            )
+        if not replica.readable or broker not in model.isr:
+            raise RangeRequestRefusedError(f"{broker} is not in sync")
+        if question.first > committed or question.next < question.first:
+            raise RangeRequestRefusedError(
+                f"{broker} knows only that offsets up to {committed} are committed"
+            )
+        start = replica.data.log.start_offset
+        if replica.leader_start <= question.first < start and model.leader != broker:
+            raise RangeRequestRefusedError(f"{broker} has no offsets below {start}")
+        return replica
+
     async def _answer(self, question: internal_pb2.CompareRange) -> internal_pb2.ComparedRange:
         try:
-            replica = asked_replica(question, self._broker, self._find)
+            replica = self._asked_replica(question)
         except RangeRequestRefusedError as error:
             return internal_pb2.ComparedRange(refusal=str(error))
         answer = internal_pb2.ComparedRange()

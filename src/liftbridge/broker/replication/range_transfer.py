@@ -1,7 +1,7 @@
 """Transfers ranges of offsets between the replicas of a partition, for the repair of damaged logs.
 
-A replica serves only committed, undamaged offsets, and only if it is in sync and its leader epoch matches
-that of the request. It also reports which parts of the range are damaged in its own log.
+Any replica with an open log answers, even if it is paused or out of sync. It supplies what belongs into the
+hole (`core/replication/verdict.py`), and reports which parts of the range it lacks.
 
 Responses are limited to about `RESPONSE_BYTES`. A much larger batch is split over several responses, and the
 batch's checksum verifies that the fragments were reassembled correctly.
@@ -18,6 +18,8 @@ from liftbridge.broker.replication.replica import RepairableReplica, key_of
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
+from liftbridge.core.offset_ranges import overlap
+from liftbridge.core.replication.verdict import WantedMessages, suppliable_end
 from liftbridge.log import LogError, RepairDataChunk, read_range
 from liftbridge.proto import internal_pb2
 
@@ -34,64 +36,58 @@ class LogRepairRequestHandler:
     """Serves ranges of the local logs to replicas that are repairing theirs.
 
     Arguments:
-        broker: the id of this server.
         find: returns the local replica of a partition, or None.
         damaged: called with the offset of any damage that a read finds.
     """
 
     def __init__(
         self,
-        broker: str,
         find: Callable[[PartitionKey], RepairableReplica | None],
         damaged: Callable[[RepairableReplica, int], None],
     ) -> None:
-        self._broker = broker
         self._find = find
         self._damaged = damaged
 
     async def answer(self, question: internal_pb2.ReadRange) -> internal_pb2.RangeAnswer:
         """Handle a `READ_RANGE` request."""
+        replica = self._find(decode_key(question.partition))
+        if replica is None:
+            return internal_pb2.RangeAnswer(refusal="has no replica of the partition")
+        if question.next < question.first:
+            return internal_pb2.RangeAnswer(refusal="was asked for an invalid range")
         try:
-            replica = asked_replica(question, self._broker, self._find)
-            following = min(question.next, replica.data.high_watermark + 1)
-            read = partial(read_range, replica.data.log, question.first, following, RESPONSE_BYTES)
+            log = replica.data.log
+            end, replacements = _suppliable_end(replica, question), log.replacements
+            if end <= question.first < question.next or end < question.first:
+                return self._lacking(replica, question)
+            read = partial(read_range, log, question.first, min(question.next, end), RESPONSE_BYTES)
             pieces = await trio.to_thread.run_sync(read)
-        except RangeRequestRefusedError as error:
-            return internal_pb2.RangeAnswer(refusal=str(error))
         except (OSError, LogError) as error:
-            return internal_pb2.RangeAnswer(
-                refusal=f"{self._broker} cannot read the requested offsets: {error}"
-            )
+            return internal_pb2.RangeAnswer(refusal=f"cannot read the requested offsets: {error}")
+        if log.replacements != replacements:
+            return internal_pb2.RangeAnswer(refusal="has changed its log while it read the requested offsets")
         for piece in pieces:
             if piece.damaged:
                 self._damaged(replica, piece.first)
-        return _encode(pieces, question.skip)
+        answer = _encode(pieces, question.skip)
+        answer.log_start = log.start_offset
+        return answer
+
+    def _lacking(
+        self, replica: RepairableReplica, question: internal_pb2.ReadRange
+    ) -> internal_pb2.RangeAnswer:
+        """Answer a request of which this replica can supply nothing."""
+        is_there = replica.matches_leader and question.first < replica.data.log.next_offset
+        if is_there and not question.same_epochs_only:
+            return internal_pb2.RangeAnswer(refusal="does not know yet whether these offsets are committed")
+        return _encode([RepairDataChunk(question.first, question.next, damaged=True)], 0)
 
 
-def asked_replica(
-    question: internal_pb2.ReadRange | internal_pb2.CompareRange,
-    broker: str,
-    find: Callable[[PartitionKey], RepairableReplica | None],
-) -> RepairableReplica:
-    """Return the local replica that can serve a range request. Raises RangeRequestRefusedError."""
-    replica = find(decode_key(question.partition))
-    if replica is None:
-        raise RangeRequestRefusedError(f"{broker} has no replica of the partition")
-    model, committed = replica.model, replica.data.high_watermark
-    if model.leader_epoch != question.leader_epoch:
-        raise RangeRequestRefusedError(
-            f"{broker} is in leader epoch {model.leader_epoch}, not {question.leader_epoch}"
-        )
-    if not replica.readable or broker not in model.isr:
-        raise RangeRequestRefusedError(f"{broker} is not in sync")
-    if question.first > committed or question.next < question.first:
-        raise RangeRequestRefusedError(
-            f"{broker} knows only that offsets up to {committed} are committed, so it cannot serve the range"
-        )
-    start = replica.data.log.start_offset
-    if replica.leader_start <= question.first < start and model.leader != broker:
-        raise RangeRequestRefusedError(f"{broker} has no offsets below {start}")
-    return replica
+def _suppliable_end(replica: RepairableReplica, question: internal_pb2.ReadRange) -> int:
+    log, ends = replica.data.log, tuple((each.epoch, each.end) for each in question.epochs)
+    unclean_epoch = max(question.unclean_epoch, replica.model.unclean_epoch)
+    wanted = WantedMessages(ends, question.same_epochs_only, unclean_epoch)
+    return suppliable_end(log, log.epoch_ends, replica.data.high_watermark + 1, wanted)
 
 
 def _encode(pieces: list[RepairDataChunk], skip: int) -> internal_pb2.RangeAnswer:
@@ -111,16 +107,21 @@ def _encode(pieces: list[RepairDataChunk], skip: int) -> internal_pb2.RangeAnswe
 
 async def ask_range(
     requests: RequestRouter, broker: str, replica: RepairableReplica, first: int, following: int
-) -> list[RepairDataChunk]:
+) -> tuple[list[RepairDataChunk], int]:
     """Request the offsets from `first` up to `following` from a broker. The result may be only a prefix.
 
-    Raises RangeRequestRefusedError.
+    Also returns where that broker's log starts. Raises RangeRequestRefusedError.
     """
+    log = replica.data.log
+    is_unrecorded = bool(overlap(log.unrecorded_holes, [(first, following)]))
     question = internal_pb2.ReadRange(
         partition=encode_key(key_of(replica)),
         leader_epoch=replica.model.leader_epoch,
         first=first,
         next=following,
+        epochs=[{"epoch": epoch, "end": end} for epoch, end in log.epoch_ends if end >= first],
+        same_epochs_only=not (is_unrecorded and replica.matches_leader),
+        unclean_epoch=replica.model.unclean_epoch,
     )
     begun = b""
     while True:
@@ -135,10 +136,10 @@ async def ask_range(
         ]
         _check(broker, pieces, first, following)
         if not answer.size:
-            return pieces
+            return pieces, answer.log_start
         begun += pieces[0].batches
         if len(begun) >= answer.size:
-            return [RepairDataChunk(first, pieces[0].next_offset, begun)]
+            return [RepairDataChunk(first, pieces[0].next_offset, begun)], answer.log_start
         if not pieces[0].batches:
             raise RangeRequestRefusedError(
                 f"the answer of {broker} ends after {len(begun)} of {answer.size} bytes"

@@ -1,14 +1,17 @@
 """Repairs damaged logs with the messages of other replicas.
 
 Every component that finds damage reports it here (see `FINDERS`). Each damaged partition gets a task that
-fetches the damaged offsets from in-sync replicas, the leader first, and writes them to the log
+fetches the damaged offsets from the other replicas, the leader first, and writes them to the log
 (`log/range_repair.py`). If several replicas are damaged in different places, their intact parts are combined.
 
 Readers wait for the repair (`repaired`). They get an error if no replica has the offsets, or if no replica
 that may have them responds in time. The task retries as long as the partition is open.
 
+If an operator has accepted the loss (`log repair`) and no running replica has the offsets, the task asks the
+cluster to give them up. Every replica then fills its hole with gaps, which readers skip.
+
 Invariants:
-- Only in-sync replicas are asked, and only for committed offsets.
+- A hole is filled only with what the verdict allows (`core/replication/verdict.py`).
 - The log of a partition is not used after `wait_idle` has returned and `discard` was called.
 - Each damaged range is logged once, and so is each repair.
 """
@@ -18,16 +21,30 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TypeVar
 
 import trio
 
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, ask_range
 from liftbridge.broker.replication.replica import RepairableReplica
 from liftbridge.broker.requests import RequestRouter
-from liftbridge.log import DamagedLogRange, LogClosedError, LogError, ReceivedBatches, ReplicaBatchRange
+from liftbridge.core.metadata.stream_operations import GiveUpOffsetsOperation
+from liftbridge.core.offset_ranges import OffsetRanges, joined, overlap, without
+from liftbridge.core.replication.verdict import may_give_up
+from liftbridge.log import (
+    DamagedLogRange,
+    Log,
+    LogClosedError,
+    LogError,
+    ReceivedBatches,
+    ReplicaBatchRange,
+    given_up_range,
+)
+from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.backoff import ExponentialBackoff
 
 # How long a reader waits for a repair. This is long enough for the other servers to finish starting.
@@ -43,6 +60,8 @@ FINDERS = ("start", "reader", "follower", "cleaner", "scrub", "replica")
 # The maximum number of damaged ranges listed in a problem description.
 MAX_NAMED = 3
 
+_Result = TypeVar("_Result")
+
 logger = logging.getLogger("liftbridge.partition")
 
 
@@ -54,11 +73,13 @@ class _SegmentDamage:
         finder: the component that found it, one of `FINDERS`.
         damage: the damaged ranges. None until the segment has been examined.
         lost: whether no replica has these offsets.
+        unanswered: the replicas that may have them but did not answer the last request, with the reasons.
     """
 
     finder: str
     damage: list[DamagedLogRange] | None = None
     lost: bool = False
+    unanswered: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(eq=False)
@@ -70,6 +91,7 @@ class _PartitionRepairState:
         logged: the damaged ranges for which a log message was already written.
         changed: set and replaced after each repair attempt.
         reported: set when new damage is reported, or a reader begins to wait for a repair.
+        changed_cluster: whether the backoff has to start over.
         scope: the cancel scope of the running repair task.
     """
 
@@ -78,6 +100,7 @@ class _PartitionRepairState:
     logged: set[tuple[str, int, int]] = field(default_factory=set)
     changed: trio.Event = field(default_factory=trio.Event)
     reported: trio.Event = field(default_factory=trio.Event)
+    changed_cluster: bool = False
     scope: trio.CancelScope | None = None
 
     def at(self, offset: int) -> _SegmentDamage | None:
@@ -88,7 +111,13 @@ class _PartitionRepairState:
         return None
 
     def replace(
-        self, offset: int, examined: Sequence[DamagedLogRange], left: Iterable[DamagedLogRange], *, lost: bool
+        self,
+        offset: int,
+        examined: Sequence[DamagedLogRange],
+        left: Iterable[DamagedLogRange],
+        unanswered: Mapping[str, str],
+        *,
+        lost: bool,
     ) -> None:
         """Update the known damage after a repair attempt at `offset`.
 
@@ -99,7 +128,9 @@ class _PartitionRepairState:
             if other.damage is not None and all(_overlap(each, examined) for each in other.damage):
                 del self.findings[place]
         for each in left:
-            finding = self.findings.setdefault(int(each.path.stem), _SegmentDamage(finder, [], lost))
+            finding = self.findings.setdefault(
+                int(each.path.stem), _SegmentDamage(finder, [], lost, unanswered)
+            )
             if finding.damage is not None:  # otherwise the segment has yet to be examined
                 finding.damage.append(each)
 
@@ -112,12 +143,14 @@ class _FetchedRepairData:
         copied: the fetched ranges, in offset order.
         sources: the brokers that supplied them.
         unanswered: the replicas that may have the missing offsets but did not supply them, with the reasons.
+        log_start: the highest offset at which one of their logs starts.
     """
 
     copied: list[ReplicaBatchRange] = field(default_factory=list)
     sources: dict[str, None] = field(default_factory=dict)
     unanswered: dict[str, str] = field(default_factory=dict)
     size: int = 0
+    log_start: int = 0
 
 
 class DamagedLogRepairer:
@@ -128,12 +161,13 @@ class DamagedLogRepairer:
         repaired_ranges, repaired_offsets: counters of successful repairs.
     """
 
-    def __init__(self, requests: RequestRouter) -> None:
+    def __init__(self, requests: RequestRouter, controller: MetadataController) -> None:
         self.found: Counter[str] = Counter()
         self.repaired_ranges = 0
         self.repaired_offsets = 0
         self._broker = requests.own
         self._requests = requests
+        self._controller = controller
         self._cases: dict[RepairableReplica, _PartitionRepairState] = {}
         self._busy: dict[RepairableReplica, trio.Event] = {}  # set when the running thread has ended
         self._nursery: trio.Nursery | None = None
@@ -183,6 +217,13 @@ class DamagedLogRepairer:
             return case.at(offset) is None
         return False
 
+    def retry(self, partition: RepairableReplica | None = None) -> None:
+        """End the backoff of one partition or of all, because the metadata has changed."""
+        for each in self._cases if partition is None else [partition]:
+            if (case := self._cases.get(each)) is not None:
+                case.changed_cluster = True
+                case.reported.set()
+
     def _case(self, partition: RepairableReplica) -> _PartitionRepairState:
         if partition not in self._cases:
             self._cases[partition] = _PartitionRepairState(partition)
@@ -229,6 +270,9 @@ class DamagedLogRepairer:
                 while case.findings:
                     await partition.ready.wait()
                     case.reported = trio.Event()
+                    if case.changed_cluster:
+                        case.changed_cluster = False
+                        backoff.reset()
                     if await self._repair_all(case):
                         backoff.reset()
                         continue
@@ -273,24 +317,68 @@ class DamagedLogRepairer:
         damage = left = await self._in_thread(partition, partial(log.reader.damage_at, offset))
         for each in damage:
             self._log(case, each, case.findings[offset].finder)
-        fetched = await self._fetch(partition, damage)
+        given_up = overlap(_ranges(damage), partition.model.erasures.given_up)
+        fetched = await self._fetch(partition, damage, given_up)
+        is_exhausted = fetched.size < MAX_FETCHED_BYTES
+        if start := _decided_start(log, damage, fetched):
+            await self._in_thread(partition, partial(log.maintenance.shorten_first_hole, start))
+            if log.start_offset > damage[0].first_offset:
+                finder = case.findings[offset].finder
+                case.replace(offset, damage, (), {}, lost=False)
+                case.findings.setdefault(log.start_offset, _SegmentDamage(finder))
+                self._describe(case)
+                return True
+        if is_exhausted:
+            lacking = without(
+                _ranges(damage), [*given_up, *((each.first, each.next_offset) for each in fetched.copied)]
+            )
+            given_up += await self._give_up(partition, overlap(log.promised.accepted, lacking), fetched)
+        copied = [*fetched.copied, *(given_up_range(*each, log.epochs) for each in given_up)]
         alone = len(partition.model.replicas) < 2
-        if fetched.copied or (not alone and any(each.first_offset == each.next_offset for each in damage)):
-            left = await self._in_thread(partition, partial(log.maintenance.fill, offset, fetched.copied))
+        if copied or (not alone and any(each.first_offset == each.next_offset for each in damage)):
+            copied.sort(key=lambda each: (each.first, each.next_offset))
+            left = await self._in_thread(partition, partial(log.maintenance.fill, offset, copied))
             ids = await trio.to_thread.run_sync(log.ids_of, fetched.copied)
             log.known.merge_ids(ids, partition.model.purged, log.next_offset)
-            self._log_repaired(partition, damage, left, fetched)
+            self._log_repaired(partition, damage, left, fetched, given_up)
         # The repair may have uncovered more damage. Other replicas have not been asked for those offsets yet,
         # so they do not count as lost.
         found_since = [each for each in left if not _overlap(each, damage)]
-        lost = not found_since and not fetched.unanswered and fetched.size < MAX_FETCHED_BYTES
-        case.replace(offset, damage, left, lost=lost)
+        lost = not found_since and not fetched.unanswered and is_exhausted
+        case.replace(offset, damage, left, fetched.unanswered, lost=lost)
         self._describe(case)
         return not left or bool(found_since) or _size(left) < _size(damage)
 
-    async def _in_thread(
-        self, partition: RepairableReplica, work: Callable[[], list[DamagedLogRange]]
-    ) -> list[DamagedLogRange]:
+    async def _give_up(
+        self, partition: RepairableReplica, accepted: OffsetRanges, fetched: _FetchedRepairData
+    ) -> OffsetRanges:
+        """Have the cluster give up the `accepted` offsets if it may. Returns those that are given up."""
+        state, stream, model = self._controller.state, partition.stream, partition.model
+        running = [each for each in model.replicas if state.registry.alive(each)]
+        if not accepted or not may_give_up(
+            fetched.unanswered, running, matches_leader=partition.matches_leader
+        ):
+            return ()
+        for each in accepted:
+            operation = GiveUpOffsetsOperation(
+                stream.name, stream.stream_id, model.id, *each, model.leader_epoch
+            )
+            if not state.permits(operation):
+                logger.warning(
+                    "%s: the offsets %s are given up on this server only, because the upgrade of the cluster "
+                    "is not finished. A replica that returns with them keeps them",
+                    partition,
+                    _named(accepted),
+                )
+                break
+            try:
+                await self._controller.propose(operation)
+            except MetadataError as error:
+                logger.warning("%s: the lost offsets were not given up yet: %s", partition, error.text)
+                return ()
+        return accepted
+
+    async def _in_thread(self, partition: RepairableReplica, work: Callable[[], _Result]) -> _Result:
         self._busy[partition] = trio.Event()
         try:
             return await trio.to_thread.run_sync(work)
@@ -300,16 +388,16 @@ class DamagedLogRepairer:
     # -- fetching ----------------------------------------------------------------------------------------
 
     async def _fetch(
-        self, partition: RepairableReplica, damage: Sequence[DamagedLogRange]
+        self, partition: RepairableReplica, damage: Sequence[DamagedLogRange], given_up: OffsetRanges
     ) -> _FetchedRepairData:
-        """Fetch damaged ranges from the replicas in sync."""
+        """Fetch damaged ranges from the other replicas, except for the offsets that are given up."""
         model, fetched = partition.model, _FetchedRepairData()
         others = [each for each in model.replicas if each != self._broker]
-        in_sync = [each for each in others if each in model.isr]
-        sources = sorted(in_sync, key=lambda each: each != model.leader)
-        fetched.unanswered = {each: "is not in sync" for each in others if each not in sources}
+        sources = sorted(others, key=lambda each: (each != model.leader, each not in model.isr))
         for each in damage:
             missing = [(each.first_offset, each.next_offset)]
+            if each.first_offset < each.next_offset:  # otherwise only the marker of an epoch is wanted
+                missing = list(without(missing, given_up))
             for source in sources:
                 if missing and source not in fetched.unanswered:
                     missing = [
@@ -317,7 +405,6 @@ class DamagedLogRepairer:
                         for part in missing
                         for rest in await self._read(partition, source, part, fetched)
                     ]
-        fetched.copied.sort(key=lambda each: (each.first, each.next_offset))
         return fetched
 
     async def _read(
@@ -328,7 +415,8 @@ class DamagedLogRepairer:
         missing = []
         while fetched.size < MAX_FETCHED_BYTES:
             try:
-                pieces = await ask_range(self._requests, source, partition, place, following)
+                pieces, log_start = await ask_range(self._requests, source, partition, place, following)
+                fetched.log_start = max(fetched.log_start, log_start)
                 for piece in pieces:
                     if piece.damaged:
                         missing.append((piece.first, piece.next_offset))
@@ -350,7 +438,7 @@ class DamagedLogRepairer:
     def _log(self, case: _PartitionRepairState, damage: DamagedLogRange, finder: str) -> None:
         """Log and count damage, once."""
         key = damage.path.name, damage.first_offset, damage.next_offset
-        if key not in case.logged:
+        if key not in case.logged and not 0 < damage.next_offset <= case.partition.data.log.doubtful_end:
             case.logged.add(key)
             self.found[finder] += 1
             logger.error("%s: %s", case.partition, damage)
@@ -361,10 +449,18 @@ class DamagedLogRepairer:
         damage: Sequence[DamagedLogRange],
         left: Sequence[DamagedLogRange],
         fetched: _FetchedRepairData,
+        given_up: OffsetRanges,
     ) -> None:
-        repaired = [each for each in damage if not _overlap(each, left)]
+        if given_up:
+            logger.warning(
+                "%s: the lost offsets %s are given up, and readers skip them", partition, _named(given_up)
+            )
+        repaired = [
+            each for each in damage if not _overlap(each, left) and not overlap(given_up, _ranges([each]))
+        ]
         self.repaired_ranges += len(repaired)
-        self.repaired_offsets += max(0, _size(damage) - _size(left))
+        skipped = sum(following - first for first, following in given_up)
+        self.repaired_offsets += max(0, _size(damage) - _size(left) - skipped)
         for each in repaired:
             what = "damage that affected no message is"
             if each.next_offset > each.first_offset:
@@ -374,17 +470,46 @@ class DamagedLogRepairer:
 
     def _describe(self, case: _PartitionRepairState) -> None:
         """Publish the remaining damage as a problem of the partition."""
-        texts = {
-            True: "no replica has the offsets {} undamaged",
-            False: "the offsets {} are damaged, and will be copied from other replicas that are in sync",
-        }
-        parts = []
-        for lost, text in texts.items():
-            findings = [each for each in case.findings.values() if each.lost is lost]
-            damage = [each for finding in findings for each in finding.damage or ()]
-            if named := _named([each for each in damage if each.next_offset > each.first_offset]):
-                parts.append(text.format(named))
-        case.partition.damage_changed("; ".join(parts))
+        findings, partition = case.findings.values(), case.partition
+        lost = _ranges(each for finding in findings if finding.lost for each in finding.damage or ())
+        wanted = _ranges(each for finding in findings if not finding.lost for each in finding.damage or ())
+        unanswered = {source: why for finding in findings for source, why in finding.unanswered.items()}
+        parts = [f"no replica has the offsets {_named(lost)} undamaged"] if lost else []
+        if wanted and unanswered:
+            sources = ", ".join(f"{source} ({why})" for source, why in unanswered.items())
+            parts.append(f"the offsets {_named(wanted)} are damaged, and can only be copied from {sources}")
+        elif wanted:
+            parts.append(
+                f"the offsets {_named(wanted)} are damaged, and the other replicas are asked for them"
+            )
+        advice = ""
+        if lost or unanswered:
+            directory = partition.data.log.directory
+            advice = (
+                f"{'' if lost else 'if that lasts, '}stop {self._broker}, and either restore its files or "
+                f"give these messages up with `liftbridge log repair {directory} --accept-loss`"
+            )
+        partition.damage_changed("; ".join(parts), advice)
+
+
+def _decided_start(log: Log, damage: Sequence[DamagedLogRange], fetched: _FetchedRepairData) -> int:
+    """Return up to which offset a hole at the start of a log is explained by retention or a purge, or 0."""
+    holes = _ranges(damage)
+    if not holes or holes[0][0] != log.start_offset:
+        return 0
+    start, end = holes[0]
+    first_hole = [each for each in fetched.copied if each.first < end]
+    if (
+        log.doubtful_end
+        and all(each.batches is None for each in first_hole)
+        and (first_hole or not fetched.unanswered)
+    ):
+        return end
+    return min(fetched.log_start, end) if fetched.log_start > start else 0
+
+
+def _ranges(damage: Iterable[DamagedLogRange]) -> OffsetRanges:
+    return joined((each.first_offset, each.next_offset) for each in damage)
 
 
 def _covers(damage: Iterable[DamagedLogRange], offset: int) -> bool:
@@ -403,8 +528,8 @@ def _overlap(damage: DamagedLogRange, others: Iterable[DamagedLogRange]) -> bool
     )
 
 
-def _named(damage: Sequence[DamagedLogRange]) -> str:
-    """Format the first `MAX_NAMED` damaged ranges for a message."""
-    names = [f"{each.first_offset} to {each.next_offset - 1}" for each in damage[:MAX_NAMED]]
-    more = f" and {len(damage) - MAX_NAMED} more ranges" if len(damage) > MAX_NAMED else ""
+def _named(ranges: OffsetRanges) -> str:
+    """Format the first `MAX_NAMED` ranges for a message."""
+    names = [f"{first} to {following - 1}" for first, following in ranges[:MAX_NAMED]]
+    more = f" and {len(ranges) - MAX_NAMED} more ranges" if len(ranges) > MAX_NAMED else ""
     return ", ".join(names) + more

@@ -11,7 +11,10 @@ import trio
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.peers import LinkError
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
-from liftbridge.log import Log
+from liftbridge.log import KEPT_DAYS, Log
+
+# A log line with the partition, what was removed from its log, and the directory.
+KEPT_ASIDE = f"%s: %s are kept for up to {KEPT_DAYS} days in %s, which `liftbridge log restore` can read"
 
 logger = logging.getLogger("liftbridge.replication")
 
@@ -28,6 +31,9 @@ class ReplicaRoleCallbacks(Protocol):
 
     def written(self) -> None:
         """Called on a follower after it has appended batches that it received from the leader."""
+
+    def conflicts(self, offset: int | None) -> None:
+        """Called on a follower whose leader lacks its committed messages from `offset` on; None if not."""
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start a task that is cancelled with the role."""
@@ -78,7 +84,11 @@ class RepairableReplica(Protocol):
     def leader_start(self) -> int:
         """The leader's log start offset, as last reported to this follower."""
 
-    def damage_changed(self, text: str) -> None:
+    @property
+    def matches_leader(self) -> bool:
+        """Whether the replica leads, or its log is known to be a prefix of the leader's."""
+
+    def damage_changed(self, text: str, advice: str = "") -> None:
         """Set the description of the replica's known damage; empty if there is none."""
 
 

@@ -39,10 +39,8 @@ from liftbridge.broker.replication.followers import (
 )
 from liftbridge.broker.replication.replica import ReplicatedLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
-from liftbridge.core.metadata.broker_operations import BrokerOperation, WithdrawReplicasOperation
+from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
-from liftbridge.core.metadata.operations import Operation
-from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.replication.follower import FollowerStateMachine, sessions_of
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.core.replication.messages import (
@@ -168,15 +166,8 @@ class PartitionReplicator:
         for upstream in self._upstreams.values():
             yield from upstream.fetchers.values()
 
-    def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        """Update the broker epochs of locally led partitions after a broker operation in the metadata log.
-
-        The controller calls this after it has notified the partitions of the operation.
-        """
-        if isinstance(operation, BrokerOperation):
-            self.update_brokers()
-
     def update_brokers(self) -> None:
+        """Pass the current broker epochs to the partitions that this broker leads."""
         self.spawn(self._led.update_brokers)
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:

@@ -20,7 +20,10 @@ from liftbridge.broker.replication.replica import RepairableReplica
 from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.broker.replication.stalled_leaders import StalledLeaderDetector
 from liftbridge.broker.services import BaseServerService, ServiceRegistry
+from liftbridge.core.metadata.broker_operations import BrokerOperation
 from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.operations import Operation
+from liftbridge.core.metadata.state import Outcome
 from liftbridge.util.prometheus import MetricFamilies
 
 
@@ -51,13 +54,19 @@ class ReplicationService(BaseServerService):
             cluster.requests,
             cluster.timeouts,
         )
-        self.repairer = DamagedLogRepairer(cluster.requests)
+        self.repairer = DamagedLogRepairer(cluster.requests, metadata.controller)
         self.stalled_leaders = StalledLeaderDetector(
             self.replicator.fetchers,
             self._eligible,
             fetch_timeout=config.replica_fetch_timeout / 1e9,
             leader_timeout=config.replica_max_leader_timeout / 1e9,
         )
+
+    def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
+        """Handle a change of a broker, after the partitions have been notified of the operation."""
+        if isinstance(operation, BrokerOperation):
+            self.replicator.update_brokers()
+            self.repairer.retry()  # a broker that returns may have what a damaged log lacks
 
     async def start(self) -> None:
         await self.tasks.start(self.repairer.run)
@@ -87,7 +96,7 @@ class ReplicationService(BaseServerService):
                 block.
         """
         requests, damaged = self._metadata.cluster.requests, partial(self.repairer.report, finder="replica")
-        requests.serve(READ_RANGE, LogRepairRequestHandler(requests.own, find, damaged).answer)
+        requests.serve(READ_RANGE, LogRepairRequestHandler(find, damaged).answer)
         return ReplicaRangeComparator(requests, find, spend, damaged)
 
     def add_metrics(self, found: MetricFamilies) -> None:

@@ -16,6 +16,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 
 from liftbridge.admin.logs.files import has_server
+from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.cli.logs import DAMAGED, INTACT
 from liftbridge.log.inspect import (
     InspectedBatch,
@@ -45,7 +46,9 @@ class LogDumpOptions:
 
 def dump(partition: Path, live: bool, settings: LogDumpOptions) -> bool:
     """Print a log, and return whether it is damaged. Raises OSError if the directory cannot be listed."""
-    inspector = LogInspector(partition, live=live, first_offset=settings.offset)
+    inspector = LogInspector(
+        partition, promised=promise_of(partition), live=live, first_offset=settings.offset
+    )
     if not settings.as_json:
         print(f"{partition}:")
     left = settings.count

@@ -134,7 +134,9 @@ def _run(action: str, options: argparse.Namespace) -> int:
 
     actions = {"verify": verify_all, "dump": dump_all, "repair": repair_all, "restore": _restore}
     try:
-        status = actions[action](options, find_partitions(options.directory))
+        status = actions[action](
+            options, find_partitions(options.directory, with_missing=action in ("verify", "repair"))
+        )
         sys.stdout.flush()
     except BrokenPipeError:
         # The reader of the output has exited. Keep Python's flush at exit from failing again.

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from liftbridge.admin.logs.files import repair_partition
+from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.cli.common.output import note
 from liftbridge.cli.logs.dump import finding_as_text
 from liftbridge.log import DamagedLogRange
@@ -19,29 +20,27 @@ from liftbridge.log.accept_loss import RepairedSegment
 from liftbridge.log.inspect import InspectionFinding, LogInspector
 
 _OTHER_REPLICAS = (
-    "another replica may still have the damaged messages, and may discard them when it follows the repaired "
-    "log; to save them, run `liftbridge log restore` on its files before both servers run again"
+    "when this server runs again, it copies the lost messages from any running replica that has them. The "
+    "cluster gives up the rest on all replicas, so first start those that may have them"
 )
 
 
 def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
     """Repair the logs or list their damage, and return the exit status. Raises CommandError or OSError."""
-    left = discards = False
+    left = is_pending = False
     for partition in partitions:
-        inspector = LogInspector(partition)
+        inspector = LogInspector(partition, promised=promise_of(partition))
         damage = [item for item in inspector.items() if isinstance(item, InspectionFinding) and item.damage]
-        # The end of an incomplete log is gone without a trace, so only the cluster can give it up.
-        if any(each.kind != "incomplete" for each in damage):
-            discards = True
-            if options.accept_loss:
-                _print_repaired(partition, repair_partition(partition, inspector), options.json)
-                damage = [each for each in damage if each.kind == "incomplete"]
-        if damage:
+        if damage and options.accept_loss:
+            repaired = repair_partition(partition, inspector)
+            _print_repaired(partition, repaired, options.json)
+            is_pending |= not all(each.is_rewritten for each in repaired)
+        elif damage:
             _print_damage(partition, damage, options.json)
             left = True
-    if discards and not options.accept_loss and not options.json:
+    if left and not options.json:
         print("nothing was changed; --accept-loss discards the damaged messages and keeps all others")
-    if discards:
+    if is_pending:
         sys.stdout.flush()
         note(_OTHER_REPLICAS)
     return int(left)
@@ -55,8 +54,6 @@ def _print_damage(partition: Path, damage: Sequence[InspectionFinding], as_json:
     print(f"{partition}: DAMAGED")
     for each in damage:
         print(f"  {finding_as_text(each, partition)}")
-        if each.kind == "incomplete":
-            print(f"    -> {each.advice}")
 
 
 def _print_repaired(partition: Path, repaired: Sequence[RepairedSegment], as_json: bool) -> None:
@@ -77,7 +74,8 @@ def _print_repaired(partition: Path, repaired: Sequence[RepairedSegment], as_jso
         return
     print(f"{partition}: repaired")
     for each in repaired:
-        print(f"  {each.path.name} was rewritten; the damaged file is kept as {each.kept.name}")
+        done = "was rewritten" if each.is_rewritten else "will be rewritten by the server"
+        print(f"  {each.path.name} {done}; the damaged file is kept as {each.kept.name}")
         for damage in each.damage:
             print(f"    {_lost(damage)}: {damage.reason}")
 

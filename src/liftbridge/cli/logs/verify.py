@@ -18,6 +18,7 @@ from liftbridge import client as lc
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.logs.comparison import LogComparisonResult, OffsetRanges, compare_partition
 from liftbridge.admin.logs.files import has_server
+from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
 from liftbridge.cli.logs import DAMAGED, INTACT, UNUSABLE
@@ -61,7 +62,9 @@ def _inspect(partition: Path, live: bool, label: str) -> tuple[LogInspector, lis
         findings: list[InspectionFinding] = []
         damage = 0
         with ProgressBar(_size_of(partition), label) as progress:
-            inspector = LogInspector(partition, live=live, read=_progress_callback(progress))
+            inspector = LogInspector(
+                partition, promised=promise_of(partition), live=live, read=_progress_callback(progress)
+            )
             for item in inspector.items():
                 if isinstance(item, InspectionFinding):
                     damage += item.damage
@@ -74,10 +77,9 @@ def _inspect(partition: Path, live: bool, label: str) -> tuple[LogInspector, lis
 
 def _size_of(partition: Path) -> int:
     total = 0
-    for entry in partition.iterdir():
+    for entry in partition.glob(f"*{SEGMENT_SUFFIX}"):
         with suppress(FileNotFoundError):  # a running server may remove files
-            if entry.suffix == SEGMENT_SUFFIX:
-                total += max(0, entry.stat().st_size - HEADER_BLOCK)
+            total += max(0, entry.stat().st_size - HEADER_BLOCK)
     return total
 
 

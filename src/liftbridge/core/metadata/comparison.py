@@ -1,8 +1,8 @@
 """Compares the logs of a partition without a leader, and chooses the replica that should lead.
 
 The metadata knows which replicas had every committed message (`PartitionRecord.elr`), but not what their
-disks have lost since. A server often cannot detect such a loss itself, because a log that lost its tail looks
-like one that was never longer. The controller therefore asks all replicas where their logs end, and the one
+disks have lost since. A server cannot always detect such a loss itself, because its manifest lags behind its
+logs. The controller therefore asks all replicas where their logs end, and the one
 with the longest log leads, whether or not the metadata lists it as eligible.
 
 This loses no committed message. Suppose that replica R has every committed message, and that another log is
@@ -10,18 +10,27 @@ chosen. If that log ends in the same leader epoch as R's, it is at least as long
 it ends in a later epoch, it was copied from that epoch's leader, which had all earlier commits, and that
 epoch committed nothing that R lacks.
 
-Invariant: the controller waits only a limited time for the replicas' log ends. After the timeout, an eligible
-replica becomes leader without a complete comparison.
+Invariant: the controller waits only a limited time for the replicas' log ends, unless all eligible replicas
+that have reported doubt their own (`core/replication/verdict.py`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import IntEnum
 
 from liftbridge.core.metadata.elections import LeaderCandidateRanker
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.replica_operations import ElectionMode
+
+
+class AwaitedReplicas(IntEnum):
+    """The replicas that must report their log ends before an election relies on a log, however late."""
+
+    NONE = 0
+    CANDIDATES = 1
+    ALL = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +50,7 @@ class LogEndPosition:
     synced_offset: int
     lost: bool
     damaged: int = 0
+    awaits: AwaitedReplicas = AwaitedReplicas.NONE
 
 
 def suffices(partition: PartitionRecord, positions: Mapping[str, LogEndPosition]) -> bool:
@@ -51,6 +61,14 @@ def suffices(partition: PartitionRecord, positions: Mapping[str, LogEndPosition]
     """
     eligible = sum(broker in partition.elr for broker in positions)
     return len(positions) == len(partition.replicas) or eligible > len(partition.replicas) // 2
+
+
+def awaited_replicas(partition: PartitionRecord, positions: Mapping[str, LogEndPosition]) -> list[str]:
+    """Return the replicas that have not reported, but may have messages that all eligible reporters lack."""
+    doubts = [each.awaits for broker, each in positions.items() if broker in partition.elr and not each.lost]
+    awaits = min(doubts, default=AwaitedReplicas.NONE)
+    awaited = {AwaitedReplicas.CANDIDATES: partition.elr, AwaitedReplicas.ALL: partition.replicas}
+    return [broker for broker in awaited.get(awaits, ()) if broker not in positions]
 
 
 def most_complete_leader(

@@ -49,7 +49,12 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
 )
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
-from liftbridge.core.metadata.comparison import LogEndPosition, most_complete_leader, suffices
+from liftbridge.core.metadata.comparison import (
+    LogEndPosition,
+    awaited_replicas,
+    most_complete_leader,
+    suffices,
+)
 from liftbridge.core.metadata.elections import LeaderCandidateRanker, most_complete, recoverable
 from liftbridge.core.metadata.features import COMPARISON_LEVEL, replicates_paused
 from liftbridge.core.metadata.groups import choose_coordinator
@@ -540,9 +545,10 @@ class ControllerDecisionMaker:
         now: float,
     ) -> tuple[str, ElectionMode]:
         """Choose a leader by comparing the replicas' logs. The leader is "" if the election must wait."""
+        reported = self._positions(where, partition)
         positions = {
             broker: position
-            for broker, position in self._positions(where, partition).items()
+            for broker, position in reported.items()
             if self._may_lead(broker, now) and not position.lost
         }
         if self._compares(partition) and not suffices(partition, positions):
@@ -554,7 +560,7 @@ class ControllerDecisionMaker:
                 max([since, *begun]) + _COMPARISON_TIMEOUT * self._session,
                 since + 2 * _COMPARISON_TIMEOUT * self._session,
             )
-            if now < until:
+            if now < until or (awaited_replicas(partition, reported) and where not in self._forced):
                 return "", ElectionMode.CLEAN
         if positions.keys().isdisjoint(eligible):
             return electorate.best(partition, eligible), ElectionMode.CLEAN

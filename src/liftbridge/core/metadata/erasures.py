@@ -10,6 +10,9 @@ An erased message takes its id out of the log, so the metadata keeps hashes of t
 resends the message within the dedup window is then answered as for any duplicate, also after a restart or a
 restore.
 
+The metadata also lists the ranges of lost offsets that an operator has given up. A replica that lacks them
+stops waiting for a copy, and one that returns with them removes them, so that all replicas stay equal.
+
 Invariants:
 - A partition remembers at least its latest `KEPT` erasures, and never more than `MAX_REMEMBERED`.
 - An erasure is forgotten only if all current replicas have confirmed it.
@@ -23,7 +26,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from liftbridge.core.metadata.model import ErasedOffsetList, PartitionRecord, StreamRecord
-from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
+from liftbridge.core.metadata.stream_operations import EraseMessagesOperation, GiveUpOffsetsOperation
+from liftbridge.core.offset_ranges import joined
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.quantities import INT64_MAX
@@ -32,6 +36,7 @@ from liftbridge.util.quantities import INT64_MAX
 KEPT = 1000  # erasures that a partition remembers even after all replicas have completed them
 MAX_AT_ONCE = 1000  # offsets in one request
 MAX_REMEMBERED = KEPT + MAX_AT_ONCE
+MAX_GIVEN_UP = 1000  # ranges; the lowest ones are forgotten
 # The id of an erased message, as `DeduplicationState.id_at` returns it: offset, timestamp and two hashes.
 ERASED_ID = struct.Struct("<qqQI")
 
@@ -72,6 +77,27 @@ def with_erased(stream: StreamRecord, operation: EraseMessagesOperation) -> Stre
     return replace(stream, partitions=tuple(partitions))
 
 
+def check_give_up(stream: StreamRecord, operation: GiveUpOffsetsOperation) -> None:
+    """Raise MetadataError if the range is invalid, or the partition has had an election since."""
+    if not 0 <= operation.first < operation.next_offset:
+        raise invalid(f"{operation.first} to {operation.next_offset - 1} is not a range of offsets")
+    if stream.partitions[operation.partition].leader_epoch != operation.leader_epoch:
+        raise MetadataError(
+            Reason.FAILED_PRECONDITION,
+            f"partition {operation.partition} of stream {stream.name!r} has had an election since; try again",
+        )
+
+
+def with_given_up(stream: StreamRecord, operation: GiveUpOffsetsOperation) -> StreamRecord:
+    """Return the stream with the operation's offsets recorded as given up. Call `check_give_up` first."""
+    partitions = list(stream.partitions)
+    before = partitions[operation.partition].erasures
+    ranges = joined((*before.given_up, (operation.first, operation.next_offset)))[-MAX_GIVEN_UP:]
+    erasures = replace(before, given_up=ranges, end=max(before.end, operation.next_offset))
+    partitions[operation.partition] = partitions[operation.partition]._replace(erasures=erasures)
+    return replace(stream, partitions=tuple(partitions))
+
+
 def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> ErasedOffsetList:
     before = partition.erasures
     offsets = tuple(dict.fromkeys((*before.offsets, *operation.offsets)))
@@ -83,5 +109,5 @@ def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> Era
     dropped = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
     kept, end = offsets[dropped:], max(before.end, max(offsets) + 1)
     return ErasedOffsetList(
-        kept, before.forgotten + dropped, end, ids_at((*operation.ids, *before.ids), kept)
+        kept, before.forgotten + dropped, end, ids_at((*operation.ids, *before.ids), kept), before.given_up
     )

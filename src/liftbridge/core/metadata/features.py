@@ -48,6 +48,7 @@ from liftbridge.core.metadata.replica_operations import (
 from liftbridge.core.metadata.stream_operations import (
     EditStreamOperation,
     EraseMessagesOperation,
+    GiveUpOffsetsOperation,
     PurgeStreamOperation,
 )
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -105,6 +106,7 @@ _LEVELS: dict[type[object], int] = {
     AdmitBrokerOperation: COMPARISON_LEVEL,
     PurgeStreamOperation: 3,
     EraseMessagesOperation: 4,
+    GiveUpOffsetsOperation: 7,
     ReassignPartitionsOperation: 1,  # 0.1.0 could decode this operation, but completed it differently
 }
 

@@ -13,6 +13,7 @@ import uuid
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple, TypeAlias
 
+from liftbridge.core.offset_ranges import OffsetRanges
 from liftbridge.proto import api_pb2, internal_pb2
 from liftbridge.protocol.stream_settings import FIELDS
 from liftbridge.protocol.stream_settings import StreamSettings as StreamSettings
@@ -65,15 +66,17 @@ class ErasedOffsetList:
     Attributes:
         offsets: the offsets of the latest erasures, the oldest erasure first.
         forgotten: the number of earlier erasures. Every replica has completed them.
-        end: one more than the highest offset that was ever erased, or read before a recovery of the cluster.
-            A log that has lost messages continues there.
+        end: one more than the highest offset that was ever erased or given up, or read before a recovery of
+            the cluster. A log that has lost messages continues there.
         ids: an `ERASED_ID` for each message in `offsets` whose id was known for deduplication.
+        given_up: the ranges of lost offsets whose loss an operator has accepted.
     """
 
     offsets: tuple[int, ...] = ()
     forgotten: int = 0
     end: int = 0
     ids: tuple[bytes, ...] = ()
+    given_up: OffsetRanges = ()
 
     @property
     def count(self) -> int:

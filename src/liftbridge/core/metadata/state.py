@@ -601,6 +601,7 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
                 erased_forgotten=partition.erasures.forgotten,
                 erased_end=partition.erasures.end,
                 erased_ids=partition.erasures.ids,
+                given_up=[{"first": first, "next": end} for first, end in partition.erasures.given_up],
             )
             for partition in stream.partitions
         ],
@@ -661,7 +662,11 @@ def _erasures(partition: internal_pb2.PartitionState) -> ErasedOffsetList:
     if not partition.erased_end:
         return NO_ERASURES
     return ErasedOffsetList(
-        tuple(partition.erased), partition.erased_forgotten, partition.erased_end, tuple(partition.erased_ids)
+        tuple(partition.erased),
+        partition.erased_forgotten,
+        partition.erased_end,
+        tuple(partition.erased_ids),
+        tuple((each.first, each.next) for each in partition.given_up),
     )
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from liftbridge.core.metadata.elections import with_isr
-from liftbridge.core.metadata.erasures import check_room, with_erased
+from liftbridge.core.metadata.erasures import check_give_up, check_room, with_erased, with_given_up
 from liftbridge.core.metadata.model import (
     DurabilitySettings,
     MirrorRecord,
@@ -23,6 +23,7 @@ from liftbridge.core.metadata.pausing import no_such_partition
 from liftbridge.core.metadata.stream_operations import (
     EditStreamOperation,
     EraseMessagesOperation,
+    GiveUpOffsetsOperation,
     PurgeStreamOperation,
     StreamOperation,
 )
@@ -44,6 +45,10 @@ def check_change(stream: StreamRecord, operation: StreamOperation) -> None:
         _check_offsets_hold(stream, operation.partition, operation.leader_epoch)
         check_room(stream, operation)
         return
+    if isinstance(operation, GiveUpOffsetsOperation):
+        _check_offsets_hold(stream, operation.partition, operation.leader_epoch)
+        check_give_up(stream, operation)
+        return
     for purge in operation.partitions:
         _check_offsets_hold(stream, purge.partition, purge.leader_epoch)
 
@@ -64,6 +69,8 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> Str
     """Return the stream after an operation that has passed `check_change`."""
     if isinstance(operation, EraseMessagesOperation):
         return with_erased(stream, operation)
+    if isinstance(operation, GiveUpOffsetsOperation):
+        return with_given_up(stream, operation)
     if isinstance(operation, PurgeStreamOperation):
         partitions = list(stream.partitions)
         for purge in operation.partitions:

@@ -133,7 +133,35 @@ class EraseMessagesOperation:
         return envelope(internal_pb2.ERASE_MESSAGES, body)
 
 
-StreamOperation: TypeAlias = EditStreamOperation | PurgeStreamOperation | EraseMessagesOperation
+@dataclass(frozen=True, slots=True)
+class GiveUpOffsetsOperation:
+    """The operation that gives up the lost offsets in [`first`, `next_offset`) on all replicas.
+
+    It is refused unless `leader_epoch` is still the current one: they may be uncommitted, and a later leader
+    may have other messages there.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    partition: int
+    first: int
+    next_offset: int
+    leader_epoch: int
+
+    def encode(self) -> bytes:
+        body = internal_pb2.GiveUpOffsets(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            partition=self.partition,
+            offsets=internal_pb2.OffsetRange(first=self.first, next=self.next_offset),
+            leader_epoch=self.leader_epoch,
+        )
+        return envelope(internal_pb2.GIVE_UP_OFFSETS, body)
+
+
+StreamOperation: TypeAlias = (
+    EditStreamOperation | PurgeStreamOperation | EraseMessagesOperation | GiveUpOffsetsOperation
+)
 
 
 def _decode_edit(body: bytes) -> EditStreamOperation:
@@ -174,7 +202,20 @@ def _decode_erase(body: bytes) -> EraseMessagesOperation:
     )
 
 
+def _decode_give_up(body: bytes) -> GiveUpOffsetsOperation:
+    message = internal_pb2.GiveUpOffsets.FromString(body)
+    return GiveUpOffsetsOperation(
+        name=message.name,
+        stream_id=decode_stream_id(message.stream_id),
+        partition=message.partition,
+        first=message.offsets.first,
+        next_offset=message.offsets.next,
+        leader_epoch=message.leader_epoch,
+    )
+
+
 DECODERS: dict[int, Callable[[bytes], StreamOperation]] = {
+    internal_pb2.GIVE_UP_OFFSETS: _decode_give_up,
     internal_pb2.EDIT_STREAM: _decode_edit,
     internal_pb2.PURGE_STREAM: _decode_purge,
     internal_pb2.ERASE_MESSAGES: _decode_erase,

@@ -3,18 +3,16 @@
 The follower reports where its log ends and accepts only data that continues exactly there. For any other
 data it starts a new session from its current position, so lost, repeated and delayed messages only cost time.
 
-Its high watermark is the leader's, capped at the end of its own log. It never truncates below the high
-watermark, because clients may have read those messages; a request to do so means that one of the two logs has
-lost committed messages. The exception is an unclean election (`PartitionRecord.unclean_epoch`), which is
-allowed to lose messages. If the log has no batch from that election's epoch or a later one, its high
-watermark dates from before the election, and the log may be truncated below it.
+Its high watermark is the leader's, capped at the end of its own log. A request to truncate committed messages
+means that the leader has lost them, so the follower keeps them and stays out of sync. `verdict.py` has the
+exceptions, such as an unclean election.
 
 The follower's synced offset comes from its own log only, never from the leader's synced offset.
 
 Invariants:
 - A batch is appended only if it follows the end of the log, belongs to the current session and leader epoch,
   and has an epoch that neither decreases nor exceeds the leader's.
-- The high watermark is below the end of the local log, and decreases only after an unclean election.
+- The high watermark is below the end of the local log, and decreases only if `may_truncate` allows it.
 - The log is never changed for a leader whose epoch is older than the newest one in the log. Such a leader was
   deposed, and the metadata that names it is stale.
 - No data is accepted between a `TruncateLogAction` action and the next session.
@@ -45,6 +43,7 @@ from liftbridge.core.replication.messages import (
     ReplicationDataMessage,
     ToFollower,
 )
+from liftbridge.core.replication.verdict import is_abandoned, may_truncate
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +98,7 @@ class WaitForMetadataAction:
 
 @dataclass(frozen=True, slots=True)
 class FailReplicaAction:
-    """Action: mark the replica as failed, because following the leader would discard committed messages.
+    """Action: keep the log and stop following, because following would discard committed messages.
 
     The log would have to be truncated at `offset`, which is not above its `high_watermark`.
     """
@@ -157,7 +156,7 @@ class FollowerStateMachine:
         self._broker = broker
         self._broker_epoch = broker_epoch
         self.epoch = partition.leader_epoch
-        self._unclean_epoch = partition.unclean_epoch
+        self._partition = partition
         self._log = log
         self._high_watermark = min(high_watermark, log.next_offset - 1)
         self._leader_committed = self._high_watermark
@@ -186,12 +185,19 @@ class FollowerStateMachine:
 
         After an unclean election, they may not until the new leader has confirmed that the logs match.
         """
-        return not self.damaged and (self._accepted or not self._may_lose)
+        return not self.damaged and (
+            self._accepted or not is_abandoned(self._log, self._partition.unclean_epoch)
+        )
 
     @property
     def answered(self) -> bool:
         """Whether the leader has accepted this follower in the current session."""
         return self._answered and self._session is not None
+
+    @property
+    def accepted(self) -> bool:
+        """Whether the leader has confirmed in this epoch that the log is a prefix of its own."""
+        return self._accepted and self.answered
 
     @property
     def complete(self) -> bool:
@@ -202,14 +208,18 @@ class FollowerStateMachine:
 
     def metadata(self, partition: PartitionRecord) -> bool:
         """Handle a change of the metadata. Returns whether the leader epoch is the same."""
-        self._unclean_epoch = max(self._unclean_epoch, partition.unclean_epoch)
+        if partition.unclean_epoch >= self._partition.unclean_epoch:
+            self._partition = partition
         return partition.leader_epoch == self.epoch
 
     # -- fetch positions
 
     def begin(self) -> FetchPosition:
-        """Start a session and return its first fetch position. Call it on a new link or after truncating."""
-        assert not self.damaged, "a damaged replica must not report a position"
+        """Start a session and return its first fetch position. Call it on a new link or after truncating.
+
+        After a `FailReplicaAction`, it asks the leader again, whose log may have been repaired since.
+        """
+        self.damaged = False
         self._session = next(self._sessions)
         self._answered = False
         fetch = self._fetch_position(self._session, None)
@@ -366,7 +376,7 @@ class FollowerStateMachine:
         if message.epoch >= log.last_epoch and target >= log.next_offset:
             return self._refetch(BatchRejectReason.NO_PROGRESS)
         if target <= self._high_watermark:
-            if not self._may_lose:
+            if not self._may_truncate(target):
                 return self._damage(target)
             self._high_watermark = self._leader_committed = target - 1
         self._session = None
@@ -377,7 +387,7 @@ class FollowerStateMachine:
 
         The discarded records either precede the leader's log or were never committed.
         """
-        if offset <= self._high_watermark and not self._may_lose:
+        if not self._may_truncate(offset):
             return self._damage(offset)
         log = self._log
         if log.start_offset == log.next_offset == offset and log.last_epoch == NO_EPOCH:
@@ -386,9 +396,8 @@ class FollowerStateMachine:
         self._session = None
         return ResetLogAction(offset)
 
-    @property
-    def _may_lose(self) -> bool:
-        return self._unclean_epoch > self._log.last_epoch
+    def _may_truncate(self, offset: int) -> bool:
+        return may_truncate(self._log, offset, self._high_watermark + 1, self._partition)
 
     def _damage(self, offset: int) -> FailReplicaAction:
         self.damaged = True

@@ -10,11 +10,6 @@ followers copy its batches to the same offsets. If the leader's log does not con
 leader answers with the largest epoch up to that one that it has, and the end of that epoch (KIP-101,
 KIP-279). The follower truncates its log there, and reports its position again.
 
-A hole in the leader's log hides the epochs that began in it. Where the last common epoch seems to end in a
-hole, the comparison therefore proves nothing: the follower may have the only copy of committed messages, or
-messages that were never committed. Such a follower is blocked until the hole is repaired or given up, unless
-its log ends exactly as the lost messages are known to have ended.
-
 The high watermark is the last offset that all replicas in the maximal ISR (`isr.py`) have, on disk if the
 stream requires that. A replica that has not reported its position in this epoch holds it back. Messages of
 earlier epochs are committed as soon as all in-sync replicas have them, because the next leader is one of
@@ -35,7 +30,7 @@ import uuid
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from liftbridge.core.epochs import end_of_epoch, hole_before
+from liftbridge.core.epochs import end_of_epoch
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.replica_operations import IsrChange
 from liftbridge.core.metadata.replicas import PartitionChangeResult
@@ -87,7 +82,6 @@ class LeaderStateMachine:
         retired: whether it has stepped down.
         isr: the in-sync replicas.
         followers: the known state of the followers, by broker.
-        blocked_by: for each follower that a hole has blocked in this epoch, the offsets of that hole.
     """
 
     def __init__(
@@ -116,7 +110,6 @@ class LeaderStateMachine:
         self._broker_epochs = broker_epochs
         self._acks = AckLimitTracker(guarantees.synced, guarantees.unclean_election)
         self.retired = False
-        self.blocked_by: dict[str, range] = {}
         self._count_isr()
         # Give each in-sync replica the full maximum lag to report its first position.
         self.followers = {
@@ -199,16 +192,6 @@ class LeaderStateMachine:
             # In the leader's log, this epoch starts only after the follower's log end. The follower's records
             # of this epoch therefore cannot match, so fall back to the previous epoch.
             epoch, epoch_end = end_of_epoch(epochs, epoch - 1, log.next_offset)
-        hole_start, hole_epoch = hole_before(log.damage, epoch_end)
-        hole_is_in_epoch = dict(epochs).get(epoch, -1) < epoch_end  # otherwise it is empty, after the hole
-        if hole_is_in_epoch and max(hole_start, fetch.log_start) < min(epoch_end, end):
-            # A shorter log could not fetch past the hole. A longer one may have committed messages, because
-            # more may be lost than the hole shows.
-            if not (0 < hole_epoch <= fetch.last_epoch and end == epoch_end):
-                self.blocked_by[fetch.broker] = range(hole_start, epoch_end)
-                # With this reason, followers of every version keep their logs and retry.
-                return FetchFencedResponse(self.epoch, fetch.session, FenceReason.UNKNOWN_LEADER_EPOCH)
-            epoch = hole_epoch
         if epoch == fetch.last_epoch and end <= epoch_end:
             return None
         return LogDivergedResponse(self.epoch, fetch.session, epoch, epoch_end)

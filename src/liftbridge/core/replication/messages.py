@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Protocol, TypeAlias
 
-from liftbridge.core.epochs import DamagedOffsets
+from liftbridge.core.offset_ranges import OffsetRanges
 
 NO_EPOCH = 0
 NEVER = float("-inf")
@@ -44,8 +44,8 @@ class LogView(Protocol):
         """The log's leader epochs as (epoch, start offset) pairs, oldest first."""
 
     @property
-    def damage(self) -> Sequence[DamagedOffsets]:
-        """The known holes. An epoch that began in one is missing from `epochs`, or starts after it."""
+    def holes(self) -> OffsetRanges:
+        """The offsets that the log is known to have lost. All other properties include them."""
 
 
 @dataclass(slots=True, unsafe_hash=True)

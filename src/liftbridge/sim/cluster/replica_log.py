@@ -121,7 +121,7 @@ class SimulatedLog:
 
     # -- reads
 
-    damage = ()  # only the virtual cluster has logs with holes
+    holes = ()  # only the virtual cluster has logs with holes
 
     @property
     def last_epoch(self) -> int:

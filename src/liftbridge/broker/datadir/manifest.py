@@ -1,0 +1,154 @@
+"""Opens the manifest of a data directory (`log/manifest.py`), and decides whether it can be trusted.
+
+A manifest is written with each new revision of the directory (`revision.py`), before the revision's own file.
+One with a lower revision is therefore an outdated copy. If the manifest is missing, damaged or outdated, what
+is left of it still holds, but a log may once have been longer. Its entry is not trusted until the log has
+been compared with the other replicas (`core/replication/verdict.py`).
+
+Releases before 0.6.0 have no manifest. They list the replicas that had files in the file `replicas`, one per
+line with the UUID of the stream, the partition and the replication factor. The migration deletes that file,
+and such a release creates it again. While it exists, any manifest therefore dates from before a rollback.
+
+Invariant: a loss that an earlier release would have noticed is still noticed after the migration.
+
+The calls block.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+
+from liftbridge.broker.datadir.boot_marker import power_may_be_lost
+from liftbridge.broker.datadir.revision import stored_revision
+from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.log import has_log_files
+from liftbridge.log.manifest import (
+    MANIFEST_FILE,
+    UNKNOWN_START,
+    LogKey,
+    Manifest,
+    ManifestEntry,
+    read_manifest,
+)
+from liftbridge.util.durable_files import sync_directory
+
+OLD_INVENTORY_FILE = "replicas"
+
+logger = logging.getLogger("liftbridge.cluster")
+
+
+def load_manifest(data_dir: Path) -> Manifest:
+    """Return the manifest of a data directory, without changing any file."""
+    path, revision = data_dir / MANIFEST_FILE, stored_revision(data_dir)
+    if (data_dir / OLD_INVENTORY_FILE).exists():
+        with suppress(OSError, ValueError):
+            return Manifest(path, dict(_migrated_entries(data_dir)), revision=revision)
+        return Manifest(path, revision=revision, is_intact=False)
+    content, power_lost = read_manifest(path), power_may_be_lost(data_dir)
+    is_intact = (
+        not content.is_damaged and content.revision >= revision and (power_lost or not content.is_torn)
+    )
+    entries = content.entries
+    for key, entry in entries.items():
+        if power_lost and entry.synced < entry.committed:
+            epochs = tuple(each for each in entry.epochs if each[1] < entry.synced)
+            entries[key] = entry._replace(committed=entry.synced, epochs=epochs)
+        if not is_intact:  # retention may have advanced the start since
+            entries[key] = entries[key]._replace(start=UNKNOWN_START, trusted=False)
+    return Manifest(path, entries, revision=max(revision, content.revision), is_intact=is_intact)
+
+
+def promise_of(directory: Path) -> ManifestEntry | None:
+    """Return the entry of the log in a directory, for tools that read the files of any server."""
+    directory = directory.absolute()
+    key = log_key(directory)
+    return None if key is None else _current_manifest(directory.parent.parent.parent).get(key)
+
+
+def promised_logs(data_dir: Path) -> list[Path]:
+    """Return the directories of all logs in the manifest, whether they exist or not."""
+    return [_log_directory(data_dir, key) for key in _current_manifest(data_dir).logs()]
+
+
+def _current_manifest(data_dir: Path) -> Manifest:
+    """Return the manifest, which is read again only if a file has changed."""
+    versions = []
+    for name in (MANIFEST_FILE, OLD_INVENTORY_FILE):
+        with suppress(OSError):
+            status = (data_dir / name).stat()
+            versions.append((status.st_ino, status.st_mtime_ns, status.st_size))
+    return _cached_manifest(data_dir, tuple(versions))
+
+
+@lru_cache(maxsize=1)
+def _cached_manifest(data_dir: Path, versions: object) -> Manifest:
+    return load_manifest(data_dir)
+
+
+def store_manifest(manifest: Manifest, broker: str, streams: Collection[StreamRecord]) -> None:
+    """Write the manifest of a server that is starting. A failure is logged."""
+    if not manifest.is_intact and manifest.revision and streams:
+        logger.warning(
+            "%s is missing, damaged or outdated, so messages that were lost before this start may go "
+            "unnoticed. Its replicas lead only after they are compared with all others",
+            manifest.path,
+        )
+    try:
+        mark_unrecorded(manifest, broker, streams)
+        complete_migration(manifest)
+    except OSError as error:
+        logger.warning("%s cannot be written: %s", manifest.path, error)
+
+
+def mark_unrecorded(manifest: Manifest, broker: str, streams: Collection[StreamRecord]) -> None:
+    """Add the logs that a damaged manifest has lost, which would otherwise look new once it is written."""
+    if manifest.is_intact or manifest.path is None:
+        return
+    replicated = (
+        (stream.stream_id, partition.id)
+        for stream in streams
+        for partition in stream.partitions
+        if broker in partition.replicas and len(partition.replicas) > 1
+    )
+    for key in {*replicated, *_stored_logs(manifest.path.parent)}.difference(manifest.logs()):
+        manifest.put(key, ManifestEntry(trusted=False))
+
+
+def complete_migration(manifest: Manifest) -> None:
+    """Write the manifest, and delete the file of earlier releases that it replaces. Raises OSError."""
+    manifest.flush()
+    if manifest.path is not None and (old := manifest.path.with_name(OLD_INVENTORY_FILE)).exists():
+        old.unlink()
+        sync_directory(old.parent)
+
+
+def _log_directory(data_dir: Path, key: LogKey) -> Path:
+    return data_dir / "streams" / str(key[0]) / str(key[1])
+
+
+def log_key(directory: Path) -> LogKey | None:
+    """Return the partition that the path of a log names, or None."""
+    try:
+        return uuid.UUID(directory.parent.name), int(directory.name)
+    except ValueError:
+        return None
+
+
+def _stored_logs(data_dir: Path) -> Iterator[LogKey]:
+    return filter(None, map(log_key, data_dir.glob("streams/*/*")))
+
+
+def _migrated_entries(data_dir: Path) -> Iterator[tuple[LogKey, ManifestEntry]]:
+    """Yield an entry for each line of the old inventory. Raises ValueError if that is damaged."""
+    for line in (data_dir / OLD_INVENTORY_FILE).read_text().splitlines():
+        stream_id, partition, _ = line.split()
+        key = uuid.UUID(stream_id), int(partition)
+        has_files = True  # if the directory cannot be read, opening the log reports that
+        with suppress(OSError):
+            has_files = has_log_files(_log_directory(data_dir, key))
+        yield key, ManifestEntry(trusted=has_files)

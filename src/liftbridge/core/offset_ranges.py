@@ -1,0 +1,37 @@
+"""Set operations on ranges of offsets, such as the holes of a log."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+
+OffsetRanges = tuple[tuple[int, int], ...]
+"""Half-open ranges as (first offset, next offset). They are ascending, not empty and not adjacent."""
+
+
+def joined(ranges: Iterable[tuple[int, int]]) -> OffsetRanges:
+    """Return the union of ranges, which may be empty, adjacent or in any order."""
+    union: list[tuple[int, int]] = []
+    for first, following in sorted(each for each in ranges if each[0] < each[1]):
+        if union and first <= union[-1][1]:
+            union[-1] = union[-1][0], max(union[-1][1], following)
+        else:
+            union.append((first, following))
+    return tuple(union)
+
+
+def without(ranges: Iterable[tuple[int, int]], removed: Iterable[tuple[int, int]]) -> OffsetRanges:
+    """Return the offsets of `ranges` that are not in `removed`."""
+    cuts, left = joined(removed), []
+    for first, following in joined(ranges):
+        place, at = first, bisect_right(cuts, first, key=lambda cut: cut[1])
+        while at < len(cuts) and cuts[at][0] < following:
+            left.append((place, cuts[at][0]))
+            place, at = cuts[at][1], at + 1
+        left.append((place, following))
+    return joined(left)
+
+
+def overlap(ranges: Sequence[tuple[int, int]], others: Iterable[tuple[int, int]]) -> OffsetRanges:
+    """Return the offsets that are in both `ranges` and `others`."""
+    return without(ranges, without(ranges, others)) if ranges else ()

@@ -1,0 +1,191 @@
+"""The verdict on a replica's log: whether it may lead, what it lacks, and whether it may be truncated.
+
+The manifest (`log/manifest.py`) says what a log must contain, and whatever its files lack is a hole. A hole
+keeps its offsets and its leader epochs. A damaged log therefore takes part in elections and in replication
+like an intact one, and `TABLE` lists the exceptions. They all have one cause: the manifest lags behind by up
+to a second, and can be lost itself, so a log may have been longer than anything shows.
+
+Invariants:
+- A candidate's position is below the last committed message only if it tells the election to wait for others.
+- A replica supplies only messages that the asking replica has had, or that are committed.
+- Only an unclean election makes a replica discard a message that it knows to be committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import NamedTuple
+
+from liftbridge.core.epochs import Epochs, agreed_end
+from liftbridge.core.metadata.comparison import AwaitedReplicas, LogEndPosition
+from liftbridge.core.metadata.model import PartitionRecord
+from liftbridge.core.offset_ranges import OffsetRanges, overlap, without
+from liftbridge.core.replication.messages import LogView
+
+
+class LogCondition(Enum):
+    """What a replica knows about the end of its log."""
+
+    INTACT_END = "the log ends as the manifest says, or later; it may have holes elsewhere"
+    DAMAGED_END = "the end is damaged, so the messages of the last second may be missing without a trace"
+    UNRECORDED = "the manifest was lost, so any number of messages may be missing without a trace"
+    UNUSABLE = "the log cannot be opened, or both its files and its entry in the manifest are gone"
+
+
+class Standing(Enum):
+    """How much the partition relies on a replica."""
+
+    ONLY_REPLICA = "the partition has no other replica"
+    NOT_CANDIDATE = "no automatic election relies on it"
+    ONLY_CANDIDATE = "no other replica is known to have every committed message"
+    CANDIDATE = "it is one of several that have every committed message"
+    LEADER = "it is such a candidate, and has already led in the current leader epoch"
+
+
+class Duty(Enum):
+    """What a replica has to do before it uses its log."""
+
+    NONE = "nothing"
+    STEP_DOWN = "end its leader epoch, or it might give an offset of that epoch to a second message"
+    WITHDRAW = "give up its candidacy, so that only an unclean election can make it the leader"
+
+
+class Verdict(NamedTuple):
+    """A row of `TABLE`.
+
+    Attributes:
+        awaits: the replicas that an election has to hear before it may rely on this log.
+        claims_hole: whether the log's position includes a hole at its end that is not known to be committed.
+            If another candidate lacks those offsets, they never were, and nobody could fill the hole.
+    """
+
+    duty: Duty
+    awaits: AwaitedReplicas
+    claims_hole: bool
+
+
+_C, _S, _A = LogCondition, Standing, AwaitedReplicas
+TABLE = {
+    (_C.INTACT_END, _S.ONLY_REPLICA): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
+    (_C.INTACT_END, _S.NOT_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
+    (_C.INTACT_END, _S.ONLY_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
+    (_C.INTACT_END, _S.CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
+    (_C.INTACT_END, _S.LEADER): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
+    (_C.DAMAGED_END, _S.ONLY_REPLICA): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
+    (_C.DAMAGED_END, _S.NOT_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=False),
+    (_C.DAMAGED_END, _S.ONLY_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
+    (_C.DAMAGED_END, _S.CANDIDATE): Verdict(Duty.NONE, _A.CANDIDATES, claims_hole=False),
+    (_C.DAMAGED_END, _S.LEADER): Verdict(Duty.STEP_DOWN, _A.CANDIDATES, claims_hole=False),
+    (_C.UNRECORDED, _S.ONLY_REPLICA): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
+    (_C.UNRECORDED, _S.NOT_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=False),
+    (_C.UNRECORDED, _S.ONLY_CANDIDATE): Verdict(Duty.NONE, _A.ALL, claims_hole=True),
+    (_C.UNRECORDED, _S.CANDIDATE): Verdict(Duty.NONE, _A.ALL, claims_hole=False),
+    (_C.UNRECORDED, _S.LEADER): Verdict(Duty.STEP_DOWN, _A.ALL, claims_hole=False),
+    (_C.UNUSABLE, _S.ONLY_REPLICA): Verdict(Duty.NONE, _A.NONE, claims_hole=False),
+    (_C.UNUSABLE, _S.NOT_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=False),
+    (_C.UNUSABLE, _S.ONLY_CANDIDATE): Verdict(Duty.WITHDRAW, _A.ALL, claims_hole=False),
+    (_C.UNUSABLE, _S.CANDIDATE): Verdict(Duty.WITHDRAW, _A.ALL, claims_hole=False),
+    (_C.UNUSABLE, _S.LEADER): Verdict(Duty.WITHDRAW, _A.ALL, claims_hole=False),
+}
+
+
+# -- may it lead?
+
+
+def condition_of(log: LogView, *, trusted: bool, torn: bool, accepted: OffsetRanges) -> LogCondition:
+    """Return the condition of an open log.
+
+    Arguments:
+        trusted: whether its entry in the manifest is known to be the latest one.
+        torn: whether its last batch was unreadable although no power failure explains that.
+        accepted: the lost offsets that an operator has agreed to give up.
+    """
+    holes = without(log.holes, accepted)
+    if not trusted:
+        return LogCondition.UNRECORDED
+    if torn or (holes and holes[-1][1] == log.next_offset):
+        return LogCondition.DAMAGED_END
+    return LogCondition.INTACT_END
+
+
+def verdict_on(condition: LogCondition, partition: PartitionRecord, broker: str, last_epoch: int) -> Verdict:
+    """Return the verdict on the replica of `broker`, whose log ends in the leader epoch `last_epoch`."""
+    if len(partition.replicas) == 1:
+        standing = Standing.ONLY_REPLICA
+    elif not partition.is_candidate(broker):
+        standing = Standing.NOT_CANDIDATE
+    elif not any(partition.is_candidate(each) for each in partition.replicas if each != broker):
+        standing = Standing.ONLY_CANDIDATE
+    elif (partition.leader, partition.leader_epoch) == (broker, last_epoch):
+        standing = Standing.LEADER
+    else:
+        standing = Standing.CANDIDATE
+    return TABLE[condition, standing]
+
+
+def election_position(log: LogView, committed: int, verdict: Verdict) -> LogEndPosition:
+    """Return the position with which a log is compared. The offsets below `committed` are committed."""
+    epoch, end, holes = log.last_epoch, log.next_offset, log.holes
+    if holes and holes[-1][1] == end > committed and not verdict.claims_hole:
+        end = max(holes[-1][0], committed)
+        epoch = max((each for each, start in log.epochs if start <= end), default=0)
+    damaged = sum(following - first for first, following in overlap(holes, [(0, end)]))
+    return LogEndPosition(epoch, end, min(end, log.synced_offset), False, damaged, verdict.awaits)
+
+
+# -- what does it lack, and who may supply it?
+
+
+@dataclass(frozen=True, slots=True)
+class WantedMessages:
+    """What identifies the messages that belong into a hole.
+
+    Attributes:
+        epoch_ends: the leader epochs of the damaged log, each with the offset up to which it surely reaches.
+        same_epochs_only: false if the epochs in the hole are unknown, but the log is known to match its
+            leader's. Any committed message then belongs there.
+        unclean_epoch: the last unclean election that the damaged replica knows of.
+    """
+
+    epoch_ends: Epochs
+    same_epochs_only: bool
+    unclean_epoch: int
+
+
+def suppliable_end(log: LogView, epoch_ends: Epochs, committed: int, wanted: WantedMessages) -> int:
+    """Return the offset below which a log may fill another replica's hole, whether it is in sync or not.
+
+    `epoch_ends` are its own, and it knows that the offsets below `committed` are committed.
+    """
+    agreed = agreed_end(epoch_ends, wanted.epoch_ends)
+    if is_abandoned(log, wanted.unclean_epoch):
+        return agreed if agreed > log.start_offset else 0
+    return max(agreed, log.start_offset if wanted.same_epochs_only else committed, log.start_offset)
+
+
+def is_abandoned(log: LogView, unclean_epoch: int) -> bool:
+    """Whether an unclean election may have replaced the messages that a log knows to be committed."""
+    return unclean_epoch > log.last_epoch
+
+
+def may_give_up(unanswered: Iterable[str], running: Sequence[str], *, matches_leader: bool) -> bool:
+    """Whether a replica may ask the cluster to give up a hole whose loss an operator has accepted.
+
+    Every running replica must have answered that it lacks the messages too. In a log that does not match the
+    leader's, the same offsets could stand for other messages.
+    """
+    return matches_leader and not any(each in running for each in unanswered)
+
+
+# -- may it truncate?
+
+
+def may_truncate(log: LogView, offset: int, committed: int, partition: PartitionRecord) -> bool:
+    """Whether a follower may discard its log from `offset` on. The offsets below `committed` are committed.
+
+    Holes and offsets that the cluster has given up do not count, because no message is lost with them.
+    """
+    at_stake = without([(max(offset, log.start_offset), committed)], log.holes)
+    return not without(at_stake, partition.erasures.given_up) or is_abandoned(log, partition.unclean_epoch)

@@ -1,0 +1,261 @@
+"""The manifest: a durable record of what each log of a server must contain, kept apart from the logs.
+
+A log cannot tell from its own files whether some are missing. Its entry in the manifest says where it starts,
+how far it is committed, and which leader epochs those messages have (`promise.py`).
+
+The file begins with the magic "LBMANIF1". Each write appends a frame with the entries that have changed, so
+its cost does not grow with the number of logs. Integers are little-endian:
+
+    frame    u32 length of the rest after the checksum, u32 CRC-32C of that rest, u64 revision, entries
+    entry    u8 kind, 16s UUID of the stream, u32 partition, i64 committed, i64 synced, i64 timestamp
+             Kind 0 removes the entry, and kind 1 changes only these three numbers. Kind 2 continues:
+             i64 start, u8 trusted, u32 number of epochs, u32 number of accepted ranges,
+             the epochs (i64 epoch, i64 first offset), the ranges (i64 first offset, i64 next offset)
+
+Invariants:
+- Every prefix of the frames describes an earlier state of the logs.
+- A frame is appended only to a file that this process has written and synced without an error. In any other
+  case, the whole file is replaced.
+
+Any thread may call any method. Those that do not say that they block never wait for the disk.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+import threading
+import uuid
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple, TypeAlias
+
+from liftbridge._log import crc32c
+from liftbridge.core.epochs import Epochs
+from liftbridge.core.offset_ranges import OffsetRanges
+from liftbridge.log.files import replace_log_file, sync_data
+from liftbridge.util.durable_files import sync_directory, write_all
+
+MANIFEST_FILE = "manifest"
+UNKNOWN_START = -1
+# The file is replaced when its appended frames exceed both this size and that of its first frame.
+MAX_APPENDED_BYTES = 256 << 10
+
+LogKey: TypeAlias = tuple[uuid.UUID, int]
+
+_MAGIC = b"LBMANIF1"
+_FRAME = struct.Struct("<II")
+_REVISION = struct.Struct("<Q")
+_ENTRY = struct.Struct("<B16sIqqq")
+_DETAILS = struct.Struct("<q?II")
+_PAIR = struct.Struct("<qq")
+_REMOVED, _PROGRESS, _COMPLETE = range(3)
+
+
+class ManifestEntry(NamedTuple):
+    """What a log must contain.
+
+    Attributes:
+        committed: all offsets below it are committed.
+        synced: the same, but only as far as they were on disk. It replaces `committed` after a power failure.
+        timestamp: no committed batch has a later timestamp (ns).
+        start: the first offset. Only retention, a purge or a reset of the log changes it.
+        trusted: false if an earlier entry may have promised more, because the manifest was damaged.
+        epochs: the leader epochs of the committed offsets; empty if they are unknown.
+        accepted: the lost offsets that an operator has agreed to give up, until the cluster has done that.
+    """
+
+    committed: int = 0
+    synced: int = 0
+    timestamp: int = 0
+    start: int = UNKNOWN_START
+    trusted: bool = True
+    epochs: Epochs = ()
+    accepted: OffsetRanges = ()
+
+
+@dataclass
+class ManifestContent:
+    """The entries in the intact frames of a file, and the revision in the last of those frames.
+
+    `is_torn` means that the file ends in an unfinished frame, and `is_damaged` that anything else is wrong.
+    """
+
+    entries: dict[LogKey, ManifestEntry] = field(default_factory=dict)
+    revision: int = 0
+    is_torn: bool = False
+    is_damaged: bool = False
+
+
+class Manifest:
+    """The entries of all logs of a server. Without a `path`, they are kept only in memory.
+
+    Attributes:
+        revision: the revision of the data directory, by which an outdated copy of the file is recognized.
+        is_intact: whether the file could be trusted at the start. Then a log without an entry is a new one.
+    """
+
+    def __init__(
+        self,
+        path: Path | None = None,
+        entries: Mapping[LogKey, ManifestEntry] | None = None,
+        *,
+        revision: int = 0,
+        is_intact: bool = True,
+    ) -> None:
+        self.path = path
+        self.revision = revision
+        self.is_intact = is_intact
+        self._entries = dict(entries or {})
+        self._changed: dict[LogKey, int] = {}  # the kind of entry that the next frame needs
+        self._size = self._first_size = 0  # of the file and its first frame; 0 if it has to be replaced
+        self._lock = threading.Lock()
+        self._writing = threading.Lock()
+
+    def logs(self) -> list[LogKey]:
+        with self._lock:
+            return list(self._entries)
+
+    def get(self, key: LogKey) -> ManifestEntry | None:
+        return self._entries.get(key)
+
+    def put(self, key: LogKey, entry: ManifestEntry) -> None:
+        """Set an entry. It is durable after the next `flush`."""
+        with self._lock:
+            before, self._entries[key] = self._entries.get(key), entry
+            if before is None or before[3:] != entry[3:]:
+                self._changed[key] = _COMPLETE
+            elif before != entry:
+                self._changed.setdefault(key, _PROGRESS)
+
+    def remove(self, keys: Iterable[LogKey]) -> None:
+        """Remove entries. That is durable after the next `flush`."""
+        with self._lock:
+            for key in keys:
+                if self._entries.pop(key, None) is not None:
+                    self._changed[key] = _REMOVED
+
+    @property
+    def needs_flush(self) -> bool:
+        return bool(self._changed) or not self._size
+
+    def flush(self, revision: int = 0) -> None:
+        """Make all changes durable, and with them a new `revision`. Blocks. Raises OSError.
+
+        Threads that call this at the same time share one sync.
+        """
+        with self._writing:
+            if self.path is None or not (self.needs_flush or revision):
+                return
+            self.revision = revision or self.revision
+            size, self._size = self._size, 0
+            if size - self._first_size > max(MAX_APPENDED_BYTES, self._first_size) or not (
+                size and self._append(self.path, size)
+            ):
+                self._replace(self.path)
+
+    def flush_before_deletion(self) -> None:
+        """Make sure that the file promises no more than the entries do. Blocks. Raises OSError.
+
+        If the disk is full, the file is deleted instead, because only the caller's deletion can make room.
+        The next `flush` writes it again.
+        """
+        try:
+            self.flush()
+        except OSError as error:
+            if self.path is None or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            with self._writing:
+                if not self._size:
+                    self.path.unlink(missing_ok=True)
+                    sync_directory(self.path.parent)
+
+    def _append(self, path: Path, size: int) -> bool:
+        """Append the changes to the file. Returns False if something else has changed or deleted it."""
+        try:
+            fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return False
+        try:
+            if os.fstat(fd).st_size != size:
+                return False
+            with self._lock:
+                changes = [(kind, key, self._entries.get(key)) for key, kind in self._changed.items()]
+                self._changed = {}
+            frame = _encode_frame(self.revision, changes)
+            write_all(fd, frame, size)
+            sync_data(fd)
+        finally:
+            os.close(fd)
+        self._size = size + len(frame)
+        return True
+
+    def _replace(self, path: Path) -> None:
+        with self._lock:
+            entries, self._changed = dict(self._entries), {}
+        content = _MAGIC + _encode_frame(self.revision, ((_COMPLETE, *each) for each in entries.items()))
+        replace_log_file(path, content)
+        self._size = self._first_size = len(content)
+
+
+def _encode_frame(revision: int, changes: Iterable[tuple[int, LogKey, ManifestEntry | None]]) -> bytes:
+    parts = [_REVISION.pack(revision)]
+    for kind, (stream_id, partition), entry in changes:
+        parts.append(_ENTRY.pack(kind, stream_id.bytes, partition, *(entry or ManifestEntry())[:3]))
+        if entry is not None and kind == _COMPLETE:
+            parts.append(_DETAILS.pack(entry.start, entry.trusted, len(entry.epochs), len(entry.accepted)))
+            parts += [_PAIR.pack(*pair) for pair in (*entry.epochs, *entry.accepted)]
+    body = b"".join(parts)
+    return _FRAME.pack(len(body), crc32c(body)) + body
+
+
+def read_manifest(path: Path) -> ManifestContent:
+    """Read as much of a file as is intact. A missing or unreadable file counts as damaged. Blocks."""
+    try:
+        data = path.read_bytes()
+    except OSError:
+        data = b""
+    content, position = ManifestContent(), len(_MAGIC)
+    content.is_damaged = not data.startswith(_MAGIC) or len(data) == position
+    while position < len(data) and not content.is_damaged:
+        start = position + _FRAME.size
+        length, checksum = _FRAME.unpack(data[position:start].ljust(_FRAME.size, b"\0"))
+        body = data[start : start + length]
+        if _REVISION.size <= len(body) == length and crc32c(body) == checksum:
+            content.is_damaged = not _apply_frame(content, body)
+            position = start + length
+            continue
+        # The first frame is written atomically. Of a later one, a power failure can leave any part.
+        is_last = start + length >= len(data) or not length
+        content.is_torn = is_last and position > len(_MAGIC)
+        content.is_damaged = not content.is_torn
+        break
+    return content
+
+
+def _apply_frame(content: ManifestContent, body: bytes) -> bool:
+    """Apply the entries of a frame. Returns False if it is malformed despite its checksum."""
+    (content.revision,), position = _REVISION.unpack_from(body), _REVISION.size
+    entries = content.entries
+    try:
+        while position < len(body):
+            kind, stream_id, partition, committed, synced, timestamp = _ENTRY.unpack_from(body, position)
+            key, position = (uuid.UUID(bytes=stream_id), partition), position + _ENTRY.size
+            if kind == _REMOVED:
+                entries.pop(key, None)
+            elif kind == _PROGRESS:
+                entries[key] = ManifestEntry(committed, synced, timestamp, *entries[key][3:])
+            elif kind == _COMPLETE:
+                start, trusted, epochs, ranges = _DETAILS.unpack_from(body, position)
+                first = position + _DETAILS.size
+                position = first + (epochs + ranges) * _PAIR.size
+                pairs = tuple(_PAIR.iter_unpack(body[first:position]))
+                details = start, trusted, pairs[:epochs], pairs[epochs:]
+                entries[key] = ManifestEntry(committed, synced, timestamp, *details)
+            else:
+                return False
+    except (struct.error, KeyError):
+        return False
+    return position == len(body)

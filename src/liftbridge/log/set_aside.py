@@ -1,0 +1,74 @@
+"""Keeps messages that a replica has to remove although they might have been committed.
+
+They go into a directory `<first offset>-<time in ns>.truncated` inside that of the log. It holds ordinary
+segments, so `liftbridge log dump` and `liftbridge log restore` can read it.
+
+Invariants:
+- The segments are on disk before the log gives up its own copy.
+- A directory is deleted after `KEPT_DAYS`, and earlier if retention, a purge or an erasure reaches its first
+  offset. It therefore keeps no message that was meant to be gone.
+
+All functions that change files block, and raise OSError.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from liftbridge.log.files import SEGMENT_SUFFIX, delete_log
+from liftbridge.util.durable_files import sync_directory
+
+KEPT_DAYS = 7
+
+_NAME = re.compile(r"([0-9]{20})-([0-9]+)\.truncated")
+
+
+def is_set_aside(name: str) -> bool:
+    return _NAME.fullmatch(name) is not None
+
+
+def set_aside(directory: Path, first: int, segments: Iterable[Path]) -> Path:
+    """Link `segments` of the log in `directory` into a new directory, and return that."""
+    kept = directory / f"{first:020d}-{time.time_ns()}.truncated"
+    kept.mkdir(mode=0o700)
+    for path in segments:
+        with suppress(FileNotFoundError):  # a hole
+            os.link(path, kept / path.name)
+    sync_directory(kept)
+    sync_directory(directory)
+    return kept
+
+
+def discard_log(directory: Path, *, keep: bool) -> Path | None:
+    """Delete the files of a log that is not open. With `keep`, set its segments aside, and return where."""
+    segments = sorted(each for each in directory.glob("[0-9]" * 20 + SEGMENT_SUFFIX) if each.is_file())
+    if not (keep and segments):
+        delete_log(directory)
+        return None
+    kept = set_aside(directory, int(segments[0].stem), segments)
+    for path in directory.iterdir():
+        if not path.is_dir():
+            path.unlink()
+        elif not is_set_aside(path.name):
+            shutil.rmtree(path)
+    sync_directory(directory)
+    return kept
+
+
+def due_for_deletion(names: Iterable[str], now_ns: int, removed_below: int) -> list[str]:
+    """Return the directories that are too old, or that begin below the offset `removed_below`."""
+    oldest = now_ns - KEPT_DAYS * 86400 * 10**9
+    matches = filter(None, map(_NAME.fullmatch, names))
+    return [each[0] for each in matches if int(each[1]) < removed_below or int(each[2]) < oldest]
+
+
+def delete_set_aside(directory: Path, name: str) -> None:
+    with suppress(FileNotFoundError):  # an operator has deleted it
+        shutil.rmtree(directory / name)
+    sync_directory(directory)
