@@ -18,7 +18,7 @@ No design can prevent two losses, so they are excused:
 - The only copy of the last messages was destroyed with every record of them, because the manifest was damaged
   too or they were acked within `UNRECORDED_SECONDS` before a kill. They may vanish silently.
 - Messages acked within that time before a kill are gone from the victim, and their only other holder is late.
-  It may truncate them, if it keeps their bytes in a file `*.truncated` and logs the name.
+  It may truncate them, if it keeps their bytes in a directory `*.truncated` and logs the name.
 
 The offsets of excused messages may be used again.
 """
@@ -26,6 +26,7 @@ The offsets of excused messages may be used again.
 from __future__ import annotations
 
 import io
+import re
 from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from dataclasses import dataclass, field
@@ -48,7 +49,7 @@ from virtual_cluster.steps import STREAM
 from virtual_cluster.world import world
 
 RECOVERY_SECONDS = 45  # a reader waits 30 s for a repair
-PROMISE = "will be copied"
+PROMISE = re.compile("will be copied|are asked for them")
 FAILURES = (CallEndedError, ConnectionError, LiftbridgeError)
 
 
@@ -186,11 +187,11 @@ class DamageChecks:
             return not await self._eventually(self._is_healthy, 15)
 
         async def admits_loss() -> bool:
-            return not await self._is_healthy() and PROMISE not in await self._status_text()
+            return not await self._is_healthy() and not PROMISE.search(await self._status_text())
 
         if known and not await self._eventually(admits_loss):
             text = await self._status_text()
-            self._find("promised" if PROMISE in text else "silent", f"{offsets_of(known)} are gone: {text}")
+            self._find("promised" if PROMISE.search(text) else "silent", f"{offsets_of(known)} are gone: {text}")
         return True
 
     async def _accept_loss(self) -> None:
@@ -240,8 +241,9 @@ class DamageChecks:
 
     def _excused(self) -> set[Message]:
         partner = self._setup.partner
-        files = self._setup.log_of(partner).glob("*.truncated") if self._truncatable else ()
-        kept = b"".join(path.read_bytes() for path in files if path.name in servers.log_of(partner))
+        copies = self._setup.log_of(partner).glob("*.truncated") if self._truncatable else ()
+        named = (path for path in copies if path.name in servers.log_of(partner))
+        kept = b"".join(segment.read_bytes() for path in named for segment in path.iterdir())
         return self._forgotten | {each for each in self._truncatable if each.value in kept}
 
     def _expected(self) -> set[Message]:
