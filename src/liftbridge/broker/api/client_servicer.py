@@ -112,6 +112,8 @@ class ApiServicer(PublishServicer):
         self, input_message: api_pb2.CreateStreamRequest, request: RpcRequest
     ) -> api_pb2.CreateStreamResponse:
         if lack := self._streams.lack_of_room(input_message.partitions):
+            await self._controller.refresh()
+            self._controller.state.check_name_is_free(input_message.name)  # an existing stream needs no room
             raise rpc_error(Reason.RESOURCE_EXHAUSTED, lack)
         subject, *more_subjects = subjects_of_request(input_message)
         replicas = input_message.replicationFactor

@@ -606,9 +606,14 @@ class MetadataController:
     ) -> CreateStreamOperation:
         """Return the operation that creates a stream, with its partitions placed on available brokers.
 
-        The arguments are those of `create_stream`, which has checked them. Raises MetadataError
-        INVALID_ARGUMENT when there are too few brokers for the replication factor.
+        The arguments are those of `create_stream`, which has checked them. Raises MetadataError:
+        ALREADY_EXISTS, and the errors of `placed`.
         """
+        # Programs repeat the creation at every start, and must get the same answer while a broker is down or
+        # drained. As in the original API, only an impossible replication factor is reported before the name.
+        members = sum(broker.state is not BrokerState.REMOVED for broker in state.brokers.values())
+        if -1 <= replication_factor <= members:
+            state.check_name_is_free(name)
         return CreateStreamOperation(
             name=name,
             subject=subject,

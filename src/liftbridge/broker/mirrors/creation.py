@@ -211,6 +211,7 @@ class MirrorCreator:
             )
 
     def _check(self, wanted: _MirrorDefinition) -> None:
+        self._controller.state.check_name_is_free(wanted.name)
         self._check_room(wanted.partitions)
         self._controller.check_creation(
             name=wanted.name,

@@ -394,12 +394,14 @@ class ClusterState:
         # Assign everything at once, so that no state is half restored.
         self.__dict__.update(restored.__dict__)
 
+    def check_name_is_free(self, name: str) -> None:
+        """Raise MetadataError ALREADY_EXISTS if a stream has this name."""
+        if name in self._streams:
+            text = f"stream {name!r} exists already; delete it first or choose another name"
+            raise MetadataError(Reason.ALREADY_EXISTS, text)
+
     def _check_create(self, operation: CreateStreamOperation) -> None:
-        if operation.name in self._streams:
-            raise MetadataError(
-                Reason.ALREADY_EXISTS,
-                f"stream {operation.name!r} exists already; delete it first or choose another name",
-            )
+        self.check_name_is_free(operation.name)
         if operation.stream_id in self._by_id or operation.stream_id in self._deleted:
             raise invalid(
                 f"stream id {operation.stream_id} has been used before; a new stream needs a new UUID"
