@@ -161,8 +161,18 @@ class ClusterHealthCollector:
     # -- all servers
 
     async def of_all(self) -> tuple[dict[str, cluster_pb2.BrokerHealth], dict[str, str]]:
-        """Return the health reports by server id, and the reason for each server that did not respond."""
-        return await self._ask_members(HEALTH, None)
+        """Return the health reports by server id, and the reason for each server that did not respond.
+
+        A fenced server that is still running is asked too, because only it knows why it takes no part. Its
+        metadata may be stale, so its reports about partitions are left out.
+        """
+        alive = self._state.registry.alive
+        fenced = [each for each in self._requests.linked() if each in self._state.brokers and not alive(each)]
+        reports, silent = await self._ask_members(HEALTH, None, fenced)
+        for broker in reports.keys() & fenced:
+            reports[broker].ClearField("partitions")
+            reports[broker].ClearField("failing")
+        return reports, silent
 
     async def describe(
         self, request: cluster_pb2.DescribeStreamsRequest
@@ -185,14 +195,14 @@ class ClusterHealthCollector:
         return response
 
     async def _ask_members(
-        self, kind: PeerRequest[Question, Answer], question: Question
+        self, kind: PeerRequest[Question, Answer], question: Question, fenced: Collection[str] = ()
     ) -> tuple[dict[str, Answer], dict[str, str]]:
-        """Return the answers of this server and the other live ones, and why some have not responded.
+        """Return the answers of this server, the live ones and `fenced`, and why some have not responded.
 
         A server whose version does not support the request appears in neither.
         """
-        servers = dict.fromkeys([self._broker, *filter(self._state.registry.alive, self._state.brokers)])
-        responses = await self.ask_live(servers, kind, question)
+        live = filter(self._state.registry.alive, self._state.brokers)
+        responses = await self._ask(dict.fromkeys([self._broker, *live, *fenced]), kind, question)
         return answered(responses), {
             broker: each.reason
             for broker, each in responses.items()
@@ -204,10 +214,14 @@ class ClusterHealthCollector:
     ) -> dict[str, Answer | NoResponse]:
         """Ask those of `servers` that are alive, and return a response or a reason for every one."""
         live = [each for each in servers if each == self._broker or self._state.registry.alive(each)]
-        responses: dict[str, Answer | NoResponse] = dict.fromkeys(
-            servers, NoResponse("it sends no heartbeats")
-        )
-        for broker, each in (await self._requests.ask_all(live, kind, question, RESPONSE_TIMEOUT)).items():
+        responses = await self._ask(live, kind, question)
+        return {each: responses.get(each, NoResponse("it sends no heartbeats")) for each in servers}
+
+    async def _ask(
+        self, servers: Collection[str], kind: PeerRequest[Question, Answer], question: Question
+    ) -> dict[str, Answer | NoResponse]:
+        responses: dict[str, Answer | NoResponse] = {}
+        for broker, each in (await self._requests.ask_all(servers, kind, question, RESPONSE_TIMEOUT)).items():
             # A server that knows the request declines only while it is starting or overloaded.
             record = self._state.brokers.get(broker)
             declined = isinstance(each, NoResponse) and each.declined
