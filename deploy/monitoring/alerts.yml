@@ -32,7 +32,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot change metadata"
-          description: Restart the server. Its log has the cause.
+          description: Repair its disk, and it recovers by itself. `liftbridge cluster status` and its log have the cause.
 
       - alert: LiftbridgeMessagesRefused
         expr: rate(liftbridge_messages_refused_total[5m]) > 0

@@ -201,7 +201,7 @@ async def test_cancelled_operation_leaves_state_and_journal_equal(data):
     await again.close()
 
 
-async def test_failed_journal_stops_changes_but_not_reads(data):
+async def test_failed_journal_refuses_the_change_and_is_reopened(data):
     controller = await started(data)
     await controller.create_stream(name="a", subject="a")
     seen = []
@@ -209,18 +209,15 @@ async def test_failed_journal_stops_changes_but_not_reads(data):
     read_only = os.open(data.path / "metadata" / f"journal-{0:020}", os.O_RDONLY)
     os.dup2(read_only, controller.consensus.journal._descriptor)
     os.close(read_only)
-    for _ in range(2):
-        with pytest.raises(MetadataError, match="restarted") as caught:
-            await controller.create_stream(name="b", subject="b")
-        assert caught.value.code is Reason.INTERNAL
-    with pytest.raises(MetadataError) as caught:
-        await controller.delete_stream("a")
+    with pytest.raises(MetadataError, match="could not be written") as caught:
+        await controller.create_stream(name="b", subject="b")
     assert caught.value.code is Reason.INTERNAL
     assert list(controller.state.streams) == ["a"]
     assert seen == []
+    await controller.create_stream(name="c", subject="c")
     await controller.close()
     again = await started(data)
-    assert list(again.state.streams) == ["a"]
+    assert list(again.state.streams) == ["a", "c"]
     await again.close()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import subprocess
@@ -490,13 +491,13 @@ def test_failed_write_and_failed_truncation_close_the_journal(tmp_path):
     # Everything that is done with the file fails from now on.
     read_only = os.open(tmp_path / "metadata" / f"journal-{0:020}", os.O_RDONLY)
     os.dup2(read_only, journal._descriptor)
-    with pytest.raises(JournalError, match="until the server is restarted"):
+    with pytest.raises(JournalError, match="could not be written or truncated"):
         append(journal, 2, b"operation 2")
     assert journal.failed is not None
     assert not journal.snapshot_due
-    with pytest.raises(JournalError, match="until the server is restarted"):
+    with pytest.raises(JournalError, match="could not be written or truncated"):
         append(journal, 2, b"operation 2")
-    with pytest.raises(JournalError, match="until the server is restarted"):
+    with pytest.raises(JournalError, match="could not be written or truncated"):
         snapshot(journal, b"operation 1")
     journal.close()
     os.close(read_only)
@@ -523,6 +524,21 @@ def test_failed_sync_closes_the_journal(tmp_path):
     journal.close()
     # The operation was written; whether it is found is a matter of luck, and here it is.
     assert state_of(tmp_path / "metadata") == (2, numbered(2))
+
+
+def test_record_whose_sync_failed_is_not_found_by_the_next_start(tmp_path, monkeypatch):
+    """The record may be only in the page cache, so later records would follow a hole after a power loss."""
+    journal = filled(tmp_path / "metadata", numbered(1))
+
+    def fail(descriptor: int) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as disk:
+        disk.setattr(os, "fsync", fail)
+        with pytest.raises(JournalError, match="could not be synced"):
+            append(journal, 2, b"operation 2")
+    journal.close()
+    assert state_of(tmp_path / "metadata") == (1, numbered(1))
 
 
 def test_oversized_operation_is_refused(tmp_path):

@@ -216,7 +216,7 @@ async def test_node_with_full_disk_loses_only_unstored_entries(tmp_path, monkeyp
     async with nodes_of(tmp_path) as nodes:
         leader = await nodes.leader()
         follower = next(each for each in nodes.running.values() if each is not leader)
-        reopen, save = consensus_module._reopen, MetadataJournal.save
+        reopen, save = MetadataJournal.reopen, MetadataJournal.save
         failed = trio.Event()
 
         def full(journal, *arguments):
@@ -232,7 +232,7 @@ async def test_node_with_full_disk_loses_only_unstored_entries(tmp_path, monkeyp
             return reopen(journal)
 
         monkeypatch.setattr(MetadataJournal, "save", full)
-        monkeypatch.setattr(consensus_module, "_reopen", reopen_late)
+        monkeypatch.setattr(MetadataJournal, "reopen", reopen_late)
         for word in numbered(0, 5):
             await nodes.propose(word)
         await failed.wait()
@@ -241,24 +241,47 @@ async def test_node_with_full_disk_loses_only_unstored_entries(tmp_path, monkeyp
         assert await nodes.agree() == numbered(0, 10)
 
 
-async def test_node_with_broken_disk_stops_despite_incoming_messages(tmp_path, monkeypatch):
+async def test_node_with_broken_disk_is_silent_until_the_disk_works(tmp_path, monkeypatch):
     async with nodes_of(tmp_path) as nodes:
         leader = await nodes.leader()
-        name, follower = next(item for item in nodes.running.items() if item[1] is not leader)
-        save = MetadataJournal.save
+        follower = next(each for each in nodes.running.values() if each is not leader)
 
-        def broken(journal, *arguments):
-            if journal is follower.journal:
-                journal.failed = "the disk is broken"
-                raise JournalError(journal.failed)
-            save(journal, *arguments)
+        def broken(*_):
+            raise JournalError("the disk is broken")
 
-        monkeypatch.setattr(MetadataJournal, "save", broken)
-        await nodes.propose(b"x")
-        await nodes._ended[name].wait()
-        with pytest.raises(JournalError, match="the disk is broken"):
-            await follower.drain()
-        await nodes.propose(b"y")
+        with monkeypatch.context() as disk:
+            disk.setattr(follower.journal, "save", broken)
+            disk.setattr(follower.journal, "reopen", broken)
+            await nodes.propose(b"x")
+            while not follower.failure:
+                await trio.sleep(TICK_SECONDS)
+            with pytest.raises(JournalError, match="the disk is broken"):
+                await follower.drain()
+            await nodes.propose(b"y")
+            assert not follower._queue
+        assert await nodes.agree() == [b"x", b"y"]
+
+
+async def test_snapshot_that_was_stored_before_a_write_failed_is_applied(tmp_path, monkeypatch):
+    async with nodes_of(tmp_path) as nodes:
+        leader = await nodes.leader()
+        away = next(name for name, each in nodes.running.items() if each is not leader)
+        await nodes.stop(away)
+        for each in nodes.running.values():
+            each.journal.snapshot_entries = 5
+        for word in numbered(0, 100):
+            await nodes.propose(word)
+        install, failures = MetadataJournal.install, []
+
+        def install_and_fail(journal, snapshot):
+            install(journal, snapshot)
+            failures.append(snapshot)
+            raise JournalError("the disk is full")
+
+        monkeypatch.setattr(MetadataJournal, "install", install_and_fail)
+        await nodes.start(away)
+        assert await nodes.agree() == numbered(0, 100)
+        assert failures
 
 
 async def test_replica_that_cannot_store_does_not_claim_to_lead(tmp_path, monkeypatch):

@@ -12,7 +12,7 @@ the one whose loss replication tolerates, it passes its role to a voter that rea
 
 Invariants:
 - Work moves only to servers that have just proven that they are fit, so nothing moves if all share the
-  failure. The exception is a failed journal, after which this server learns nothing until it restarts.
+  failure. The exception is a failed journal, because this server learns nothing until that is reopened.
 - A problem must last for `GRACE_POLLS`, which is longer than a reconnect to NATS.
 - A server that has given up its work declines leaderships until it is fit again. The controller then waits
   some minutes before it moves them back (`core/metadata/controller_decisions.py`).

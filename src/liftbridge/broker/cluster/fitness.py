@@ -25,6 +25,7 @@ import trio
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
+from liftbridge.broker.metadata.raft_node import FAILURE_ADVICE
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.net.nats.connection import NatsUnavailableError
@@ -65,7 +66,7 @@ class FitnessService(BaseServerService):
     def stuck(self) -> ServerProblem | None:
         """The problem that keeps this server from replicating messages or metadata, or None."""
         if self._controller.failure:
-            return ServerProblem("metadata_failed", self._controller.failure)
+            return ServerProblem("metadata_failed", self._controller.failure, FAILURE_ADVICE)
         seconds = max(self._storage.stalled_for(), self._controller.consensus.stalled_for())
         if seconds >= self._cluster.timeouts.stuck_disk:
             reason = f"its disk has not finished a write for {seconds:.0f} seconds"

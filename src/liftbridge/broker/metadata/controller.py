@@ -18,7 +18,7 @@ Invariants:
 - If a caller gives up, its operation may still take effect. The same holds if the controller is lost during
   the call. The caller then gets `OUTCOME_UNKNOWN_TEXT`, unless the operation can be retried safely.
 - After a journal error, it is unknown whether the last operation is on disk. No more operations are accepted
-  until a restart, but the metadata stays readable.
+  until the journal is reopened, but the metadata stays readable.
 
 In a single-server cluster, the server is the only Raft member, and always the controller.
 """
@@ -236,8 +236,8 @@ class MetadataController:
 
     @property
     def failure(self) -> str:
-        """Why the metadata cannot be changed until a restart. Empty while it can."""
-        return self.consensus.journal.failed or ""
+        """Why the metadata cannot be changed until the disk works again. Empty while it can."""
+        return self.consensus.failure
 
     def subscribe(self, subscriber: Subscriber, restored: Callable[[], None]) -> None:
         """Call `subscriber(index, operation, outcome)` for every operation that is applied from now on. Call

@@ -16,8 +16,8 @@ Invariants:
 - After a crash, the journal has the data of every completed call. An interrupted call is all or nothing.
 - A snapshot from the leader (`install`) is stored before the journal that follows it is used. A crash in
   between leaves the old log.
-- A sync error is final. The record may or may not be on disk, and a later successful sync would prove
-  nothing.
+- A sync error is final for the file. The kernel may keep pages in its cache that it will never write, so a
+  later successful sync would prove nothing. `reopen` continues with a copy of the file.
 
 The calls block. The Raft node makes them in worker threads, one at a time.
 """
@@ -29,6 +29,7 @@ import os
 import uuid
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -103,7 +104,7 @@ class MetadataJournal:
             node.
         snapshot_entries: the number of entries after which a snapshot is due.
         snapshot_bytes: the journal size after which a snapshot is due.
-        failed: the fatal error that prevents further writes. None while the journal works.
+        failed: the error that prevents writes until `reopen` succeeds. None while the journal works.
         base: the index of the entry before the first one of the latest journal.
         keep_after: entries after this index are kept for `read_entries`, if set. At most KEPT_JOURNALS
             journals are kept for this purpose beyond those that recovery needs.
@@ -192,6 +193,23 @@ class MetadataJournal:
         sync_file(journal._descriptor)
         return journal, RecoveredJournal(found.hard_state, found.snapshot, found.entries)
 
+    def reopen(self) -> tuple[MetadataJournal, RecoveredJournal]:
+        """Return a new journal for the same files after an error, with their content, and close this one.
+
+        Raises the errors of `open`. The call can then be repeated.
+        """
+        if self.failed is not None:
+            # Only a file that is written anew is known to be on disk, and so is its directory entry. The
+            # latest journal is the only one that can have failed.
+            for path in list(listed(self.directory, JOURNAL).values())[-1:]:
+                copy = partial(replace_file, path, path.read_bytes(), clean_up_on=(OSError,))
+                write_with_reserve(self.directory.parent, copy)
+        again, recovered = MetadataJournal.open(self.directory)
+        again.snapshot_entries, again.snapshot_bytes = self.snapshot_entries, self.snapshot_bytes
+        again.keep_after = self.keep_after
+        self.close()
+        return again, recovered
+
     @property
     def last_index(self) -> int:
         return self.base + len(self._entries)
@@ -203,8 +221,8 @@ class MetadataJournal:
             hard_state: None when it has not changed.
             entries: consecutive entries. They replace existing entries from the first index on.
 
-        Raises JournalError. Nothing was stored then, unless `failed` is set. If `failed` is set, the next
-        start may or may not find the data, and every later call fails.
+        Raises JournalError. Nothing was stored then, unless `failed` is set. If `failed` is set, `open` and
+        `reopen` may or may not find the data, and every later call fails.
         """
         if self.failed is not None:
             raise JournalError(self.failed)
@@ -328,6 +346,9 @@ class MetadataJournal:
         try:
             sync_file(self._descriptor)
         except OSError as error:
+            # After a restart without a reboot, `open` would read the record from the cache and rely on it.
+            with suppress(OSError):
+                os.ftruncate(self._descriptor, self._end)
             raise self._fail("be synced", error) from error
         self._hook("record synced")
         self._end += len(data)
@@ -342,8 +363,8 @@ class MetadataJournal:
 
     def _fail(self, action: str, error: OSError) -> JournalError:
         self.failed = (
-            f"the metadata journal in {self.directory} could not {action}: {error}; no metadata can be "
-            "changed until the server is restarted on a working disk"
+            f"the metadata journal in {self.directory} could not {action}: {error}; check the disk, and try "
+            "again"
         )
         return JournalError(self.failed)
 

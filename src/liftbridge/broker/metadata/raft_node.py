@@ -18,8 +18,8 @@ Invariants:
 - An entry is on this server's disk before it is applied. One task applies entries in log order.
 - In a single-server cluster, an operation that reaches the journal is also applied, even if the caller is
   cancelled.
-- After a rejected write, the journal is unchanged. The core restarts from it, and waiting callers get the
-  error. After a fatal disk error, nothing is stored until a restart, but the applied metadata stays readable.
+- After a failed write, waiting callers get the error, and the core restarts from the reopened journal, as
+  after a crash. Until the disk allows that, the node is silent, but the applied metadata stays readable.
 - Every caller that waits for a proposal or a read gets a result or an error. The number of waiting callers
   is limited, which also limits the entries that a leader without a majority keeps.
 """
@@ -33,7 +33,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Protocol
 
 import trio
@@ -54,6 +53,7 @@ from liftbridge.core.raft import (
     SnapshotMeta,
     StoredRaftState,
 )
+from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.sync_progress import SyncProgress
 
 logger = logging.getLogger("liftbridge.metadata")
@@ -72,6 +72,13 @@ REPLAY_SECONDS = 0.5
 REPLAY_TO_SNAPSHOT = 5
 # The maximum number of uncommitted proposals, of unanswered reads, and of batches that wait for the disk.
 MAX_WAITING = 4096
+# The time between two attempts to reopen a failed journal.
+FIRST_REOPEN_DELAY = 0.5
+MAX_REOPEN_DELAY = 5.0
+FAILURE_ADVICE = (
+    "repair the disk or free space on it, and the server recovers by itself; if the journal is damaged, "
+    "restart the server"
+)
 
 
 class NotRaftLeaderError(Exception):
@@ -131,6 +138,7 @@ class RaftNode:
     Attributes:
         core: the Raft core. Read only.
         applied: the index of the last applied entry.
+        failure: why the journal is unusable, although the node has tried to reopen it. Empty while it works.
     """
 
     def __init__(
@@ -145,6 +153,7 @@ class RaftNode:
     ) -> None:
         self.journal = journal
         self.applied = 0
+        self.failure = ""
         self._machine = machine
         self._send = send
         self._options = options or RaftNodeOptions()
@@ -162,9 +171,6 @@ class RaftNode:
         self._snapshot_refused = 0
         self._closed = False
         self._writing: SyncProgress | None = None
-        self._fatal_error: str | None = (
-            None  # the disk error after which the core no longer matches the journal
-        )
         if recovered.snapshot is not None:
             self._restore(recovered.snapshot)
         self.core = self._begin(recovered)
@@ -218,7 +224,7 @@ class RaftNode:
         if len(self._pending_reads) >= MAX_WAITING:
             raise TooManyWaitersError(f"{MAX_WAITING} requests to the controller are waiting already")
         question = object()
-        if self._fatal_error is not None or not self.core.read_index(question):
+        if self.failure or not self.core.read_index(question):
             raise NotRaftLeaderError
         waiter = self._pending_reads[question] = _RaftWaiter(self.core.term)
         try:
@@ -240,7 +246,7 @@ class RaftNode:
             with trio.move_on_after(TRANSFER_TIMEOUT):
                 while self.core.is_leader and self.core.transfer(node):
                     role = self.role
-                    if self._fatal_error is not None:
+                    if self.failure:
                         return  # the others will elect a leader
                     self._advance()
                     await self.wait_role_change(role)
@@ -291,7 +297,7 @@ class RaftNode:
 
     def deliver(self, message: RaftMessageBase) -> None:
         """Process a message from another node."""
-        if self._fatal_error is None and len(self._queue) < MAX_WAITING:
+        if not self.failure and len(self._queue) < MAX_WAITING:
             self.core.step(message)
             self._advance()
 
@@ -302,27 +308,33 @@ class RaftNode:
         self._wakeup.set()
 
     async def run(self, tick_seconds: float) -> None:
-        """Advance the clock and process messages until cancelled.
-
-        Returns after a fatal disk error, because the other nodes can continue without this one.
-        """
+        """Advance the clock, process messages and reopen a failed journal, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._tick_forever, tick_seconds)
-            while self.journal.failed is None:
+            while True:
                 await self._wakeup.wait()
                 self._wakeup = trio.Event()
+                await self._wait_for_disk()
                 try:
                     with trio.CancelScope(shield=True):
                         await self.drain()
                 except JournalError as error:
                     logger.error("%s", error)  # noqa: TRY400 (a traceback would add nothing)
-            nursery.cancel_scope.cancel()
+
+    async def _wait_for_disk(self) -> None:
+        """Try to reopen the journal for as long as it has failed."""
+        backoff = ExponentialBackoff(FIRST_REOPEN_DELAY, MAX_REOPEN_DELAY)
+        while self.failure:
+            await trio.sleep(backoff.next_delay())
+            async with self._lock:
+                with trio.CancelScope(shield=True):
+                    await self._restart_core()
 
     async def drain(self) -> None:
         """Process everything that the core has ready. Raises JournalError."""
         async with self._lock:
-            if self._fatal_error is not None:
-                raise JournalError(self._fatal_error)
+            if self.failure:
+                raise JournalError(f"{self.failure}; {FAILURE_ADVICE}")
             self._pump()
             while self._queue:
                 taken, self._queue = self._queue, []
@@ -343,7 +355,7 @@ class RaftNode:
 
     def _pump(self) -> None:
         """Take the pending work from the core, and do the part that need not wait for the disk."""
-        while self.core.has_ready:
+        while self.core.has_ready and not self.failure:
             ready = self.core.ready()
             for message in ready.messages:
                 self._send(message)
@@ -363,9 +375,7 @@ class RaftNode:
         nodes apply them in parallel.
         """
         if ready.snapshot is not None:
-            with self._timing_writes():
-                await self._machine.prepare(ready.snapshot)
-            self._restore(ready.snapshot)
+            await self._install(ready.snapshot)
         self.core.persisted(ready.token)
         for message in ready.later:
             self._send(message)
@@ -406,7 +416,7 @@ class RaftNode:
                 await trio.sleep_until(next_check(tick_seconds * IDLE_TICK_FACTOR))
             else:
                 await trio.sleep(tick_seconds)
-            if len(self._queue) < MAX_WAITING:
+            if not self.failure and len(self._queue) < MAX_WAITING:
                 self.core.tick(secrets.randbits(31))
             if self.core.has_ready or self._waiting or self.role != self._seen:
                 self._advance()
@@ -452,6 +462,12 @@ class RaftNode:
         finally:
             self._writing = None
 
+    async def _install(self, snapshot: RaftStateSnapshot) -> None:
+        """Apply a snapshot from the leader, which the journal has stored."""
+        with self._timing_writes():
+            await self._machine.prepare(snapshot)
+        self._restore(snapshot)
+
     def _restore(self, snapshot: RaftStateSnapshot) -> None:
         self._machine.restore(snapshot)
         self.applied = snapshot.meta.index
@@ -475,8 +491,6 @@ class RaftNode:
     def _replay_is_long(self) -> bool:
         """Whether replaying the entries after the last snapshot would make a startup slow."""
         journal = self.journal
-        if journal.failed is not None:
-            return False
         if journal.keep_after is not None and journal.keep_after < journal.base:
             # The activity stream still needs entries of an older journal. Each snapshot starts a new journal
             # and only a few are kept, so an early snapshot could delete those entries.
@@ -508,6 +522,8 @@ class RaftNode:
                 snapshot = await trio.to_thread.run_sync(take)
         except JournalError as error:
             logger.error("%s", error)  # noqa: TRY400 (a traceback would add nothing)
+            if self.journal.failed is not None:
+                await self._after_failure(error)
             return
         if self.core.log.term_at(index) == term:  # otherwise the leader's snapshot was installed meanwhile
             self.core.compact(snapshot)
@@ -522,18 +538,36 @@ class RaftNode:
         self._waiting.clear()
 
     async def _after_failure(self, error: JournalError) -> None:
-        """Rebuild the Raft core from the journal after a failed write, unless the disk error was fatal."""
+        """Restart the Raft core after a failed write, or leave that to `run` if the disk still fails."""
         self._fail_waiting(error)
-        if self.journal.failed is None:
-            try:
-                self.journal, recovered = await trio.to_thread.run_sync(_reopen, self.journal)
-            except (OSError, JournalError) as reason:
-                self.journal.failed = f"{error}; then the journal could not be read again: {reason}"
-            else:
-                self.core = self._begin(recovered)
-        # Discard batches queued during the failed write, because the old Raft core produced them.
+        await self._restart_core()
+        self._wakeup.set()
+
+    async def _restart_core(self) -> None:
+        """Reopen the journal and build a new Raft core from it, or set `failure`."""
+        if self._closed:
+            self._queue.clear()
+            return
+        try:
+            with self._timing_writes():
+                self.journal, recovered = await trio.to_thread.run_sync(self.journal.reopen)
+        except (OSError, JournalError) as error:
+            # The attempt may have failed in a sync, even if the write before it has not.
+            self.journal.failed = f"the metadata journal in {self.journal.directory} has failed: {error}"
+            if self.failure != self.journal.failed:
+                self.failure = self.journal.failed
+                logger.error("%s; %s", self.failure, FAILURE_ADVICE)  # noqa: TRY400 (no traceback needed)
+        else:
+            if recovered.snapshot is not None and recovered.snapshot.meta.index > self.applied:
+                await self._install(recovered.snapshot)  # it was stored before the write failed
+            self.core = self._begin(recovered)
+            if self.failure:
+                logger.info("the metadata journal works again")
+            self.failure = ""
+        # Discard what the old core has produced, and release the callers that it has accepted meanwhile.
         self._queue.clear()
-        self._fatal_error = self.journal.failed
+        self._fail_waiting(NotRaftLeaderError(begun=True))
+        self._note_role()
 
     def _begin(self, recovered: RecoveredJournal) -> RaftStateMachine:
         # A journal begins at a committed index, even if the snapshot of that index is missing or damaged. The
@@ -585,12 +619,3 @@ class _RaftWaiter:
         if self.error is not None:
             raise self.error
         return self.result
-
-
-def _reopen(journal: MetadataJournal) -> tuple[MetadataJournal, RecoveredJournal]:
-    directory: Path = journal.directory
-    again, recovered = MetadataJournal.open(directory)
-    again.snapshot_entries, again.snapshot_bytes = journal.snapshot_entries, journal.snapshot_bytes
-    again.keep_after = journal.keep_after
-    journal.close()
-    return again, recovered
