@@ -60,9 +60,7 @@ def damage_runs(seed: int) -> Iterator[Run]:
     """Return the known losses, and the covering array in a random order. Each seed has its own array."""
     cases, choices = damage.cases(seed), random.Random(seed)
     choices.shuffle(cases)
-    seeded = [(case, 1) for case in damage.KNOWN_LOSSES] + [
-        (case, choices.randrange(10**6)) for case in cases
-    ]
+    seeded = [*damage.KNOWN_LOSSES, *((case, choices.randrange(10**6)) for case in cases)]
     return (Run(damage.__name__, "test_damage", {"case": case}, each) for case, each in seeded)
 
 

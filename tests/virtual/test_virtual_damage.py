@@ -26,11 +26,12 @@ ACTIVITIES = ("active", "paused")
 DIMENSIONS = (FILES, DAMAGES, ROLES, STATES, OTHERS, ACTIVITIES, PASTS)
 LATE_SECONDS = 8  # longer than an election waits for an absent replica
 
-# These need more than three choices to go wrong, and did in release 0.5.0 with the seed 1.
+# These cases need more than three choices to go wrong, and did in release 0.5.0 with these seeds.
 KNOWN_LOSSES = (
-    "first-segment,deleted,leader,stopped,on-time,active,truncation",
-    "segment-and-index,deleted,last-in-sync,stopped,late,active,plain",
-    "last-segment,cut,only-copy,stopped,on-time,active,truncation",
+    ("first-segment,deleted,leader,stopped,on-time,active,truncation", 1),
+    ("segment-and-index,deleted,last-in-sync,stopped,late,active,plain", 1),
+    ("last-segment,cut,only-copy,stopped,on-time,active,truncation", 1),
+    ("directory,older,only-copy,stopped,late,active,plain", 5),
 )
 
 

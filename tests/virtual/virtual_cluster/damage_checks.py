@@ -173,7 +173,7 @@ class DamageChecks:
             nonlocal reading, server
             await self._read(server := await self._leader(), attempt := Reading(), resume=True)
             reading = attempt
-            return self._expected() <= reading.served
+            return self._expected() & self._on_disks() <= reading.served
 
         await self._eventually(serves_the_rest, 2 * RECOVERY_SECONDS)
         if reading is None:
