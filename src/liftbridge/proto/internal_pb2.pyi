@@ -1530,3 +1530,31 @@ class PeerProof(_message.Message):
     PROOF_FIELD_NUMBER: _ClassVar[int]
     proof: bytes
     def __init__(self, proof: _Optional[bytes] = ...) -> None: ...
+
+class ReachedServers(_message.Message):
+    __slots__ = ("servers",)
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    servers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, servers: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class RelayedRequest(_message.Message):
+    __slots__ = ("server", "name", "payload")
+    SERVER_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    server: str
+    name: str
+    payload: bytes
+    def __init__(self, server: _Optional[str] = ..., name: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
+
+class RelayedResponse(_message.Message):
+    __slots__ = ("payload", "unreachable", "declined", "lost")
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    DECLINED_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    payload: bytes
+    unreachable: str
+    declined: str
+    lost: str
+    def __init__(self, payload: _Optional[bytes] = ..., unreachable: _Optional[str] = ..., declined: _Optional[str] = ..., lost: _Optional[str] = ...) -> None: ...
