@@ -68,7 +68,7 @@ from liftbridge.broker.metadata.initial_journal import (
 from liftbridge.broker.metadata.journal import JournalDamagedError, JournalIncompleteError, MetadataJournal
 from liftbridge.broker.peers import PeerLinkManager, ServerIdentity
 from liftbridge.broker.periodic import next_check
-from liftbridge.broker.requests import RequestRouter, UnreachableError
+from liftbridge.broker.requests import DetourTable, RequestRouter, UnreachableError
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
@@ -148,12 +148,10 @@ class ClusterMembershipManager:
             lambda: recoveries_of(data.cluster_id) > 0,
         )
         self._asked = 0.0  # when the initial discovery request was sent
-        self.requests = RequestRouter(
-            data.server_id,
-            self._send,
-            lambda: self.peers.linked,
-            self._leader_of,
+        self.detours = DetourTable(
+            self._send, lambda: self.peers.linked, lambda: self.peers.unreachable, self._active_others
         )
+        self.requests = RequestRouter(data.server_id, self.detours.send, self.detours.linked, self._leader_of)
         self.timeouts = FailureDetectionTimeouts(config.clustering.session_timeout / SECOND)
         self.lease = PartitionLeaderLease(self.timeouts.lease)
         self.peers = PeerLinkManager(
@@ -398,6 +396,7 @@ class ClusterMembershipManager:
                 self._exchange.run, lambda: (roles.stored(), raft.core.term, raft.core.log.persisted)
             )
             nursery.start_soon(self._note_refill)
+            nursery.start_soon(self.detours.run, self.requests)
             for role in (self._duplicates, self._former, registration, sessions, membership, moving):
                 nursery.start_soon(role.run)
 
@@ -616,7 +615,7 @@ class ClusterMembershipManager:
         transferred all at once. The callback `ready` waits until the new leaders accept messages.
         """
         controller = self.controller
-        if not self._has_others() or self.removal:
+        if not self._active_others() or self.removal:
             return
         self.sessions.yielding = True
         with trio.move_on_after(TRANSFER_TIMEOUT):
@@ -638,10 +637,10 @@ class ClusterMembershipManager:
                         nursery.start_soon(ready, stream, ids)
         await controller.consensus.transfer_leadership(successors(controller.state.brokers.values()))
 
-    def _has_others(self) -> bool:
-        """Whether there are other active brokers."""
+    def _active_others(self) -> list[str]:
+        """Return the other active brokers."""
         brokers = self.controller.state.brokers.values()
-        return any(broker.alive and broker.id != self.controller.broker for broker in brokers)
+        return [broker.id for broker in brokers if broker.alive and broker.id != self.controller.broker]
 
     @property
     def unreachable(self) -> dict[str, str]:

@@ -95,6 +95,11 @@ class MetadataService(BaseServerService):
                 f"set `host` and `port` of {broker} to an address that other servers can connect to; if only "
                 "clients can, also set `clustering.host`"
             )
+            if (relay := self.cluster.detours.relay_for(broker)) is not None:
+                advice = (
+                    f"check the network between this server and {broker}, which {relay} does reach; until "
+                    f"then calls go through {relay}, but replication does not"
+                )
             yield ServerProblem("unreachable", text, advice, peer=broker)
 
     def add_metrics(self, found: MetricFamilies) -> None:

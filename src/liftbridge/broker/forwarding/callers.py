@@ -7,7 +7,7 @@ random for each process, and other servers fetch it over their authenticated con
 
 Invariants:
 - A statement without the correct key has no effect on the caller's identity.
-- A call that has this metadata is never forwarded again, whether or not the key is correct.
+- A call that has this metadata counts as forwarded, whether or not the key is correct.
 
 Tests: tests/system/clustering/test_forwarding_secured.py.
 """

@@ -22,6 +22,16 @@ class WrongServerError(RpcFailedError):  # type: ignore[misc]  # purerpc is unty
         self.server = server
 
 
+class CutOffError(WrongServerError):
+    """This server has lost contact with the responsible one, or with the controller.
+
+    The call is forwarded only on a detour. Otherwise the client gets UNAVAILABLE and tries another server.
+    """
+
+    def __init__(self, server: str, text: str) -> None:
+        super().__init__(server, Reason.UNAVAILABLE, text)
+
+
 def not_leader(leader: str, explanation: str) -> WrongServerError:
     """Return the error for a partition that this server does not lead.
 

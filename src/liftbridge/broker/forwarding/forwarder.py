@@ -9,17 +9,20 @@ next leader, for as long as an election may take. After that, the call ends with
 direct connection, and the client resumes from its own position.
 
 Invariants:
-- The server that receives a forwarded call neither forwards it again nor retries it.
+- The server that receives a forwarded call does not retry it. It forwards it again only in the middle of a
+  detour (`requests/detours.py`), and then directly to the server that the sender cannot reach.
 - Only calls that clients may repeat (`authz/rpcs.py`) are forwarded.
 - The client receives whole messages only, even if the other server dies in the middle of one.
 
-Tests: tests/system/clustering/test_forwarded_calls.py.
+Tests: tests/system/clustering/test_forwarded_calls.py, tests/system/clustering/test_secured_detours.py,
+tests/virtual/test_virtual_detours.py.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
@@ -29,7 +32,7 @@ from google.protobuf.message import Message
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding.callers import FORWARDED, ForwardedIdentityVerifier, metadata_value
-from liftbridge.broker.forwarding.errors import WrongServerError
+from liftbridge.broker.forwarding.errors import CutOffError, WrongServerError
 from liftbridge.broker.forwarding.go_subscriptions import GoClientSubscriptionRegistry
 from liftbridge.broker.forwarding.redirects import RedirectPolicy
 from liftbridge.broker.forwarding.upstreams import UpstreamConnectionPool
@@ -82,6 +85,7 @@ class RpcForwarder:
         self.redirects = RedirectPolicy(self._broker, servers_at)
         self.go_subscriptions = GoClientSubscriptionRegistry(services[MetadataService].cluster, servers_at)
         self._state = services[MetadataService].controller.state
+        self._detours = services[MetadataService].cluster.detours
         self._authorizes = services[AccessControlService].authorizer is not None
         self._election_seconds = 2 * services[MetadataService].cluster.timeouts.session
         self._total = self._running = 0
@@ -147,15 +151,16 @@ class RpcForwarder:
                 return await local()
             except WrongServerError as error:
                 refusal = error
-            if request.outlet.responding or not self._may_forward(context, refusal.server):
+            hop = self._next_hop(context, refusal.server)
+            if request.outlet.responding or not self._may_forward(context, refusal, hop):
                 raise refusal
             self.redirects.check(context, refusal, partition)
             failure: RpcFailedError = refusal
             if refusal.server not in ("", self._broker):
                 try:
-                    return await self._forward(refusal.server, context, relay)
+                    return await self._forward(hop, refusal.server, context, relay)
                 except RpcError as error:
-                    failure = self._status_of(error, refusal.server)
+                    failure = self._status_of(error, hop)
                     if request.outlet.responding or not _is_temporary(error):
                         raise failure from error
             delay = backoff.next_delay()
@@ -163,26 +168,38 @@ class RpcForwarder:
                 raise failure
             await trio.sleep(delay)
 
-    def _may_forward(self, context: CallContext, server: str) -> bool:
-        if metadata_value(context, FORWARDED) is not None or len(self._state.brokers) == 1:
+    def _next_hop(self, context: CallContext, server: str) -> str:
+        """Return the server to which a call for `server` is forwarded."""
+        if metadata_value(context, FORWARDED) is not None:
+            return server
+        return self._detours.relay_for(server) or server
+
+    def _may_forward(self, context: CallContext, refusal: WrongServerError, hop: str) -> bool:
+        server = refusal.server
+        if len(self._state.brokers) == 1 or (isinstance(refusal, CutOffError) and hop == server):
+            return False
+        if metadata_value(context, FORWARDED) is not None and metadata_value(context, UNREACHABLE) != server:
             return False
         # A destination server of an earlier release ignores the forwarded identity. Without a client token,
         # it would authorize the call with the forwarding server's certificate instead of the client's.
         needs_certificate = self._authorizes and metadata_value(context, AUTHORIZATION) is None
-        return not (server and needs_certificate) or self.upstreams.accepts_identity(server)
+        return not (server and needs_certificate) or all(map(self.upstreams.accepts_identity, (hop, server)))
 
     def _leader_timeout(self, context: CallContext, began: float) -> float:
         """Return how many seconds a call may wait for a leader."""
         if metadata_value(context, UNREACHABLE) is not None:
-            # This client has reported that it cannot reach a server. It does its own retries, and may connect
-            # directly once that server is back, so fail at once.
+            # The client or the forwarding server cannot reach a server. It does its own retries, and may
+            # connect directly once that server is back, so fail at once.
             return 0.0
         return min(self._election_seconds, LEADER_WAIT_FRACTION * (context.deadline - began))
 
     async def _forward(
-        self, server: str, context: CallContext, relay: Callable[[GrpcClientCall], Awaitable[T]]
+        self, hop: str, server: str, context: CallContext, relay: Callable[[GrpcClientCall], Awaitable[T]]
     ) -> T:
-        async with self.upstreams.call(server, context) as call:
+        if hop != server:
+            # Ask the server in the middle as a client does that cannot reach the responsible one.
+            context = replace(context, metadata=((UNREACHABLE, server), *context.metadata))
+        async with self.upstreams.call(hop, context) as call:
             self._total += 1
             self._running += 1
             try:

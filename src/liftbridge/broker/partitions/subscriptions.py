@@ -32,7 +32,7 @@ from typing import Protocol
 
 import trio
 
-from liftbridge.broker.forwarding.errors import not_leader
+from liftbridge.broker.forwarding.errors import CutOffError, not_leader
 from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.frame_cache import EncodedMessageCache, Read
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
@@ -584,7 +584,7 @@ def ended(partition: PartitionReplica) -> RpcFailedError:
     if partition.state is ReplicaState.DELETED:
         return rpc_error(Reason.STREAM_DELETED, f"stream {partition.stream.name!r} was deleted")
     if partition.cut_off:
-        return rpc_error(Reason.UNAVAILABLE, f"{name} {partition.cut_off}")
+        return CutOffError(partition.model.leader, f"{name} {partition.cut_off}")
     leader = partition.model.leader
     if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
         partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING) and leader in partition.successors

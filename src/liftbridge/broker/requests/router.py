@@ -45,7 +45,7 @@ class RequestRouter:
     Arguments:
         own: the id of this server.
         send: sends a name and a payload to another server. It raises the errors of `failures.py`.
-        linked: returns the ids of the other servers to which there is a link.
+        linked: returns the ids of the other servers to which there is a link or a detour.
         leader_of: returns the leader of a partition of a stream, or "" if there is none.
     """
 
