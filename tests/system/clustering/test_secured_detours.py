@@ -1,0 +1,73 @@
+"""Calls and requests reach a released server through a third one, with the rights of their client."""
+
+import json
+import sys
+
+import grpc
+import pytest
+import released
+from calls import TIMEOUT, refused
+from chaos.network import Network
+from secured import Files
+from servers import NO_FAILOVER, metadata, until
+
+from liftbridge.broker.authz.rpcs import ACTIONS
+from liftbridge.client import Move, sync
+from liftbridge.proto import api_pb2
+
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="the proxies look into /proc"),
+    pytest.mark.timeout(900),  # the released version may have to be built first
+]
+
+
+class SecuredNetwork(Network):
+    """Three servers with mutual TLS. The first runs the latest release, and only `admin` has rights."""
+
+    def __init__(self, directory):
+        self.files = files = Files(directory / "files")
+        files.write_policy(*(f"p, admin, {name}, {action}" for name in ("*", "t") for action in ACTIONS))
+        config = files.config(clustering_tls_ca=str(files.directory / "ca.pem"))
+        super().__init__(directory, 3, config | NO_FAILOVER, machines=False)
+        self[0].environment |= released.environment(released.LATEST)
+
+    def wait_members(self, count):
+        for api in (self.files.api(server, "admin") for server in self.all):
+            until(lambda api=api: len(metadata(api).brokers) == count, alive=self.alive)
+
+
+def subscribe(api, metadata=()):
+    call = api.Subscribe(api_pb2.SubscribeRequest(stream="t"), metadata=metadata, timeout=TIMEOUT)
+    next(call)
+    return call
+
+
+def test_released_leader_knows_the_client_of_a_call_that_takes_a_detour(tmp_path):
+    with SecuredNetwork(tmp_path) as network:
+        files, old = network.files, network[0]
+        old.stop()  # passes on the role of the controller
+        old.start()
+        network.wait_members(3)
+        middle = network.named(files.status(network[1], "admin").controller)
+        (entry,) = (server for server in network.all[1:] if server is not middle)
+        with sync.connect(entry.address, tls=files.context("admin")) as client:
+            client.create_stream("t", replication_factor=1)
+            client.cluster.reassign([Move("t", 0, ("s0",))])
+            until(lambda: list(client.stream("t").partitions[0].replicas) == ["s0"])
+            first_line = len(entry.lines)
+            network.proxies.refuse(entry.server_id, "s0")
+            network.proxies.refuse("s0", entry.server_id)
+            until(lambda: "server s0 cannot be reached; calls" in "".join(entry.lines[first_line:]))
+
+            call = subscribe(files.api(entry, "admin"))
+            (found,) = client.cluster.readers("t").subscriptions
+            assert (found.broker, found.client) == ("s0", "admin")
+            call.cancel()
+
+        claim = [
+            ("liftbridge-forwarded", f":{json.dumps(['ipv4:127.0.0.1:1', 'admin', ''])}"),
+            ("liftbridge-unreachable", "s0"),
+        ]
+        for server, headers in (entry, ()), (middle, claim):
+            with refused(grpc.StatusCode.PERMISSION_DENIED):
+                subscribe(files.api(server, "somebody"), headers)
