@@ -1104,7 +1104,7 @@ cdef class LogSegment:
         self.count = count
         self.first_timestamp = first_timestamp
         self.last_timestamp = last_timestamp
-        self.follow(last_epoch)  # the previous segment may have been repaired since this index was saved
+        self.follow(last_epoch, 0)  # the previous segment may have been repaired since this index was saved
         self.last_crc = last_crc
         self.attributes = attributes
 
