@@ -156,12 +156,6 @@ def _repair_disk(cluster: Cluster, name: str) -> None:
     cluster.disks[name].repair()
 
 
-def _repair_disk_and_restart(cluster: Cluster, name: str) -> None:
-    """A failed sync of the metadata journal is final."""
-    _repair_disk(cluster, name)
-    _restart(cluster, name)
-
-
 def _slow(seconds: float, outage: float) -> Fault:
     return Fault(
         lambda cluster, name: cluster.disks[name].slow_down(seconds), _repair_disk, outage, harmless=True
@@ -238,9 +232,9 @@ DISK_FAULTS = {
     "syncs-hang": _hang(),
     "log-syncs-hang": _hang(LOGS),
     "journal-syncs-hang": _hang(JOURNAL),
-    "syncs-fail": _fail(_repair_disk_and_restart),
+    "syncs-fail": _fail(_repair_disk),
     "log-syncs-fail": _fail(_repair_disk, LOGS),
-    "journal-syncs-fail": _fail(_repair_disk_and_restart, JOURNAL),
+    "journal-syncs-fail": _fail(_repair_disk, JOURNAL),
     "full-disk": Fault(lambda cluster, name: cluster.disks[name].fill(), _repair_disk, DISK_SECONDS),
 }
 NETWORK_FAULTS = {
