@@ -104,6 +104,7 @@ class Log:
             replicated=replicated,
             create=create,
             power_lost=power_lost,
+            store_promise=shared.manifest.flush_before_deletion,
         )
         if options.encryption:
             begin_encryption(found, stream_id, partition, codecs)
@@ -155,6 +156,8 @@ class Log:
         if not state.lock.acquire(blocking=state.closed):
             return True
         try:
+            if state.promise.is_frozen:
+                return False
             before, committed = state.promise.entry, min(committed, self.next_offset)
             entry = self._holes.promise(committed, self.synced_offset, trusted=trusted)
             state.promise.update(entry)

@@ -401,7 +401,7 @@ class LogMaintenance:
                 raise
             except OSError as error:
                 # Some files may be gone and others not. Only recovery can decide what that means.
-                state.failed = error
+                state.failed, state.promise.is_frozen = error, True
                 raise
             writer.replace_segments(tuple(sealed), fresh)
             self._holes.truncated(fresh.next_offset)
@@ -415,13 +415,15 @@ class LogMaintenance:
         OSError, LogFailedError, LogClosedError.
         """
         state, writer = self._state, self._writer
+        with self._lock:
+            self._delete_removed()  # what a failed retention has left would become part of the new log
         self.truncate(state.segments.start)
         with self._lock, writer.sync_lock, state.lock:
             state.check_usable()
             try:
                 fresh = begin_anew(state, offset)
             except OSError as error:
-                state.failed = error
+                state.failed, state.promise.is_frozen = error, True
                 raise
             writer.replace_segments((), fresh)
             state.replacements += 1

@@ -31,9 +31,10 @@ class LogPromise:
     Attributes:
         hidden_epochs: the epochs that began in holes, according to the entry or an index.
         unrecorded: the offsets that were in unrecorded holes when the log was opened.
+        is_frozen: the entry must not be raised, because a failed truncation may have removed data.
     """
 
-    __slots__ = ("_key", "_manifest", "_old_notes_in", "hidden_epochs", "unrecorded")
+    __slots__ = ("_key", "_manifest", "_old_notes_in", "hidden_epochs", "is_frozen", "unrecorded")
 
     def __init__(
         self, manifest: Manifest, key: LogKey, entry: ManifestEntry, old_notes_in: Path | None
@@ -43,6 +44,7 @@ class LogPromise:
         self._old_notes_in = old_notes_in
         self.hidden_epochs: Epochs = ()
         self.unrecorded: OffsetRanges = ()
+        self.is_frozen = False
         manifest.put(key, entry)
 
     @property
@@ -57,25 +59,25 @@ class LogPromise:
         """Note that the offsets below `offset` are removed on purpose. Call `store` before deleting them."""
         self.update(self.entry._replace(start=max(self.entry.start, offset)))
 
-    def note_truncation(self, offset: int) -> bool:
-        """Withdraw the promise of everything from `offset` on. Returns whether `store` has to be called."""
-        self.hidden_epochs = tuple(each for each in self.hidden_epochs if each[1] < offset)
-        self.unrecorded = overlap(self.unrecorded, [(0, offset)])
+    def note_truncation(self, offset: int) -> None:
+        """Withdraw the promise of everything from `offset` on. Call `store` next."""
         entry = self.entry
+        epochs_end = offset if offset > entry.start else 0  # a log that loses every batch has no epoch
+        self.hidden_epochs = tuple(each for each in self.hidden_epochs if each[1] < epochs_end)
+        self.unrecorded = overlap(self.unrecorded, [(0, offset)])
         lowered = entry._replace(
             committed=min(entry.committed, offset),
             synced=min(entry.synced, offset),
             start=min(entry.start, offset),
-            epochs=tuple(each for each in entry.epochs if each[1] < offset),
+            epochs=tuple(each for each in entry.epochs if each[1] < epochs_end),
             accepted=overlap(entry.accepted, [(0, offset)]),
         )
         self.update(lowered)
-        return lowered != entry
 
-    def note_reset(self) -> None:
-        """Withdraw all promises, because the log is about to begin elsewhere. Call `store` next."""
+    def note_reset(self, offset: int) -> None:
+        """Promise nothing but an empty log at `offset`. Call `store` next."""
         self.hidden_epochs = self.unrecorded = ()
-        self.update(ManifestEntry(trusted=self.entry.trusted))
+        self.update(ManifestEntry(start=offset, trusted=self.entry.trusted))
 
     def store(self) -> None:
         """Make a lowered entry durable. Blocks. Raises OSError."""

@@ -35,6 +35,7 @@ import os
 import re
 import time
 import uuid
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -133,6 +134,7 @@ def recover(
     create: bool = True,
     power_lost: bool = False,
     deep: bool = False,
+    store_promise: Callable[[], None] = lambda: None,
 ) -> RecoveredLog:
     """Recover the log in a directory. Blocks.
 
@@ -142,13 +144,14 @@ def recover(
         create: create the log if it has no segments, instead of raising LogMissingError.
         power_lost: a power failure may have destroyed unsynced data since the log was open.
         deep: also scan segments that have a valid index file, in order to find all damage.
+        store_promise: makes `promised` durable. It is called before files below its start are deleted.
 
     Raises LogIdentityMismatchError if the files belong to another stream; LogDamagedError if two files have
     the same offsets, or if a newer version has written them; LogError if a key is missing; OSError.
     """
     cut, indexed = 0, dict[int, SegmentSummary]()
     while True:
-        recovery = _LogRecovery(directory, stream_id, partition, codecs, deep)
+        recovery = _LogRecovery(directory, stream_id, partition, codecs, deep, store_promise)
         recovery.truncated_bytes, recovery.indexed = cut, indexed
         found = recovery.run(promised or ManifestEntry(), replicated, create=create, power_lost=power_lost)
         if found is not None:
@@ -194,9 +197,16 @@ def begin_encryption(found: RecoveredLog, stream_id: uuid.UUID, partition: int, 
 
 class _LogRecovery:
     def __init__(
-        self, directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecFactory, deep: bool
+        self,
+        directory: Path,
+        stream_id: uuid.UUID,
+        partition: int,
+        codecs: CodecFactory,
+        deep: bool,
+        store_promise: Callable[[], None],
     ) -> None:
         self.deep = deep
+        self.store_promise = store_promise
         self.directory = directory
         self.stream_id = stream_id
         self.partition = partition
@@ -330,6 +340,7 @@ class _LogRecovery:
             known = (int(path.stem) for path in (*paths[:1], *self.lost_segment_indexes))
             start = next(known, self.synced_offset)
         while len(paths) > 1 and int(paths[1].stem) <= start:  # retention was interrupted
+            self.store_promise()
             self._remove(paths.pop(0))
             sync_directory(self.directory)
         if paths and int(paths[0].stem) <= start:

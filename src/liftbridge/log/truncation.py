@@ -1,10 +1,9 @@
 """Truncates a log at an offset. After any crash, the log has its old end or the new one.
 
 First, the data that stays is synced, and the manifest stops promising the rest. Then the files after the cut
-are deleted, the newest first. A new active
-segment is created at the cut. Its file name, the base offset, tells recovery that all lower offsets existed.
-Finally, the file with the cut is truncated. If recovery finds the new segment empty and the previous file too
-long, it completes the truncation.
+are deleted, the newest first. A new active segment is created at the cut. Its file name, the base offset,
+tells recovery that all lower offsets existed. Finally, the file with the cut is truncated. If recovery finds
+the new segment empty and the previous file too long, it completes the truncation.
 
 Invariants:
 
@@ -69,8 +68,8 @@ class LogTruncationOperation:
         index_path(active.path).unlink(missing_ok=True)
         count, position, start, lost = self._find_cut(files, offset)
         self._sync(files[:count])
-        if log.promise.note_truncation(start):
-            log.promise.store()
+        log.promise.note_truncation(start)
+        log.promise.store()  # even if the entry is unchanged, because an earlier attempt may have lowered it
         for each in reversed(files[count:]):
             self._drop(each, keep_file=each.base_offset == start)
         files = files[:count]
@@ -165,16 +164,14 @@ class LogTruncationOperation:
 def begin_anew(log: LogState, offset: int) -> LogSegment:
     """Reset an empty log so that its next offset is `offset`. Blocks.
 
-    The old files are deleted before the new one is created. After a crash, recovery then finds an empty log;
-    if it found old and new files together, it would report the offsets between them as lost. Returns the new
-    active segment, which is on disk. Raises OSError, after which only recovery can restore a consistent
-    state.
+    The manifest gets the new start after the old files are deleted, and before the new one is created. After
+    a crash, recovery then finds an empty log. In any other order, it would report the offsets between the two
+    starts as lost. Returns the new active segment, which is on disk. Raises OSError, after which only
+    recovery can restore a consistent state.
     """
     directory = log.directory
     old = [*(each.path for each in log.segments.sealed), log.segments.active.path]
     truncate_state(directory, 0)
-    log.promise.note_reset()
-    log.promise.store()
     for path in old:
         index_path(path).unlink(missing_ok=True)
     sync_directory(directory)
@@ -182,7 +179,8 @@ def begin_anew(log: LogState, offset: int) -> LogSegment:
         path.unlink()
         remove_derived(path)
     sync_directory(directory)
+    log.promise.note_reset(offset)
+    log.promise.store()
     path = write_segment(directory, log.header(offset, time.time_ns()), log.codecs)
-    log.promise.note_start(offset)
     fresh, _ = open_segment(path, os.O_RDWR, log.codecs, PreviousBatchInfo())
     return fresh
