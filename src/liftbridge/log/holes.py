@@ -94,8 +94,10 @@ class LogHoles:
     @property
     def doubtful_end(self) -> int:
         """The end of a hole at the start that may be nothing but retention (`promise.py`); 0 for none."""
-        holes, is_unknown = self.ranges, self._state.promise.entry.start == UNKNOWN_START
-        return holes[0][1] if is_unknown and holes and holes[0][0] == self._state.segments.start else 0
+        if self._state.promise.entry.start != UNKNOWN_START:
+            return 0
+        start = self._state.segments.start
+        return max((each.next_offset for each in self.damage if each.first_offset == start), default=0)
 
     def promise(self, committed: int, synced: int, *, trusted: bool) -> ManifestEntry:
         """Return the log's entry for the manifest, if the offsets below `committed` are committed."""

@@ -108,7 +108,8 @@ class RecoveredLog:
         active: the active segment, open for writing.
         truncated_bytes: how many bytes of an unfinished last write were removed.
         damage: all damage that was found, in the order of the offsets.
-        promised: the log's entry in the manifest, with what an earlier release has noted.
+        promised: the log's entry in the manifest, with what an earlier release has noted. Its start is
+            unknown only if the log begins with a doubtful hole (`promise.py`).
         indexed: what the index files of damaged and lost segments said about them, by base offset.
         names: the files that the directory had.
     """
@@ -256,6 +257,8 @@ class _LogRecovery:
         # Delete the indexes of lost segments: the active segment's base offset now records the log's end.
         for path in self.lost_segment_indexes:
             path.unlink()
+        if promised.start == UNKNOWN_START and not (replicated and self._begins_with_placeholder()):
+            promised = promised._replace(start=(self.sealed[0] if self.sealed else active).base_offset)
         return RecoveredLog(
             active,
             self.sealed,
@@ -266,6 +269,13 @@ class _LogRecovery:
             self.indexed if self.damage else {},
             names,
         )
+
+    def _begins_with_placeholder(self) -> bool:
+        """Whether the first segment only stands in for files of which no trace is left."""
+        if not self.sealed or not (first := self.sealed[0]).damaged:
+            return False
+        indexed = self.indexed.get(first.base_offset)
+        return not (indexed and indexed.count) and first.path.stat().st_size == SEGMENT_HEADER_BYTES
 
     def _prepare_directory(self, *, create: bool) -> list[str]:
         """Create the directory or finish interrupted changes in it, and return the names of its files.
@@ -337,8 +347,7 @@ class _LogRecovery:
     def _from_start(self, paths: list[Path], start: int) -> list[Path]:
         """Return the files from the start of the log on, replacing a lost first file by an empty one."""
         if start == UNKNOWN_START:
-            known = (int(path.stem) for path in (*paths[:1], *self.lost_segment_indexes))
-            start = next(known, self.synced_offset)
+            start = next((int(path.stem) for path in (*paths[:1], *self.lost_segment_indexes)), 0)
         while len(paths) > 1 and int(paths[1].stem) <= start:  # retention was interrupted
             self.store_promise()
             self._remove(paths.pop(0))
