@@ -30,22 +30,25 @@ class LogHoles:
         entry, active, holes = found.promised, found.active, self.ranges
         if not holes and (not entry.epochs or entry.epochs[-1][0] <= active.last_epoch):
             return
-        known = [(entry.epochs[0][1], entry.committed, entry.epochs, entry.timestamp)] if entry.epochs else []
-        known += [
-            (base, each.next_offset, each.epochs, each.last_timestamp) for base, each in found.indexed.items()
-        ]
+        known, timestamp = list(entry.epochs), entry.timestamp
+        unknown = without(holes, [(known[0][1], entry.committed)] if known else [])
+        for base, summary in sorted(found.indexed.items()):
+            timestamp = max(timestamp, summary.last_timestamp)
+            # After unknown offsets, an index does not show where its first epoch began.
+            if not overlap(unknown, [(base - 1, base)]):
+                known += summary.epochs
+                unknown = without(unknown, [(base, summary.next_offset)])
         # The marker of an epoch can be lost at either edge of a hole, or alone at the end of the log.
         places = [*holes, (active.next_offset, active.next_offset)]
         state.promise.hidden_epochs = tuple(
             (epoch, start)
-            for epoch, start in epochs_of([tuple(sorted(pair for each in known for pair in each[2]))], 0)
+            for epoch, start in epochs_of([tuple(sorted(known))], 0)
             if any(first <= max(start, state.segments.start) <= following for first, following in places)
         )
         # Between two batches of the same epoch, there can be no other epoch.
         boundaries = {active.next_offset, *(start for _, start in self._stored_epochs)}
-        unknown = without(holes, (each[:2] for each in known))
         state.promise.unrecorded = tuple(each for each in unknown if each[1] in boundaries)
-        self._continue_after_holes(max((each[3] for each in known), default=0))
+        self._continue_after_holes(timestamp)
 
     @property
     def damage(self) -> tuple[DamagedLogRange, ...]:
