@@ -51,7 +51,7 @@ from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.segment_swap import swap_steps
 from liftbridge.log.segments import SealedSegment, write_segment
-from liftbridge.log.set_aside import delete_set_aside, due_for_deletion, set_aside
+from liftbridge.log.set_aside import delete_due, due_for_deletion, set_aside
 from liftbridge.log.size_limits import (
     amounts,
     copy_end,
@@ -282,20 +282,17 @@ class LogMaintenance:
 
     def has_expired_copies(self, now_ns: int, purged: int) -> bool:
         """Return whether `drop_expired_copies` has something to do. Does not block."""
-        return bool(self._set_aside and self._expired_copies(now_ns, purged))
-
-    def _expired_copies(self, now_ns: int, removed_below: int) -> list[str]:
-        return due_for_deletion(self._set_aside, now_ns, max(removed_below, self._state.segments.start))
+        removed_below = max(purged, self._state.segments.start)
+        return bool(self._set_aside and due_for_deletion(self._set_aside, now_ns, removed_below))
 
     def drop_expired_copies(self, now_ns: int, purged: int) -> None:
         """Delete the messages that were set aside, if their time is up. Raises OSError."""
         with self._lock:
-            self._drop_copies(self._expired_copies(now_ns, purged))
+            self._drop_copies(now_ns, purged)
 
-    def _drop_copies(self, names: list[str]) -> None:
-        for name in names:
-            delete_set_aside(self._state.directory, name)
-            self._set_aside = tuple(each for each in self._set_aside if each != name)
+    def _drop_copies(self, now_ns: int, removed_below: int) -> None:
+        state = self._state
+        self._set_aside = delete_due(state.directory, now_ns, max(removed_below, state.segments.start))
 
     def _retained_start(self, now_ns: int, lead_ns: int) -> int:
         """Return the start offset that retention calls for at `now_ns`. Blocks. Raises OSError, LogError."""
@@ -351,9 +348,10 @@ class LogMaintenance:
     def set_aside(self, offset: int) -> Path | None:
         """Keep a copy of what `truncate` would remove, and return its directory, or None if that is nothing.
 
-        Raises the errors of `truncate`, but the log stays usable.
+        Raises the errors of `truncate`, but the log stays usable unless its sync has failed.
         """
         state = self._state
+        self._writer.sync()  # whole segments are linked, not copied
         with self._lock, self._writer.sync_lock, state.lock:
             state.check_usable()
             if offset >= self._writer.open_active().next_offset:
@@ -532,9 +530,8 @@ class LogMaintenance:
         with self._preempting_compaction():
             state.check_usable()
             self._delete_removed()
-            if any(offset < state.segments.start for offset in offsets):
-                sync_directory(state.directory)  # retention does not make its deletions durable
-            self._drop_copies(self._expired_copies(time.time_ns(), max(offsets, default=-1) + 1))
+            # This also makes the deletions of an interrupted retention durable.
+            self._drop_copies(time.time_ns(), max(offsets, default=-1) + 1)
             return self._erase(offsets, throttle)
 
     def give_up(self, first: int, following: int, throttle: DiskBandwidthThrottle) -> list[Path]:

@@ -19,9 +19,10 @@ import shutil
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
-from liftbridge.log.files import SEGMENT_SUFFIX, delete_log
+from liftbridge.log.files import SEGMENT_SUFFIX, delete_log, replace_log_file, segment_path
 from liftbridge.util.durable_files import sync_directory
 
 KEPT_DAYS = 7
@@ -33,25 +34,38 @@ def is_set_aside(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
-def set_aside(directory: Path, first: int, segments: Iterable[Path]) -> Path:
-    """Link `segments` of the log in `directory` into a new directory, and return that."""
-    kept = directory / f"{first:020d}-{time.time_ns()}.truncated"
+def set_aside(
+    directory: Path, first: int, segments: Iterable[Path], content: Iterable[bytes] | None = None
+) -> Path:
+    """Link `segments` of the log in `directory` into a new directory, and return that.
+
+    `content` is that of a further segment, which begins at the offset `first`.
+    """
+    # Two copies can be made within one tick of the clock.
+    names = (directory / f"{first:020d}-{now_ns}.truncated" for now_ns in count(time.time_ns()))
+    kept = next(each for each in names if not each.exists())
     kept.mkdir(mode=0o700)
-    for path in segments:
-        with suppress(FileNotFoundError):  # a hole
-            os.link(path, kept / path.name)
-    sync_directory(kept)
-    sync_directory(directory)
+    try:
+        for path in segments:
+            with suppress(FileNotFoundError):  # a hole
+                os.link(path, kept / path.name)
+        if content is not None:
+            replace_log_file(segment_path(kept, first), content)
+        sync_directory(kept)
+        sync_directory(directory)
+    except OSError:
+        shutil.rmtree(kept, ignore_errors=True)  # or each attempt would leave another one
+        raise
     return kept
 
 
 def discard_log(directory: Path, *, keep: bool) -> Path | None:
     """Delete the files of a log that is not open. With `keep`, set its segments aside, and return where."""
-    segments = sorted(each for each in directory.glob("[0-9]" * 20 + SEGMENT_SUFFIX) if each.is_file())
-    if not (keep and segments):
+    if not (keep and directory.is_dir()):
         delete_log(directory)
         return None
-    kept = set_aside(directory, int(segments[0].stem), segments)
+    segments = sorted(each for each in directory.glob("[0-9]" * 20 + SEGMENT_SUFFIX) if each.is_file())
+    kept = set_aside(directory, int(segments[0].stem), segments) if segments else None
     for path in directory.iterdir():
         if not path.is_dir():
             path.unlink()
@@ -68,7 +82,14 @@ def due_for_deletion(names: Iterable[str], now_ns: int, removed_below: int) -> l
     return [each[0] for each in matches if int(each[1]) < removed_below or int(each[2]) < oldest]
 
 
-def delete_set_aside(directory: Path, name: str) -> None:
-    with suppress(FileNotFoundError):  # an operator has deleted it
+def delete_due(directory: Path, now_ns: int, removed_below: int) -> tuple[str, ...]:
+    """Delete what is `due_for_deletion` in the directory of a log, and return the names of the other copies.
+
+    The directory is synced in any case, which completes a deletion that was interrupted.
+    """
+    names = {each.name for each in directory.iterdir() if is_set_aside(each.name)}
+    for name in due_for_deletion(sorted(names), now_ns, removed_below):
         shutil.rmtree(directory / name)
+        names.remove(name)
     sync_directory(directory)
+    return tuple(names)

@@ -29,7 +29,7 @@ from pathlib import Path
 
 from liftbridge._log import CorruptBatchError, LogSegment
 from liftbridge.log.compaction_state import truncate_state
-from liftbridge.log.files import index_path, remove_derived, replace_log_file, segment_path, sync_data
+from liftbridge.log.files import index_path, remove_derived, sync_data
 from liftbridge.log.recovery import MISSING
 from liftbridge.log.segments import (
     PreviousBatchInfo,
@@ -85,7 +85,8 @@ class LogTruncationOperation:
     def set_aside(self, offset: int) -> Path | None:
         """Keep what `run` would remove in a directory of its own, and return that. Blocks.
 
-        Returns None if that is no message. Raises CorruptBatchError or OSError, and leaves the log unchanged.
+        The log must be synced. Returns None if that is no message. Raises CorruptBatchError or OSError, and
+        leaves the log unchanged.
         """
         log, active = self.log, self.log.segments.active
         files = [*log.segments.sealed, SealedSegment.of(active, log.codecs)]
@@ -94,14 +95,12 @@ class LogTruncationOperation:
         cut = files[count - 1] if count and start < files[count - 1].next_offset else None
         if not removed and not (cut and cut.summary.count):
             return None
-        sync_data(active.fileno())
-        kept = set_aside(log.directory, start, removed)
-        if cut is not None:
-            old = active if cut.path == active.path else cut.open()
-            header = log.header(start, cut.created, old.end_offset).encode(key_slots(old))
-            end = pieces(old, position, min(old.end, old.size))
-            replace_log_file(segment_path(kept, start), chain([header], end))
-        return kept
+        if cut is None:
+            return set_aside(log.directory, start, removed)
+        old = active if cut.path == active.path else cut.open()
+        header = log.header(start, cut.created, old.end_offset).encode(key_slots(old))
+        end = pieces(old, position, min(old.end, old.size))
+        return set_aside(log.directory, start, removed, chain([header], end))
 
     def _find_cut(self, files: list[SealedSegment], offset: int) -> tuple[int, int, int, bool]:
         """Locate the truncation point for `offset`.
