@@ -87,7 +87,9 @@ def _base_of(path: Path) -> int:
 def _is_within(finding: InspectionFinding, ranges: OffsetRanges) -> bool:
     """Whether a finding names the offsets that it has lost, and all of them are in `ranges`."""
     first, following = finding.first_offset, finding.next_offset
-    return first is not None and following is not None and not without([(first, following)], ranges)
+    if first is None or following is None:
+        return False
+    return any(start <= first and following <= end for start, end in ranges)
 
 
 def _ignore(count: int) -> None:

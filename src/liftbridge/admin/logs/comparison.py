@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from liftbridge import client as lc
-from liftbridge.admin.logs.files import read_records
+from liftbridge.admin.logs.files import partition_directory, read_records
 from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.client import Message, PartitionContents
 from liftbridge.log.inspect import LogInspector
@@ -77,7 +77,9 @@ async def compare_partition(
     records = read_records(LogInspector(directory, promised=promise_of(directory), live=True), note_damage)
     record = next(records, None)
     start = contents.first_offset if record is None else record.offset
-    async for message in _messages(client, name, int(directory.absolute().name), contents, found.lost):
+    async for message in _messages(
+        client, name, int(partition_directory(directory).name), contents, found.lost
+    ):
         while record is not None and record.offset < message.offset:
             record = next(records, None)
         if record is not None and record.offset == message.offset:

@@ -34,6 +34,7 @@ from liftbridge.log.inspection_results import InspectedBatch, InspectedSegment
 from liftbridge.log.layout import HEADER_BLOCK, ParsedLogRecord, parse_records
 from liftbridge.log.manifest import ManifestEntry
 from liftbridge.log.segments import PassThroughCodecFactory
+from liftbridge.log.set_aside import is_set_aside
 
 
 def find_partitions(directory: Path, *, with_missing: bool = False) -> list[Path]:
@@ -41,11 +42,13 @@ def find_partitions(directory: Path, *, with_missing: bool = False) -> list[Path
 
     `with_missing` adds those that the manifest lists, but that do not exist or have no segment.
     """
+    promised = _promised_below(directory) if with_missing else []
     if not directory.is_dir():
+        if promised:
+            return sorted(promised)
         raise CommandError(f"{directory}: there is no such directory; name {LOG_DIRECTORIES}")
     if any(is_segment_name(entry.name) for entry in directory.iterdir()):
         return [directory]
-    promised = _promised_below(directory) if with_missing else []
     streams = directory / "streams"
     if streams.is_dir():
         directory = streams
@@ -57,6 +60,12 @@ def find_partitions(directory: Path, *, with_missing: bool = False) -> list[Path
     if not found:
         raise CommandError(f"{directory}: there is no log in it; name {LOG_DIRECTORIES}")
     return found
+
+
+def partition_directory(log: Path) -> Path:
+    """Return the absolute directory of the partition that a log, or a copy set aside from it, belongs to."""
+    log = log.absolute()
+    return log.parent if is_set_aside(log.name) else log
 
 
 def _promised_below(directory: Path) -> list[Path]:

@@ -22,7 +22,7 @@ import trio
 
 from liftbridge import client as lc
 from liftbridge.admin.errors import CommandError, ExitStatus, explain
-from liftbridge.admin.logs.files import is_encrypted, read_records
+from liftbridge.admin.logs.files import is_encrypted, partition_directory, read_records
 from liftbridge.admin.logs.stored_consumers import StoredConsumerState
 from liftbridge.backup.export import BLOCK_BYTES, is_unfinished
 from liftbridge.backup.plan import RestoreOptions
@@ -48,8 +48,8 @@ class LogRestorer:
     """A restore of partition directories of one stream, from `offset` on."""
 
     def __init__(self, partitions: Sequence[Path], offset: int, reporter: BackupReporter) -> None:
-        self._logs = {int(each.absolute().name): each.absolute() for each in partitions}
-        self._directory = partitions[0].absolute().parent
+        self._logs = {int(partition_directory(each).name): each.absolute() for each in partitions}
+        self._directory = partition_directory(partitions[0]).parent
         self._data_dir = self._directory.parent.parent
         self._offset, self._reporter = offset, reporter
         self._read: Mapping[PartitionKey, int] = {}

@@ -17,7 +17,7 @@ from pathlib import Path
 from liftbridge import client as lc
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.logs.comparison import LogComparisonResult, OffsetRanges, compare_partition
-from liftbridge.admin.logs.files import has_server
+from liftbridge.admin.logs.files import has_server, partition_directory
 from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
@@ -181,7 +181,7 @@ async def _compare_all(
         if each.stream_id
     }
     for directory in partitions:
-        path = directory.absolute()
+        path = partition_directory(directory)
         known = contents.get((path.parent.name, int(path.name)))
         if known is None:
             results.append(False)
