@@ -220,7 +220,8 @@ class LogMaintenance:
             return
         if old.holes or start <= sealed.base_offset:
             return
-        self._store_start(start)  # or recovery would find the old segment overlapping its copy
+        self._store_start(start)
+        state.shared.manifest.flush()  # without the file, recovery would find two overlapping segments
         cleaned, new = copy_end(state, old, position, start)
         with self._writer.sync_lock:
             state.check_usable()
