@@ -49,6 +49,7 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import (
     EditStreamOperation,
     EraseMessagesOperation,
+    GiveUpOffsetsOperation,
     PartitionPurgePoint,
     PurgeStreamOperation,
 )
@@ -153,6 +154,15 @@ purges = st.builds(
         max_size=2,
     ).map(tuple),
 )
+given_up = st.builds(
+    GiveUpOffsetsOperation,
+    name=st.sampled_from(NAMES),
+    stream_id=stream_ids,
+    partition=st.integers(0, 2),
+    first=st.integers(0, 9),
+    next_offset=st.integers(0, 2**63 - 1),
+    leader_epoch=st.integers(0, 9),
+)
 erasures = st.builds(
     EraseMessagesOperation,
     name=st.sampled_from(NAMES),
@@ -164,7 +174,7 @@ erasures = st.builds(
     confirmed_by=st.lists(st.sampled_from(["a", "b"]), max_size=2).map(tuple),
 )
 # They mean the stream that has the name when their turn comes.
-of_partitions_by_name = (of_partitions | additions | edits | purges | erasures).map(
+of_partitions_by_name = (of_partitions | additions | edits | purges | erasures | given_up).map(
     lambda operation: ("by name", operation)
 )
 
@@ -267,6 +277,7 @@ histories = st.lists(
     | edits
     | purges
     | erasures
+    | given_up
     | of_partitions
     | of_partitions_by_name
     | of_brokers

@@ -13,6 +13,8 @@ from routers import Routers
 
 from liftbridge.broker.replication.range_transfer import READ_RANGE, LogRepairRequestHandler
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
+from liftbridge.core.metadata.model import PartitionRecord
+from liftbridge.core.metadata.state import ClusterState
 from liftbridge.log import Log
 
 RECORDS = 30
@@ -24,9 +26,10 @@ class Replica:
     """The part of a partition that repairs need."""
 
     log: Log
-    model: SimpleNamespace
+    model: PartitionRecord
     high_watermark: int = RECORDS - 1
     readable: bool = True
+    matches_leader: bool = True
     leader_start: int = 0
     stream: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(stream_id=STREAM))
     text: str = ""
@@ -55,15 +58,14 @@ class Cluster:
         for first in range(0, RECORDS, 3):
             leader.writer.append(numbered(first, 3, size=size), epoch=1)
         logs = {"s0": leader, **{name: follow(leader, directory / name) for name in ("s1", "s2")}}
-        self.model = SimpleNamespace(
-            purged=0, id=3, replicas=("s0", "s1", "s2"), isr=("s0", "s1", "s2"), leader="s0", leader_epoch=1
-        )
+        self.model = PartitionRecord(3, tuple(logs), tuple(logs), "s0", leader_epoch=1, epoch=1)
         self.replicas = {name: Replica(log, self.model) for name, log in logs.items()}
         self.routers = Routers(*logs)
         self.asked, self.down = self.routers.asked, self.routers.down
-        self.repairers = {name: DamagedLogRepairer(self.routers[name]) for name in logs}
+        controller = SimpleNamespace(state=ClusterState())
+        self.repairers = {name: DamagedLogRepairer(self.routers[name], controller) for name in logs}
         self.sources = {
-            name: LogRepairRequestHandler(name, lambda key, name=name: self.replicas[name], lambda *_: None)
+            name: LogRepairRequestHandler(lambda key, name=name: self.replicas[name], lambda *_: None)
             for name in logs
         }
         for name, source in self.sources.items():

@@ -6,14 +6,11 @@ from functools import partial
 
 import pytest
 import trio
-from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
-from liftbridge.log.start_note import note_start
 from virtual_cluster.calls import (
     all_values,
     create,
     described,
     own_values,
-    poll,
     reassign,
     rpc,
     send,
@@ -40,6 +37,10 @@ from virtual_cluster.servers import (
 )
 from virtual_cluster.steps import STREAM, wait_healthy
 
+from liftbridge.admin.health import reasons
+from liftbridge.broker.datadir.manifest import load_manifest, log_key
+from liftbridge.cli.logs import log as log_command
+from liftbridge.log.manifest import MANIFEST_FILE
 from liftbridge.proto import api_pb2
 
 VALUES = [b"%d" % number for number in range(100)]
@@ -103,17 +104,15 @@ async def test_paused_partition_gets_a_complete_leader_after_a_resume(cluster):
 
 
 @scenario
-async def test_paused_partition_loses_nothing_if_its_last_in_sync_replica_is_damaged(cluster):
-    """A paused log is opened twice during the start, so the epoch of its lost end is unknown."""
+async def test_paused_partition_is_repaired_if_its_last_in_sync_replica_is_damaged(cluster):
     await form_filled(cluster)
     await trio.sleep(2)
     await rpc("s1", "PauseStream", name=STREAM)
     await stop(cluster, "s2", "s3", "s1")
     cut_log(cluster, "s1", unnoticed=False)
     await start(cluster, *cluster.names)
-    await trio.sleep(20)
-    assert not (await described("s3")).leader
-    await rpc("s3", "ElectLeaders", stream=STREAM, unclean=True)
+    await wait_log("s1", "are repaired from")
+    assert (await described("s3")).paused
     assert (await send(await leader(cluster), b"after")).offset == len(VALUES)
     await wait_isr(cluster)
     assert await own_values("s1", len(VALUES) + 1) == [*VALUES, b"after"]
@@ -152,13 +151,13 @@ async def test_server_with_an_empty_disk_gets_all_replicas(cluster):
 async def test_server_without_its_logs_does_not_lead(cluster):
     """Its metadata still says that it is in sync."""
     await form_filled(cluster, size=2)
-    await poll((cluster.directories["s1"] / INVENTORY_FILE).stat, lambda file: file.st_size)
+    await trio.sleep(2)
     cluster.kill(*cluster.names)
     shutil.rmtree(cluster.directories["s1"] / "streams")
     await start(cluster, *cluster.names)
-    await wait_log("s1", "has lost the logs of 1 partitions")
+    await wait_log("s1", "the offsets 0 to 99 are lost")
     assert await values(await leader(cluster), len(VALUES)) == VALUES
-    await poll(lambda: len(segments(cluster, "s1")) == 1)
+    await wait_log("s1", "the offsets 0 to 99 are repaired from s2")
 
 
 async def form_with_snapshot(cluster):
@@ -186,7 +185,7 @@ async def test_logs_that_are_mounted_after_an_interrupted_start_are_complete(clu
     await start(cluster, *cluster.names)
     await wait_healthy(cluster)
     assert await all_values(await leader(cluster)) == VALUES
-    assert "has lost the logs" not in log_of("s1")
+    assert "are repaired" not in log_of("s1")
 
 
 @pytest.mark.parametrize("loss", ["directory", "power"])
@@ -207,7 +206,7 @@ async def test_loss_is_reported_after_an_interrupted_start(cluster, loss):
     await wait_healthy(cluster)
     assert await all_values(await leader(cluster)) == VALUES
     await restart(cluster, "s1")
-    assert log_of("s1").count("has lost the logs") == (loss == "directory")
+    assert log_of("s1").count("the offsets 0 to 99 are repaired") == (loss == "directory")
 
 
 async def delete_unreadable_log(cluster, directory):
@@ -269,24 +268,27 @@ async def form_with_last_in_sync_replica(cluster):
     return segments(cluster, "s1")[0].parent
 
 
-async def expect_unclean_election(cluster, expected=VALUES):
-    """Check that s1 does not lead, because s2 has the only copy and would truncate it."""
+async def status_text(cluster):
+    async with cluster.client() as client:
+        status = await client.cluster.status()
+    return "; ".join(reason for partition in status.troubled for reason in reasons(partition))
+
+
+async def expect_repair(cluster, expected=VALUES):
+    """Check that s1 gets its messages from s2, which is out of sync and has the only copy."""
     await trio.sleep(20)
     await start(cluster, "s2")
-    await trio.sleep(20)
-    assert not (await described("s3")).leader
-    await rpc("s3", "ElectLeaders", stream=STREAM, unclean=True)
     await wait_isr(cluster, "s1", "s2")
     assert await all_values(await leader(cluster)) == expected
-    assert await own_values("s1", len(expected)) == expected
-    assert not list(cluster.directories["s1"].rglob("incomplete"))
+    for name in ("s1", "s2"):
+        assert await own_values(name, len(expected)) == expected
 
 
 @pytest.mark.parametrize("loss", LOSSES)
 @scenario
-async def test_last_in_sync_replica_does_not_lead_after_a_loss_while_it_runs(cluster, loss):
+async def test_last_in_sync_replica_is_repaired_after_a_loss_while_it_runs(cluster, loss):
     await LOSSES[loss](cluster, await form_with_last_in_sync_replica(cluster))
-    await expect_unclean_election(cluster)
+    await expect_repair(cluster)
 
 
 async def lose_without_controller(cluster, lose):
@@ -298,7 +300,7 @@ async def lose_without_controller(cluster, lose):
     await wait_log("s1", "can reach no controller")  # a report in its Raft log would take effect later
     cluster.disks["s1"].repair()
     lose()
-    await wait_log("s1", "could not be withdrawn")
+    await wait_log("s1", "are lost")
     await trio.sleep(1)
 
 
@@ -318,7 +320,7 @@ async def test_restart_does_not_forget_an_unreported_loss(cluster, loss, end):
     await trio.sleep(10)
     cluster.kill("s1")
     await start(cluster, "s1", "s3")
-    await expect_unclean_election(cluster)
+    await expect_repair(cluster)
 
 
 @scenario
@@ -327,22 +329,124 @@ async def test_short_log_that_is_restored_in_time_leads(cluster):
     shutil.copytree(directory, "copy")
     await lose_without_controller(cluster, partial(cut_log, cluster, "s1", unnoticed=True))
     cluster.kill("s1")
-    assert (directory / "incomplete").exists()
     shutil.copytree("copy", directory, dirs_exist_ok=True)
     await start(cluster, "s1", "s3")
     assert await all_values(await leader(cluster)) == VALUES
-    assert not (directory / "incomplete").exists()
 
 
 @scenario
 async def test_log_without_segments_counts_as_lost(cluster):
     directory = await form_with_last_in_sync_replica(cluster)
     cluster.kill("s1")
-    note_start(directory, 0)  # as in a log that has had a second segment
     for file in (*directory.glob("*.log"), *directory.glob("*.index")):
         file.unlink()
     await start(cluster, "s1")
-    await expect_unclean_election(cluster)
+    await expect_repair(cluster)
+
+
+@scenario
+async def test_log_that_is_lost_with_the_manifest_needs_an_unclean_election(cluster):
+    """Nothing shows whether s2 has all that s1 had."""
+    directory = await form_with_last_in_sync_replica(cluster)
+    await stop(cluster, "s1")
+    shutil.rmtree(directory)
+    (cluster.directories["s1"] / MANIFEST_FILE).unlink()
+    await start(cluster, "s1", "s2")
+    await trio.sleep(20)
+    assert not (await described("s3")).leader
+    await rpc("s3", "ElectLeaders", stream=STREAM, unclean=True)
+    await wait_isr(cluster, "s1", "s2")
+    assert await own_values("s1", len(VALUES)) == VALUES
+
+
+@pytest.mark.parametrize("end", ["returns", "forced"])
+@scenario
+async def test_replica_without_a_manifest_waits_for_all_others(cluster, end):
+    await form_with_last_in_sync_replica(cluster)
+    await stop(cluster, "s1")
+    (cluster.directories["s1"] / MANIFEST_FILE).unlink()
+    await start(cluster, "s1")
+    await trio.sleep(20)
+    assert not (await described("s3")).leader
+    assert "start s2" in await status_text(cluster)
+    if end == "returns":
+        await start(cluster, "s2")
+    else:
+        await rpc("s3", "ElectLeaders", stream=STREAM, unclean=True)
+    assert await all_values(await leader(cluster)) == VALUES
+
+
+def accept_loss(cluster, name):
+    options = log_command.parser().parse_args(["repair", str(cluster.directories[name]), "--accept-loss"])
+    assert options.run(options) == 0
+
+
+@scenario
+async def test_accepted_loss_is_repaired_if_a_running_replica_has_the_messages(cluster):
+    await form_filled(cluster)
+    await stop(cluster, "s1")
+    cut_log(cluster, "s1", unnoticed=True)
+    accept_loss(cluster, "s1")
+    await start(cluster, "s1")
+    await wait_log("s1", "are repaired from")
+    for name in cluster.names:
+        assert await own_values(name, len(VALUES)) == VALUES
+
+
+@scenario
+async def test_offsets_that_are_given_up_disappear_from_a_replica_that_returns(cluster):
+    await form_with_last_in_sync_replica(cluster)
+    await send("s1", b"later")
+    await stop(cluster, "s1")
+    (log,) = segments(cluster, "s1")
+    os.truncate(log, 4096)
+    accept_loss(cluster, "s1")
+    await start(cluster, "s1")
+    await wait_log("s1", "the lost offsets 0 to 100 are given up")
+    assert (await send("s1", b"new")).offset == len(VALUES) + 1
+    await start(cluster, "s2")
+    await wait_log("s2", "messages that the cluster has given up are kept")
+    await wait_healthy(cluster)
+    await choose_leader(cluster, "s2")
+    assert await all_values("s2") == [b"new"]
+
+
+@scenario
+async def test_follower_keeps_committed_messages_that_its_leader_has_lost_unnoticed(cluster):
+    """s1 loses its last message and every record of it, and s2 starts late."""
+    await form_with_two_replicas(cluster)
+    await choose_leader(cluster, "s1")
+    await send_all("s1", VALUES)
+    await trio.sleep(2)
+    files = [
+        *segments(cluster, "s1"),
+        *(cluster.directories["s1"] / name for name in (MANIFEST_FILE, "revision")),
+    ]
+    saved = {path: path.read_bytes() for path in files}
+    await send("s1", b"only copy")
+    await stop(cluster, "s2")
+    await wait_isr(cluster, "s1")
+    cluster.kill("s1")
+    for path, content in saved.items():
+        path.write_bytes(content)
+    cluster.kill("s3")
+    for name in ("s2", "s3"):  # or they would tell s1 that it is outdated
+        (cluster.directories[name] / "revision").unlink()
+    await start(cluster, "s1", "s3")
+    await send(await leader(cluster), b"other")
+    for _ in range(2):
+        await start(cluster, "s2")
+        await trio.sleep(10)
+        assert "s2 cannot follow, because it keeps the committed offsets 100 to 100" in await status_text(
+            cluster
+        )
+        await stop(cluster, "s2")
+        (log,) = files_with(cluster, "s2", b"only copy")
+        assert log.parent.name == "0"
+    shutil.rmtree(log.parent)  # as the status advises
+    await start(cluster, "s2")
+    await wait_healthy(cluster)
+    assert await own_values("s2", len(VALUES) + 1) == [*VALUES, b"other"]
 
 
 LARGE = [value.ljust(400) for value in VALUES]
@@ -380,7 +484,7 @@ async def form_with_epochs_on_the_last_in_sync_replica(cluster):
 
 @pytest.mark.parametrize("damage", ["end", "middle", "all"])
 @scenario
-async def test_follower_keeps_the_only_copy_of_epochs_that_damage_hides(cluster, damage):
+async def test_epochs_that_damage_hides_are_repaired_from_an_outdated_follower(cluster, damage):
     await form_with_epochs_on_the_last_in_sync_replica(cluster)
     await restart(cluster, "s1")
     await send(await leader(cluster), b"later")
@@ -389,16 +493,14 @@ async def test_follower_keeps_the_only_copy_of_epochs_that_damage_hides(cluster,
     await start(cluster, "s1")
     await leader(cluster)
     await start(cluster, "s2")
-    await wait_log("s1", "s2 cannot follow, because it may have the only copy")
     await trio.sleep(20)
-    (intact,) = segments(cluster, "s2")
-    assert all(value in intact.read_bytes() for value in LARGE)
-    assert await leader(cluster) == "s1"
+    assert await values("s1", len(LARGE)) == LARGE
+    assert ("no replica has the offsets 100 to 100" in await status_text(cluster)) == (damage != "middle")
 
 
 @pytest.mark.parametrize("damage", ["end", "all"])
 @scenario
-async def test_lost_end_is_repaired_from_a_follower_that_matches_the_index(cluster, damage):
+async def test_lost_end_is_repaired_from_a_follower_that_is_out_of_sync(cluster, damage):
     await form_with_epochs_on_the_last_in_sync_replica(cluster)
     await stop(cluster, "s1")
     lose_last_epochs(cluster, damage)
@@ -410,7 +512,7 @@ async def test_lost_end_is_repaired_from_a_follower_that_matches_the_index(clust
 
 
 @scenario
-async def test_last_in_sync_replica_does_not_lead_if_the_epoch_of_its_lost_end_is_unknown(cluster):
+async def test_epoch_of_a_lost_end_is_known_after_an_interrupted_start(cluster):
     await form_with_epochs_on_the_last_in_sync_replica(cluster)
     await stop(cluster, "s1", "s3")
     lose_last_epochs(cluster, "end")
@@ -418,7 +520,7 @@ async def test_last_in_sync_replica_does_not_lead_if_the_epoch_of_its_lost_end_i
     await trio.sleep(10)
     cluster.kill("s1")
     await start(cluster, "s1", "s3")
-    await expect_unclean_election(cluster, LARGE)
+    await expect_repair(cluster, LARGE)
 
 
 @pytest.mark.parametrize("damage", ["end", "all"])
@@ -475,7 +577,8 @@ async def test_hole_is_not_filled_with_messages_that_were_never_committed(cluste
     await start(cluster, "s2")
     await trio.sleep(20)
     assert not files_with(cluster, "s1", b"uncommitted")
-    assert "s2 cannot follow" in log_of("s1")
+    assert await values("s1", len(LARGE)) == LARGE
+    assert "no replica has the offsets 100 to 109" in await status_text(cluster)
 
 
 @scenario
@@ -496,17 +599,19 @@ async def test_diverged_follower_with_a_lost_end_gets_the_log_of_the_leader(clus
     await start(cluster, "s2")
     await wait_isr(cluster, "s1", "s2")
     assert await own_values("s2", len(VALUES) + 1) == [b"first", *VALUES]
-    assert "the damaged end of its log is truncated at offset 11" in log_of("s2")
+    assert "truncating the log at offset 1;" in log_of("s2")
 
 
 @scenario
 async def test_stop_right_after_a_deletion_is_not_reported_as_a_loss(cluster):
     await form_filled(cluster)
     await trio.sleep(10)
+    key = log_key(segments(cluster, "s2")[0].parent)
     await rpc("s1", "DeleteStream", name=STREAM)
     await restart(cluster, "s2")
     await trio.sleep(1)
-    assert "has lost the logs" not in log_of("s2")
+    assert "are lost" not in log_of("s2")
+    assert not load_manifest(cluster.directories["s2"]).get(key)
 
 
 # Damaged metadata.
@@ -564,4 +669,4 @@ async def test_metadata_and_identity_are_replaced_together(cluster):
     await start(cluster, "s1")
     await wait_log("s1", "The metadata is copied from s2, s3")
     await wait_isr(cluster)
-    await wait_log("s1", "filled from other servers, because its metadata was damaged")
+    assert await own_values("s1", len(VALUES)) == VALUES

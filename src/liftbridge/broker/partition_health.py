@@ -20,9 +20,10 @@ import errno
 import os
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from liftbridge.core.metadata.comparison import AwaitedReplicas
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log import LogDamagedError, LogIdentityMismatchError, LogMissingError, MissingKeyError
 
@@ -168,6 +169,24 @@ def leaderless_problem(stream: StreamRecord, model: PartitionRecord) -> Partitio
             f"still lost with `liftbridge cluster elect {stream.name} --unclean`, and restore a backup"
         )
     return PartitionHealthProblem(PartitionProblemCause.NO_LEADER, reason, advice, reads=False)
+
+
+def doubtful_log_problem(
+    leaderless: PartitionHealthProblem,
+    stream: StreamRecord,
+    model: PartitionRecord,
+    broker: str,
+    awaits: AwaitedReplicas,
+) -> PartitionHealthProblem:
+    """Return the problem of a leaderless partition as seen by an eligible replica that `awaits` others."""
+    if not (others := [each for each in awaits.of(model) if each != broker]):
+        return leaderless
+    return replace(
+        leaderless,
+        reason=f"nobody leads the partition: {broker} may have lost messages, and waits for the others",
+        advice=f"start {' and '.join(others)}, or if that is impossible, accept the risk with "
+        f"`liftbridge cluster elect {stream.name} --unclean`",
+    )
 
 
 def metadata_problem(stream: StreamRecord, model: PartitionRecord) -> PartitionHealthProblem | None:

@@ -62,10 +62,10 @@ def with_holes(stored: Epochs, hidden: Epochs, unrecorded: OffsetRanges, start_o
     Arguments:
         stored: the epochs according to its batches.
         hidden: the epochs that are known to have begun in holes.
-        unrecorded: the holes about which nothing is known. Each is attributed to the epoch after it.
+        unrecorded: the holes about which nothing is known. Each is attributed to the first epoch after it.
     """
     firsts = {following: first for first, following in unrecorded}
-    starts = {epoch: firsts.get(start, start) for epoch, start in stored} | dict(hidden)
+    starts = {epoch: firsts.pop(start, start) for epoch, start in stored} | dict(hidden)
     return epochs_of([tuple(sorted(starts.items(), key=lambda entry: entry[::-1]))], start_offset)
 
 

@@ -63,14 +63,14 @@ async def test_invalid_response_is_a_refusal(cluster, payload, reason):
 
 
 async def test_server_without_the_replica_refuses(cluster):
-    handler = LogRepairRequestHandler("s1", lambda key: None, lambda *_: None)
-    with pytest.raises(RangeRequestRefusedError, match="s1 has no replica of the partition"):
+    handler = LogRepairRequestHandler(lambda key: None, lambda *_: None)
+    with pytest.raises(RangeRequestRefusedError, match="it has no replica of the partition"):
         await request_range(cluster, handler.answer)
 
 
 async def test_read_error_is_a_refusal(cluster, monkeypatch):
     monkeypatch.setattr(range_transfer, "read_range", fail_to_read)
-    with pytest.raises(RangeRequestRefusedError, match=r"s1 cannot read the requested offsets.*Input/output"):
+    with pytest.raises(RangeRequestRefusedError, match=r"it cannot read the requested offsets.*Input/output"):
         await request_range(cluster, cluster.sources["s1"].answer)
 
 

@@ -1,11 +1,10 @@
-"""Repair of a damaged log with messages of in-sync replicas."""
+"""Repair of a damaged log with messages of other replicas."""
 
 import logging
-from types import SimpleNamespace
 
 import pytest
 import trio
-from log_helpers import open_log
+from log_helpers import numbered, open_log
 from repair_helpers import spoil
 from replicas_support import LIMITS, Cluster
 from waiting import until_async
@@ -35,40 +34,39 @@ async def test_reader_waits_for_the_repair(cluster, name, caplog):
     assert caplog.text.count("the offsets 3 to 5 are repaired from s") == 1
 
 
-async def test_out_of_sync_replicas_are_not_asked(cluster):
-    cluster.model.isr = ("s0", "s1")
+@pytest.mark.parametrize("change", [{"isr": ("s0", "s1")}, {"leader_epoch": 2}, {"paused": True}])
+async def test_any_replica_with_the_same_messages_supplies_them(cluster, change):
+    source = cluster.replicas["s2"]
+    source.model = cluster.model._replace(**change)
+    source.high_watermark, source.readable, source.matches_leader = -1, False, False
     cluster.down.add("s0")
     cluster.lose("s1", 3)
-    with trio.move_on_after(0.5):
-        await cluster.repaired("s1", 3)
-    await until_async(lambda: cluster.asked and "damaged" in cluster.replicas["s1"].text)
-    assert set(cluster.asked) == {"s0"}
-    cluster.down.clear()
     assert await cluster.repaired("s1", 3)
     cluster.check("s1")
 
 
-@pytest.mark.parametrize(
-    ("change", "reason"),
-    [
-        ({"isr": ("s0", "s1")}, "is not in sync"),
-        ({"leader_epoch": 2}, "is in leader epoch 2, not 1"),
-        ({"high_watermark": 2}, "up to 2 are committed"),
-        ({"readable": False}, "is not in sync"),
-    ],
-)
-async def test_replica_sends_only_committed_messages(cluster, change, reason):
-    own = cluster.replicas["s2"]
-    own.model = SimpleNamespace(**{**vars(cluster.model), **change})
-    for name in {"high_watermark", "readable"} & set(change):
-        setattr(own, name, change[name])
-    cluster.down.add("s0")
+async def test_replica_with_other_messages_at_these_offsets_does_not_supply_them(cluster):
+    diverged = cluster.replicas["s2"].log
+    diverged.maintenance.truncate(3)
+    diverged.writer.append(numbered(100, 6), epoch=2)
+    cluster.lose("s0", 3)
     cluster.lose("s1", 3)
-    fetched = await cluster.repairers["s1"]._fetch(
-        cluster.replicas["s1"], cluster.replicas["s1"].log.reader.damage_at(3)
+    assert not await cluster.repaired("s1", 3)
+    assert cluster.replicas["s1"].text == "no replica has the offsets 3 to 5 undamaged"
+
+
+async def test_absent_replica_is_named_and_asked_again(cluster):
+    cluster.down.add("s2")
+    cluster.lose("s0", 3)
+    cluster.lose("s1", 3)
+    with trio.move_on_after(0.5):
+        await cluster.repaired("s1", 3)
+    await until_async(
+        lambda: "3 to 5 are damaged, and can only be copied from s2" in cluster.replicas["s1"].text
     )
-    assert fetched.copied == []
-    assert reason in fetched.unanswered["s2"]
+    cluster.down.clear()
+    assert await cluster.repaired("s1", 3)
+    cluster.check("s1")
 
 
 async def test_messages_missing_on_all_replicas_are_an_error(cluster):

@@ -12,7 +12,7 @@ from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.erasures import ERASED_ID, KEPT, MAX_REMEMBERED
 from liftbridge.core.metadata.features import ERASED_IDS_LEVEL, level_of
 from liftbridge.core.metadata.model import ErasedOffsetList
-from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
+from liftbridge.core.metadata.stream_operations import EraseMessagesOperation, GiveUpOffsetsOperation
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -21,6 +21,17 @@ def erase(state, offsets, confirmed=0, by=("a", "b")):
     epoch = state.partition("orders", 1).leader_epoch
     apply(state, EraseMessagesOperation("orders", STREAM, 1, tuple(offsets), epoch, confirmed, by))
     return state.partition("orders", 1).erasures
+
+
+def test_offsets_are_given_up_only_in_the_leader_epoch_that_lost_them():
+    state = cluster()
+    epoch = state.partition("orders", 1).leader_epoch
+    for first, following in ((5, 8), (2, 3), (7, 9), (7, 9)):
+        apply(state, GiveUpOffsetsOperation("orders", STREAM, 1, first, following, epoch))
+    assert erase(state, [1]) == ErasedOffsetList((1,), end=9, given_up=((2, 3), (5, 9)))
+    assert copy_of(state).streams == state.streams
+    with pytest.raises(MetadataError, match="has had an election since"):
+        apply(state, GiveUpOffsetsOperation("orders", STREAM, 1, 20, 30, epoch + 1))
 
 
 def test_repeated_erasure_changes_nothing():

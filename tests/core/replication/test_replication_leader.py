@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 from replication_cases import BROKER_EPOCHS, EPOCH, leader, log_of, partition, said
 
@@ -17,7 +15,6 @@ from liftbridge.core.replication.messages import (
     LogDivergedResponse,
     LogStartAheadResponse,
 )
-from liftbridge.log import DamagedLogRange
 
 # -- comparing
 
@@ -47,43 +44,10 @@ def test_follower_log_end_is_compared_with_leader_log(end, epoch, answer):
     assert machine.handle_fetch(said("b", end, epoch), 0.0) == expected
 
 
-@pytest.mark.parametrize(
-    ("end", "epoch", "hole_epoch", "outcome"),
-    [
-        (3, 1, 0, "accepted"),  # it ends before the hole
-        (3, 3, 0, "diverged"),
-        (4, 1, 1, "blocked"),  # it ends in the first of two adjacent holes
-        (6, 1, 0, "blocked"),
-        (6, 1, 1, "accepted"),
-        (6, 1, 2, "blocked"),  # it lacks an epoch that began in the hole
-        (6, 2, 2, "accepted"),
-        (6, 3, 2, "diverged"),  # it has an empty epoch at its end
-        (7, 2, 2, "blocked"),
-        (5, 4, 0, "blocked"),
-        (6, 4, 0, "accepted"),  # an empty epoch after the hole proves that the logs match
-        (11, 4, 0, "diverged"),
-    ],
-)
-def test_hole_at_the_end_of_an_epoch_blocks_followers(end, epoch, hole_epoch, outcome):
-    log = log_of((1, 6), (4, 0))
-    log.damage = [DamagedLogRange(Path(), 0, 5, 6, "", hole_epoch), DamagedLogRange(Path(), 0, 3, 5, "")]
-    machine = leader(log)
-    kinds = {
-        "accepted": FetchAcceptedResponse,
-        "diverged": LogDivergedResponse,
-        "blocked": FetchFencedResponse,
-    }
-    assert isinstance(machine.handle_fetch(said("b", end, epoch), 0.0), kinds[outcome])
-    assert machine.blocked_by == ({"b": range(3, 6)} if outcome == "blocked" else {})
-    assert (machine.send_from("b") is not None) == (outcome == "accepted")
-    log.damage = ()
-    assert not isinstance(machine.handle_fetch(said("b", end, epoch, session=2), 0.0), FetchFencedResponse)
-
-
-def test_hole_inside_an_epoch_blocks_no_follower():
+def test_hole_blocks_no_follower():
     log = log_of((2, 6), (4, 4))
-    log.damage = [DamagedLogRange(Path(), 0, 2, 5, "")]
-    assert isinstance(leader(log, ("a",)).handle_fetch(said("b", 6, 2), 0.0), FetchAcceptedResponse)
+    log.holes = ((2, 6),)
+    assert isinstance(leader(log, ("a",)).handle_fetch(said("b", 5, 2), 0.0), FetchAcceptedResponse)
 
 
 def test_position_below_start_of_its_epoch_diverges():

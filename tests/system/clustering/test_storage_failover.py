@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 from calls import create, publish
-from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from rounds import soak
 from servers import NO_FAILOVER, Servers, described, until, values
 
+from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.proto import api_pb2
 
 # More than any disk has, so no message may be stored.
@@ -49,7 +49,7 @@ def test_server_starts_although_the_directory_of_a_replica_cannot_be_listed(tmp_
         publish(servers.any_api(), "orders", b"before", ackPolicy=api_pb2.ALL)
         server = servers.leader_of("orders")
         (directory,) = {path.parent for path in server.data_dir.glob("streams/*/0/*")}
-        until(lambda: directory.parent.name in (server.data_dir / INVENTORY_FILE).read_text())
+        until(lambda: promise_of(directory))
         server.kill()
         hidden = directory.rename(tmp_path / "hidden")
         if obstacle == "file":

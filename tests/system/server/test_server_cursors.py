@@ -26,7 +26,6 @@ from calls import (
 )
 from gufo.liftbridge.client import LiftbridgeClient
 from harness import Nats, Server
-from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from rounds import soak
 
 from liftbridge.broker.internal_streams.cursor_positions import CursorPosition
@@ -313,7 +312,6 @@ def test_cursor_partition_that_is_offline_has_no_leader(server, api):
     set_cursor(api, "d", 2)
     numbers = {name: zlib.crc32(f"{name},orders,0".encode()) % 3 for name in "cd"}
     assert numbers["c"] != numbers["d"]
-    until(lambda: len((server.data_dir / INVENTORY_FILE).read_text().splitlines()) == 3)
     server.stop()
     (stream,) = (server.data_dir / "streams").iterdir()
     shutil.rmtree(stream / str(numbers["c"]))

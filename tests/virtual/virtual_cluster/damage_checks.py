@@ -191,7 +191,9 @@ class DamageChecks:
 
         if known and not await self._eventually(admits_loss):
             text = await self._status_text()
-            self._find("promised" if PROMISE.search(text) else "silent", f"{offsets_of(known)} are gone: {text}")
+            self._find(
+                "promised" if PROMISE.search(text) else "silent", f"{offsets_of(known)} are gone: {text}"
+            )
         return True
 
     async def _accept_loss(self) -> None:

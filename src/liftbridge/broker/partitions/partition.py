@@ -38,6 +38,7 @@ from liftbridge.broker.partition_health import (
     PartitionHealthProblem,
     PartitionProblemCategory,
     PartitionProblemCause,
+    doubtful_log_problem,
     log_problem,
     metadata_problem,
 )
@@ -297,9 +298,19 @@ class PartitionReplica:
         """The most severe known problem that affects storing or reading messages, or None."""
         if self._state in ENDED:
             return None
-        return (
-            self._problems.worst(leads=self.is_named_leader) if self.offline is None else self.offline.problem
-        )
+        if self.offline is not None:
+            return self.offline.problem
+        worst = self._problems.worst(leads=self.is_named_leader)
+        if (
+            worst is not None
+            and not self.model.leader
+            and self.data.is_open
+            and self._broker in self.model.elr
+        ):
+            return doubtful_log_problem(
+                worst, self.stream, self.model, self._broker, self.data.verdict.awaits
+            )
+        return worst
 
     @property
     def broken(self) -> PartitionHealthProblem | None:

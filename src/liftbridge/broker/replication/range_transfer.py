@@ -52,9 +52,9 @@ class LogRepairRequestHandler:
         """Handle a `READ_RANGE` request."""
         replica = self._find(decode_key(question.partition))
         if replica is None:
-            return internal_pb2.RangeAnswer(refusal="has no replica of the partition")
+            return internal_pb2.RangeAnswer(refusal="it has no replica of the partition")
         if question.next < question.first:
-            return internal_pb2.RangeAnswer(refusal="was asked for an invalid range")
+            return internal_pb2.RangeAnswer(refusal="the range is invalid")
         try:
             log = replica.data.log
             end, replacements = _suppliable_end(replica, question), log.replacements
@@ -63,9 +63,9 @@ class LogRepairRequestHandler:
             read = partial(read_range, log, question.first, min(question.next, end), RESPONSE_BYTES)
             pieces = await trio.to_thread.run_sync(read)
         except (OSError, LogError) as error:
-            return internal_pb2.RangeAnswer(refusal=f"cannot read the requested offsets: {error}")
+            return internal_pb2.RangeAnswer(refusal=f"it cannot read the requested offsets: {error}")
         if log.replacements != replacements:
-            return internal_pb2.RangeAnswer(refusal="has changed its log while it read the requested offsets")
+            return internal_pb2.RangeAnswer(refusal="its log has changed during the read")
         for piece in pieces:
             if piece.damaged:
                 self._damaged(replica, piece.first)
@@ -79,7 +79,9 @@ class LogRepairRequestHandler:
         """Answer a request of which this replica can supply nothing."""
         is_there = replica.matches_leader and question.first < replica.data.log.next_offset
         if is_there and not question.same_epochs_only:
-            return internal_pb2.RangeAnswer(refusal="does not know yet whether these offsets are committed")
+            return internal_pb2.RangeAnswer(
+                refusal="it does not know yet whether these offsets are committed"
+            )
         return _encode([RepairDataChunk(question.first, question.next, damaged=True)], 0)
 
 

@@ -32,6 +32,9 @@ class AwaitedReplicas(IntEnum):
     CANDIDATES = 1
     ALL = 2
 
+    def of(self, partition: PartitionRecord) -> tuple[str, ...]:
+        return ((), partition.elr, partition.replicas)[self]
+
 
 @dataclass(frozen=True, slots=True)
 class LogEndPosition:
@@ -66,9 +69,8 @@ def suffices(partition: PartitionRecord, positions: Mapping[str, LogEndPosition]
 def awaited_replicas(partition: PartitionRecord, positions: Mapping[str, LogEndPosition]) -> list[str]:
     """Return the replicas that have not reported, but may have messages that all eligible reporters lack."""
     doubts = [each.awaits for broker, each in positions.items() if broker in partition.elr and not each.lost]
-    awaits = min(doubts, default=AwaitedReplicas.NONE)
-    awaited = {AwaitedReplicas.CANDIDATES: partition.elr, AwaitedReplicas.ALL: partition.replicas}
-    return [broker for broker in awaited.get(awaits, ()) if broker not in positions]
+    awaited = min(doubts, default=AwaitedReplicas.NONE).of(partition)
+    return [broker for broker in awaited if broker not in positions]
 
 
 def most_complete_leader(
