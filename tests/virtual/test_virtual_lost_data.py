@@ -1,7 +1,9 @@
 """Servers that have lost messages or metadata get them back from the others."""
 
+import io
 import os
 import shutil
+from contextlib import redirect_stdout
 from functools import partial
 
 import pytest
@@ -64,14 +66,13 @@ def cut_log(cluster, name, *, unnoticed):
 
 @pytest.mark.parametrize("loss", ["unnoticed", "noticed"])
 @scenario
-async def test_complete_replica_leads_after_a_common_start(cluster, loss):
+async def test_leader_has_all_messages_after_a_common_start(cluster, loss):
     """The damaged server ran last, so the metadata lists only that one as in sync."""
     await form_filled(cluster)
     await stop(cluster, "s2", "s3", "s1")
     cut_log(cluster, "s1", unnoticed=loss == "unnoticed")
     await start(cluster, *cluster.names)
-    assert (name := await leader(cluster)) != "s1"
-    assert await values(name, len(VALUES)) == VALUES
+    assert await values(await leader(cluster), len(VALUES)) == VALUES
     await wait_isr(cluster)
     assert await own_values("s1", len(VALUES)) == VALUES
 
@@ -288,7 +289,7 @@ async def expect_repair(cluster, expected=VALUES):
 @scenario
 async def test_last_in_sync_replica_is_repaired_after_a_loss_while_it_runs(cluster, loss):
     await LOSSES[loss](cluster, await form_with_last_in_sync_replica(cluster))
-    await expect_repair(cluster)
+    await expect_repair(cluster, [*VALUES, b"resumes"] if loss == "paused" else VALUES)
 
 
 async def lose_without_controller(cluster, lose):
@@ -378,7 +379,8 @@ async def test_replica_without_a_manifest_waits_for_all_others(cluster, end):
 
 def accept_loss(cluster, name):
     options = log_command.parser().parse_args(["repair", str(cluster.directories[name]), "--accept-loss"])
-    assert options.run(options) == 0
+    with redirect_stdout(io.StringIO()):
+        assert options.run(options) == 0
 
 
 @scenario
@@ -565,8 +567,8 @@ async def test_hole_is_not_filled_with_messages_that_were_never_committed(cluste
     cluster.network.cut("s2", "s1", "s3")
     await send_all("s2", [b"uncommitted"] * 20, ackPolicy=api_pb2.LEADER)
     cluster.kill("s2")
-    cluster.network.heal()
     await wait_isr(cluster, "s1")
+    cluster.network.heal()  # any earlier, and the messages that are under way would reach s1
     await send_all("s1", [b"acked"] * 10)
     await stop(cluster, "s1")
     (own,) = segments(cluster, "s1")

@@ -183,6 +183,7 @@ def doubtful_log_problem(
         return leaderless
     return replace(
         leaderless,
+        cause=PartitionProblemCause.LOG_DAMAGED,
         reason=f"nobody leads the partition: {broker} may have lost messages, and waits for the others",
         advice=f"start {' and '.join(others)}, or if that is impossible, accept the risk with "
         f"`liftbridge cluster elect {stream.name} --unclean`",

@@ -31,6 +31,7 @@ from liftbridge._log import crc32c
 from liftbridge.broker.datadir.format_version import NewerFormatError, read_format_version
 from liftbridge.broker.datadir.manifest import load_manifest
 from liftbridge.broker.datadir.revision import server_id_in
+from liftbridge.log.manifest import MANIFEST_FILE, Manifest
 from liftbridge.proto import internal_pb2
 from liftbridge.util.durable_files import (
     TEMPORARY_SUFFIX,
@@ -78,7 +79,8 @@ class DataDirectory:
         self.server_id = server_id
         self.cluster_id = cluster_id
         self.format_version = format_version
-        self.manifest = load_manifest(path)
+        is_new = cluster_id is None and not (path / "streams").exists()
+        self.manifest = Manifest(path / MANIFEST_FILE) if is_new else load_manifest(path)
         self._lock = lock
         self._hook = hook
 

@@ -48,6 +48,7 @@ from liftbridge.core.epochs import epoch_before
 from liftbridge.core.replication.verdict import Duty
 from liftbridge.log import MasterKeyring, discard_log
 from liftbridge.log.encryption_keys import MasterKeyError
+from liftbridge.log.manifest import ManifestEntry
 
 # How long a leader that closes waits for messages that NATS has already sent to it.
 DRAIN_TIMEOUT = 1.0
@@ -125,14 +126,17 @@ class ReplicaLifecycle:
 
     async def _open(self, partition: PartitionReplica) -> bool:
         """Open the log. If that fails, or it must not be used yet, go offline and return False."""
-        data, entry = partition.data, self._manifest.get(key_of(partition))
+        data, key, broker_epoch = partition.data, key_of(partition), self._replicator.broker_epoch
+        is_new = self._manifest.is_intact or 0 < broker_epoch < partition.model.epoch
+        if (entry := self._manifest.get(key)) is None:
+            self._manifest.put(key, entry := ManifestEntry(trusted=is_new))
         # Without its files and a trusted entry, nothing tells what a log has lost. It is replaced with an
         # empty one only when the cluster knows that. Until this server has registered, it cannot tell.
-        is_relied_on = data.verdict.duty is Duty.WITHDRAW or not self._replicator.broker_epoch
+        is_relied_on = data.verdict.duty is Duty.WITHDRAW or not broker_epoch
         try:
             await data.open_log(
                 self._keyring,
-                create=entry is None or entry.trusted or not is_relied_on,
+                create=entry.trusted or not is_relied_on,
                 power_lost=self._power_lost and not partition.checked,
             )
         except Exception as error:  # one bad log must not affect other partitions
