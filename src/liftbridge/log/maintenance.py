@@ -410,7 +410,7 @@ class LogMaintenance:
     def begin_at(self, offset: int) -> None:
         """Remove all records, and make `offset` the offset of the next record.
 
-        After a crash, the log is unchanged, truncated, or empty with a next offset of 0 or `offset`. Raises
+        After a crash, the log is unchanged, truncated, or empty at its old start or at `offset`. Raises
         OSError, LogFailedError, LogClosedError.
         """
         state, writer = self._state, self._writer

@@ -229,10 +229,19 @@ def read_manifest(path: Path) -> ManifestContent:
             continue
         # The first frame is written atomically. Of a later one, a power failure can leave any part.
         is_last = start + length >= len(data) or not length
-        content.is_torn = is_last and position > len(_MAGIC)
+        content.is_torn = is_last and position > len(_MAGIC) and not _ends_with_frame(data, start)
         content.is_damaged = not content.is_torn
         break
     return content
+
+
+def _ends_with_frame(data: bytes, first: int) -> bool:
+    """Whether an intact frame begins at or after the byte `first`, and ends the file."""
+    for start in range(first + _FRAME.size, len(data) - _REVISION.size + 1):
+        length, checksum = _FRAME.unpack_from(data, start - _FRAME.size)
+        if start + length == len(data) and crc32c(data[start:]) == checksum:
+            return True
+    return False
 
 
 def _apply_frame(content: ManifestContent, body: bytes) -> bool:

@@ -8,6 +8,8 @@ been compared with the other replicas (`core/replication/verdict.py`).
 Releases before 0.6.0 have no manifest. They list the replicas that had files in the file `replicas`, one per
 line with the UUID of the stream, the partition and the replication factor. The migration deletes that file,
 and such a release creates it again. While it exists, any manifest therefore dates from before a rollback.
+If all streams are replicated, that release may not write the file. Its new revision then marks the manifest
+as outdated.
 
 Invariant: a loss that an earlier release would have noticed is still noticed after the migration.
 
