@@ -256,7 +256,7 @@ class _LogRecovery:
                 index_path(sealed.path).unlink(missing_ok=True)
         # Delete the indexes of lost segments: the active segment's base offset now records the log's end.
         for path in self.lost_segment_indexes:
-            path.unlink()
+            path.unlink(missing_ok=True)  # that of a lost first segment is gone already
         if promised.start == UNKNOWN_START and not (replicated and self._begins_with_placeholder()):
             promised = promised._replace(start=(self.sealed[0] if self.sealed else active).base_offset)
         return RecoveredLog(
