@@ -65,7 +65,9 @@ def with_holes(stored: Epochs, hidden: Epochs, unrecorded: OffsetRanges, start_o
         unrecorded: the holes about which nothing is known. Each is attributed to the first epoch after it.
     """
     firsts = {following: first for first, following in unrecorded}
-    starts = {epoch: firsts.pop(start, start) for epoch, start in stored} | dict(hidden)
+    starts = {epoch: firsts.pop(start, start) for epoch, start in stored}
+    for epoch, start in hidden:  # an index also lists an epoch that began before its segment
+        starts[epoch] = min(start, starts.get(epoch, start))
     return epochs_of([tuple(sorted(starts.items(), key=lambda entry: entry[::-1]))], start_offset)
 
 
