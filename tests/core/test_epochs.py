@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from log_helpers import SEGMENT_HEADER, indexes, numbered, numbers, open_log, read_all, segments
 
-from liftbridge.core.epochs import end_of_epoch, epochs_of
+from liftbridge.core.epochs import agreed_end, end_of_epoch, ends_of, epochs_of, with_holes
 
 
 def build(directory, **options):
@@ -219,3 +219,23 @@ def test_many_small_synced_writes_get_space_ahead_without_a_setting(tmp_path, un
     recovered.close()
     log.close()
     assert path.stat().st_size == log.segments.active.end
+
+
+@pytest.mark.parametrize(
+    ("hidden", "unrecorded", "epochs"),
+    [
+        (((2, 10), (3, 15)), (), ((1, 0), (2, 10), (3, 15))),
+        (((3, 25),), (), ((1, 0), (3, 20))),
+        ((), ((10, 20),), ((1, 0), (3, 10))),
+        (((2, 5),), ((10, 20),), ((1, 0), (2, 5), (3, 10))),
+    ],
+)
+def test_no_epoch_of_a_log_with_holes_ends_later_than_it_did(hidden, unrecorded, epochs):
+    assert with_holes(((1, 0), (3, 20)), hidden, unrecorded, 0) == epochs
+
+
+def test_logs_agree_up_to_the_lower_end_of_their_last_common_epoch():
+    ends = ends_of(((1, 0), (3, 20), (4, 30)), 50)
+    assert ends == ((1, 20), (3, 30), (4, 50))
+    assert agreed_end(ends, ((1, 20), (3, 35), (5, 60))) == 30
+    assert agreed_end(ends, ((2, 40),)) == 0

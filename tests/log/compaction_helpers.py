@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from log_helpers import SEGMENT_HEADER, SHARED, STREAM, segments
+from log_helpers import SEGMENT_HEADER, STREAM, segments, shared_with
 
 from liftbridge.log import BatchBuilder, CompactionResult, DiskBandwidthThrottle, Log, LogOptions
 from liftbridge.log.header import SegmentHeader
@@ -118,4 +118,4 @@ def compact(log: Log, now_ns: int = HOUR, limit_offset: int | None = None) -> Co
 def open_compacted(directory: Path, **options: float) -> Log:
     """A log that is compacted, and in which records without a value delete their keys."""
     chosen = LogOptions(**{"compact": True, "tombstones": True, **options})
-    return Log.open(directory, stream_id=STREAM, partition=3, options=chosen, shared=SHARED)
+    return Log.open(directory, stream_id=STREAM, partition=3, options=chosen, shared=shared_with())

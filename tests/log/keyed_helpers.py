@@ -1,6 +1,6 @@
 """What the tests of keyed logs share, above all the comparison of the index with the records."""
 
-from log_helpers import SHARED, STREAM, messages, read_all
+from log_helpers import STREAM, messages, read_all, shared_with
 
 from liftbridge._log import BatchBuilder, ReceivedBatches, RecordFilter
 from liftbridge.log import Log, LogOptions, MasterKeyring
@@ -23,7 +23,7 @@ def open_keyed(directory, *, keyed=True, power_lost=False, **options):
         options=options,
         keyring=KEYRING,
         power_lost=power_lost,
-        shared=SHARED,
+        shared=shared_with(),
     )
 
 

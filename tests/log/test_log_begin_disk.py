@@ -1,7 +1,7 @@
 """Restarting a log at a new offset survives crashes at every moment.
 
-It is the log as it was, or its beginning, or one without records that begins at 0 or at the new place; and
-none of these has damage.
+It is the log as it was, or its beginning, or one without records that begins at the old or the new place;
+and none of these has damage.
 """
 
 import itertools
@@ -11,8 +11,10 @@ import pytest
 from disk.machine import CALLS, CHANGES, KILLS, plan
 from disk.powerloss import Disk, Order, materialise
 from disk.torture import ROUNDS, SEED, case, print_seed
-from log_helpers import numbered, numbers, open_log, read_all
+from log_helpers import numbered, numbers, open_log, open_recorded, read_all
 from rounds import soak
+
+from liftbridge.log.manifest import MANIFEST_FILE, Manifest
 
 pytestmark = pytest.mark.soak
 
@@ -24,8 +26,8 @@ PLACES = [0, 25, RECORDS, 5000]
 def code(offset):
     """Python that has the log begin at an offset."""
     return (
-        "from log_helpers import open_log\n"
-        f"log = open_log(Path('log').absolute(), **{OPTIONS!r})\n"
+        "from log_helpers import open_recorded\n"
+        f"log = open_recorded(Path('log').absolute(), True, **{OPTIONS!r})\n"
         f"log.maintenance.begin_at({offset})\n"
         f"assert (log.start_offset, log.next_offset) == ({offset}, {offset})\n"
     )
@@ -35,12 +37,14 @@ def code(offset):
 def before(scratch):
     """A directory with a log that has several segments and has lost its first ones, all of it on disk."""
     root = scratch / "before"
-    log = open_log(root / "log", **OPTIONS)
+    manifest = Manifest(root / MANIFEST_FILE)
+    log = open_log(root / "log", manifest=manifest, **OPTIONS)
     for first in range(0, RECORDS, 5):
         log.writer.append(numbered(first, 5), max(3, log.last_epoch))
         if first == 30:
             log.writer.begin_epoch(5)
     log.writer.sync()
+    log.record_commit(RECORDS, trusted=True)
     log.maintenance.retain(0, RECORDS)
     assert 0 < log.start_offset < RECORDS
     log.close()
@@ -50,7 +54,7 @@ def before(scratch):
 def check(root, before, offset):
     """Check the log after a start, and return its kind."""
     original = open_log(before / "log", **OPTIONS)
-    log = open_log(root / "log", power_lost=True, **OPTIONS)
+    log = open_recorded(root / "log", True, **OPTIONS)
     assert log.damage == ()
     found = numbers(read_all(log))
     if found:
@@ -58,7 +62,7 @@ def check(root, before, offset):
         kind = "whole" if log.next_offset == RECORDS else "cut"
     else:
         assert log.start_offset == log.next_offset
-        assert log.next_offset in (0, offset, original.start_offset)
+        assert log.next_offset in (offset, original.start_offset)
         kind = "cut" if log.next_offset == original.start_offset else "anew"
     log.writer.append(numbered(log.next_offset, 5), 9)
     log.close()

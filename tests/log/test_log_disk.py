@@ -27,7 +27,7 @@ with open("a/b/v", "xb", buffering=0) as raw:
     raw.write(b"raw")
 Path("a/b/u").unlink(); os.unlink("a/b/v", dir_fd=fd); os.remove("a/b/t")
 import shutil; shutil.rmtree("a/b")
-Path("w").touch(); Path("w").rename("v")
+Path("w").touch(); Path("w").rename("v"); os.link("v", "a/v")
 os.close(os.open("n", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600, dir_fd=fd))
 """
 

@@ -18,7 +18,7 @@ from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import EVERYTHING, random_script
 from rounds import calls_of, soak
 
-WRITING = (Kind.CREATE, Kind.WRITE, Kind.RESIZE, Kind.ALLOCATE, Kind.RENAME, Kind.MKDIR, Kind.SYNC)
+WRITING = (Kind.CREATE, Kind.WRITE, Kind.RESIZE, Kind.ALLOCATE, Kind.RENAME, Kind.MKDIR, Kind.LINK, Kind.SYNC)
 FAILURES = {
     "full, once": (WRITING, Action.FAIL, errno.ENOSPC, False),
     "full inside a write": (WRITING, Action.SHORT, errno.ENOSPC, False),
@@ -81,6 +81,60 @@ def test_search_after_a_failed_truncation_is_exact_or_fails(machine, scratch):
     assert surfaced
 
 
+RECORDED = [("open", 0), *[("append", 14)] * 6, ("sync", 0), ("commit", 0), ("flush", 0)]
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [("truncate", 20), ("commit", 0), ("flush", 0)],
+        [("truncate", 20), ("open", 0), ("truncate", 20)],
+        [("retain", 0), ("open", 0)],
+    ],
+    ids=["commit after truncation", "repeated truncation", "recovery after retention"],
+)
+def test_failed_removal_leaves_no_promise_that_the_log_cannot_keep(machine, scratch, steps):
+    """The failure may have left the entry lowered in memory only, or some files deleted."""
+    (scratch / "sound").mkdir()
+    before = machine.run("script", scratch / "sound", plan(WRITING), script=RECORDED).answer["calls"]
+    for at in itertools.count(before + 1):
+        (root := scratch / "root").mkdir()
+        disk, history = Disk(root), History()
+        how = plan(WRITING, at, Action.FAIL, errno.EIO)
+        ended = machine.run("script", root, how, script=RECORDED + steps, tolerant=True)
+        for event in ended.events:
+            disk.apply(event)
+            history.apply(event)
+        with case(f"call {at}"):
+            judge_log(root, history)
+            history.lose_power()
+            judge_log(scratch / "left", history, tree=disk.synced())
+        if ended.answer["calls"] < at:
+            break
+    assert at > before + 1
+
+
+@pytest.mark.parametrize("order", Order, ids=lambda order: order.value)
+def test_retention_goes_on_with_a_full_disk(machine, scratch, order):
+    (scratch / "sound").mkdir()
+    before = machine.run("script", scratch / "sound", plan(WRITING), script=RECORDED).answer["calls"]
+    (root := scratch / "root").mkdir()
+    disk, history = Disk(root), History()
+    full = plan(WRITING, before + 1, Action.FAIL, errno.ENOSPC, onwards=True)
+    script = [*RECORDED, ("retain", 0)]
+    ended = machine.run("script", root, full, script=script, tolerant=True)
+    assert not ended.answer["errors"]
+    for number, event in enumerate(ended.events):
+        disk.apply(event)
+        history.apply(event)
+        if history.start_limit:
+            after = history.copy()
+            after.lose_power()
+            judge_log(scratch / "left", after, tree=disk.lose_power(number, order))
+    assert history.start == 56
+    judge_log(root, history)
+
+
 @pytest.mark.parametrize(
     ("mutant", "failure"), [("errors swallowed", "full, once"), ("failures forgotten", "broken, once")]
 )
@@ -97,7 +151,7 @@ def test_failed_sync_followed_by_power_loss_loses_no_acked_data(machine, scratch
     for number in range(4 * ROUNDS):
         name = f"{SEED} {number}"
         chance = random.Random(name)
-        steps = random_script(name, 30, without=("open", "truncate"))[1:]
+        steps = random_script(name, 30, without=("open", "truncate", "set aside"))[1:]
         script = [("open", 0), *[each for step in steps for each in (step, ("sync", 0))]]
         root = scratch / "root"
         root.mkdir()
@@ -106,10 +160,9 @@ def test_failed_sync_followed_by_power_loss_loses_no_acked_data(machine, scratch
         ended = machine.run(
             "script", root, how, script=script, options={"segment_max_bytes": 1 << 20}, tolerant=True
         )
-        # The log reports every failed sync except those of its start offset, which it writes again later,
-        # and of an index, which it can rebuild.
+        # The log reports every failed sync except those of an index, which it can rebuild.
         (failed,) = (event.name for event in ended.events if event.error)
-        assert ended.answer["errors"] or failed.startswith("log/start") or failed.endswith(".index.tmp")
+        assert ended.answer["errors"] or failed.endswith(".index.tmp")
         for event in ended.events:
             disk.apply(event)
             history.apply(event)

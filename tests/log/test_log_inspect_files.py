@@ -3,8 +3,7 @@
 import errno
 
 import pytest
-from liftbridge.log.start_note import START_NAME
-from log_helpers import numbered, open_log, segments
+from log_helpers import numbered, open_log, segments, write_old_note
 from repair_helpers import spoil
 
 from liftbridge.log import inspect
@@ -43,7 +42,8 @@ def test_summary_without_a_segment_is_reported(directory):
 
 def test_start_offset_with_a_wrong_checksum_is_ignored(directory):
     """At a higher offset, the first segments would be leftovers of retention."""
-    spoil(directory / START_NAME, 8)
+    write_old_note(directory, "start", 0)
+    spoil(directory / "start", 8)
     assert findings(directory) == []
 
 

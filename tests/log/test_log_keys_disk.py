@@ -11,7 +11,7 @@ from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.verdicts import judge
 from harness import Server
 from keyed_helpers import KEYRING, KEYS, MASTER_KEY, append, check, open_keyed
-from log_helpers import SEGMENT_HEADER, SHARED, read_all, segments
+from log_helpers import SEGMENT_HEADER, read_all, segments, shared_with
 from rounds import soak
 
 from liftbridge.client import sync
@@ -71,7 +71,7 @@ class StoredAppend:
             options=options,
             keyring=KEYRING,
             power_lost=True,
-            shared=SHARED,
+            shared=shared_with(),
         )
         values = [each.value for each in read_all(log)]
         assert (log.damage, log.next_offset) == ((), len(values))

@@ -89,11 +89,14 @@ def test_recovery_survives_a_kill_at_every_call(machine, scratch, action):
     assert kills > soak(20, 60 * ROUNDS)
 
 
-def test_removal_before_storing_the_log_start_is_detected(machine, scratch):
+@pytest.mark.parametrize(
+    ("mutant", "step"),
+    [("removed before it is noted", "retain"), ("truncated before it is noted", "truncate")],
+)
+def test_removal_before_lowering_the_manifest_is_detected(machine, scratch, mutant, step):
+    script = [("open", 0), *[("append", 14)] * 4, ("sync", 0), ("commit", 0), ("flush", 0), (step, 20)]
     with pytest.raises(HoleError, match="missing"):
-        kill_at_every_call(
-            machine, scratch, EVERYTHING, Action.KILL_AFTER, mutant="removed before it is noted"
-        )
+        kill_at_every_call(machine, scratch, script, Action.KILL_AFTER, mutant=mutant)
 
 
 @pytest.mark.parametrize("action", KILLS, ids=lambda action: action.name)
@@ -103,6 +106,7 @@ def test_truncation_of_everything_survives_a_kill(machine, scratch, action):
         ("open", 0),
         *[("append", 14)] * 6,
         ("sync", 0),
+        ("commit", 0),
         ("retain", 0),
         ("truncate", 1000),
         ("append", 3),

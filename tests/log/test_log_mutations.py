@@ -24,8 +24,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from liftbridge.log.start_note import START_NAME
 from log_helpers import (
+    KEY,
     Record,
     batch,
     expected,
@@ -44,6 +44,7 @@ from liftbridge.log.inspect import (
     InspectionFinding,
     LogInspector,
 )
+from liftbridge.log.manifest import Manifest, ManifestEntry
 from liftbridge.proto import api_pb2
 
 ROUNDS = int(os.environ.get("LIFTBRIDGE_TORTURE_ROUNDS", "0"))
@@ -51,6 +52,7 @@ SAMPLES = 6  # places in each region, in the short form
 SHORT = soak(70, 130)  # mutations of each kind that run in the short form
 OPTIONS = {"segment_max_bytes": 7400}
 ALLOCATED = 3000
+PROMISED = ManifestEntry(24, 24, start=0)  # the last segment is not recorded yet
 NAMES = ["00000000000000000000", "00000000000000000012", "00000000000000000024"]
 
 
@@ -110,7 +112,6 @@ def regions(directory: Path) -> Iterator[Region]:
                 yield Region(path.name, "index summary", 0, content.start)
                 yield Region(path.name, "index entries", content.start, entries)
                 yield Region(path.name, "index digest", entries, entries + 16)
-    yield Region(START_NAME, "start", 0, (directory / START_NAME).stat().st_size)
     last = segments(directory)[-1]
     if last.stat().st_size > end:
         yield Region(last.name, "allocated space", end, last.stat().st_size)
@@ -261,7 +262,7 @@ def serve(directory: Path, written: dict[int, Record]) -> Served:
     """
     served = Served()
     try:
-        log = open_log(directory, **OPTIONS)
+        log = open_log(directory, manifest=Manifest(None, {KEY: PROMISED}), **OPTIONS)
     except LogDamagedError as error:
         assert str(directory) in str(error)
         assert re.search("its header (says|does not match)|the next file begins at", error.reason)
@@ -311,7 +312,7 @@ def covered(findings: list[InspectionFinding], missing: set[int]) -> set[int]:
 
 def judge(mutation: Mutation, directory: Path, written: dict[int, Record], clean: bool) -> None:
     """Compare the log with the inspector's report, and both with the written records."""
-    inspector = LogInspector(directory)
+    inspector = LogInspector(directory, promised=PROMISED)
     items = list(inspector.items())
     findings = [item for item in items if isinstance(item, InspectionFinding)]
     whole = {

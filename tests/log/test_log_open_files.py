@@ -12,7 +12,18 @@ from pathlib import Path
 import pytest
 from disk.torture import ROUNDS
 from harness import run_python
-from log_helpers import MEMORY, PREFIX, SHARED, STREAM, messages, numbered, open_log, read_all, segments
+from log_helpers import (
+    MEMORY,
+    PREFIX,
+    SHARED,
+    STREAM,
+    messages,
+    numbered,
+    open_log,
+    read_all,
+    segments,
+    shared_with,
+)
 
 from liftbridge.log import Log, LogFailedError, LogOptions, MasterKeyring
 from liftbridge.log.encryption_keys import MasterKey
@@ -169,7 +180,9 @@ def test_all_operations_work_on_a_log_without_descriptor(tmp_path):
 def test_encrypted_log_releases_and_reopens_its_descriptor(tmp_path):
     options = LogOptions(encryption=True, compression="zstd")
     keyring = MasterKeyring(MasterKey.of(b"0123456789abcdef0123456789abcdef", "test"))
-    log = Log.open(tmp_path, stream_id=STREAM, partition=3, options=options, keyring=keyring, shared=SHARED)
+    log = Log.open(
+        tmp_path, stream_id=STREAM, partition=3, options=options, keyring=keyring, shared=shared_with()
+    )
     for n in range(5):
         log.writer.append(numbered(n, 1))
         log.writer.sync()

@@ -246,6 +246,17 @@ def test_remaining_records_are_durable_before_the_next_segment(machine, scratch,
             run.lose_power(f"{event} {seed}", order, scratch / "left")
 
 
+@pytest.mark.parametrize("order", Order, ids=lambda order: order.value)
+def test_records_are_set_aside_durably_before_they_are_truncated(machine, scratch, order):
+    """They are committed and in the manifest, but were never synced."""
+    run = new_run(machine, scratch / "run", OPTIONS)
+    script = [("open", 0), *[("append", 9)] * 6, ("commit", 0), ("flush", 0), ("set aside", 40)]
+    for event in run.go(script):
+        run.lose_power(event, order, scratch / "left")
+    ((name, owed),) = run.history.kept
+    assert len(owed) == 45 and len(list((run.root / "log" / name).iterdir())) > 1
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("order", Order, ids=lambda order: order.value)
 @pytest.mark.parametrize(
@@ -255,7 +266,7 @@ def test_remaining_records_are_durable_before_the_next_segment(machine, scratch,
 )
 def test_interrupted_removal_is_completed_durably(machine, scratch, order, step, options):
     """Removed segments do not return after the next start, and no others are lost."""
-    script = [("open", 0), *[("append", 9)] * 6, ("open", 0), step]
+    script = [("open", 0), *[("append", 9)] * 6, ("open", 0), ("commit", 0), ("flush", 0), step]
     calls = [
         machine.run("script", empty(scratch / name), plan(CHANGES), script=part, options=options).answer[
             "calls"

@@ -7,6 +7,7 @@ import shutil
 import pytest
 from disk.machine import CHANGES, KILLS, plan
 from log_helpers import (
+    KEY,
     SEGMENT_HEADER,
     STREAM,
     check_past_damage,
@@ -16,6 +17,7 @@ from log_helpers import (
     open_log,
     read_all,
     segments,
+    starting_at,
 )
 from repair_helpers import (
     LIMITS,
@@ -43,6 +45,7 @@ from liftbridge.log import (
 from liftbridge.log.encryption_keys import MasterKey
 from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectionFinding
+from liftbridge.log.manifest import Manifest, ManifestEntry
 
 
 def harm(chance, directory):
@@ -74,8 +77,8 @@ def test_random_faults_are_repaired(scratch, seed, running):
     for _ in range(chance.randint(1, 4)):
         harm(chance, scratch / "log")
     if not running:
-        log = open_log(scratch / "log", **LIMITS)
-    if log.next_offset < RECORDS or log.start_offset:
+        log = open_log(scratch / "log", manifest=starting_at(0), **LIMITS)
+    if log.next_offset < RECORDS:
         log.close()
         pytest.skip("the end of the log is lost without a trace, which replication repairs")
     repair(log, leader)
@@ -84,7 +87,7 @@ def test_random_faults_are_repaired(scratch, seed, running):
     leader.close()
 
 
-def test_repair_of_every_batch_restores_the_last_epoch(tmp_path):
+def test_log_without_any_batch_keeps_the_last_epoch_through_its_repair(tmp_path):
     """Without it, the leader would tell the follower to truncate its log to nothing."""
     leader = build(tmp_path / "leader")
     log = follow(leader, tmp_path / "log")
@@ -92,12 +95,23 @@ def test_repair_of_every_batch_restores_the_last_epoch(tmp_path):
     for path in segments(tmp_path / "log"):
         path.unlink()
     log = open_log(tmp_path / "log", **LIMITS)
-    assert (log.next_offset, log.last_epoch) == (RECORDS, 0)
+    assert (log.next_offset, log.last_epoch) == (RECORDS, leader.last_epoch)
     repair(log, leader)
     assert log.last_epoch == leader.last_epoch > 0
     log.close()
     log = open_log(tmp_path / "log", **LIMITS)
     assert log.last_epoch == leader.last_epoch
+    log.close()
+    leader.close()
+
+
+def test_unrecorded_hole_at_the_end_refuses_a_later_epoch(tmp_path):
+    """The log may continue in its last known epoch at any time."""
+    leader = build(tmp_path / "leader")
+    log = open_log(tmp_path / "log", manifest=Manifest(None, {KEY: ManifestEntry(RECORDS, start=0)}))
+    assert (log.unrecorded_holes, log.last_epoch) == (((0, RECORDS),), 0)
+    with pytest.raises(RangeMismatchError):
+        repair(log, leader)
     log.close()
     leader.close()
 

@@ -154,9 +154,7 @@ def test_recovery_is_idempotent(tmp_path):
     first = open_log(tmp_path, segment_max_bytes=300)
     assert first.truncated_bytes == 200
     after = content(tmp_path)
-    assert all(
-        name.endswith((".log", ".index", "start", "start.copy")) and "9999" not in name for name in after
-    )
+    assert all(name.endswith((".log", ".index")) and "9999" not in name for name in after)
     second = open_log(tmp_path, segment_max_bytes=300)
     assert second.truncated_bytes == 0
     assert content(tmp_path) == after

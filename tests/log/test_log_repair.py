@@ -18,9 +18,10 @@ from log_helpers import (
     read_all,
     read_all_reverse,
     segments,
+    starting_at,
+    write_old_note,
 )
 
-from liftbridge.log import note_loss
 from liftbridge.log.accept_loss import repair
 from liftbridge.log.segments import PassThroughCodecFactory
 
@@ -149,7 +150,6 @@ def test_repair_command_changes_files_only_on_request(tmp_path):
     text = command(data, status=1)
     assert "offsets 0 to 2" in text
     assert "--accept-loss" in text
-    assert "another replica may still have" in text
     assert path.read_bytes() == damaged
     listed = run_command("log", "repair", str(data), "--json")
     assert (listed.status, json.loads(listed.out)["type"]) == (1, "damaged")
@@ -159,7 +159,7 @@ def test_repair_command_changes_files_only_on_request(tmp_path):
         assert path.read_bytes() == damaged
     text = command(data, "--accept-loss", status=0)
     assert "the offsets 0 to 2 are given up" in text
-    assert "another replica may still have" in text
+    assert "was rewritten" in text
     assert command(data, status=0) == ""
     log = open_log(directory, **LIMITS)
     assert numbers(read_all(log)) == list(range(3, RECORDS))
@@ -169,34 +169,37 @@ def test_repair_command_changes_files_only_on_request(tmp_path):
 def test_commands_report_a_log_that_lacks_committed_messages(tmp_path):
     directory = tmp_path / "streams" / str(STREAM) / "3"
     build(directory)
-    note_loss(directory, RECORDS - 1)
+    write_old_note(directory, "incomplete", RECORDS - 1)
     assert run_command("log", "verify", str(directory)).status == 0
-    note_loss(directory, RECORDS)
+    write_old_note(directory, "incomplete", RECORDS)
     verified = run_command("log", "verify", str(directory))
     assert verified.status == 1
     assert f"the log ends at offset {RECORDS}, but messages up to offset {RECORDS} were" in verified.out
-    text = command(directory, "--accept-loss", status=1)
-    assert "restore the segments" in text
-    assert "repaired" not in text
+    assert f"the offsets {RECORDS} to {RECORDS} are given up" in command(directory, "--accept-loss", status=0)
+    log = open_log(directory, **LIMITS)
+    assert (log.damage, log.next_offset) == ((), RECORDS + 1), "the lost offset is not used again"
+    log.close()
 
 
 @pytest.mark.parametrize("loss", ["cut", "deleted"])
-def test_index_shows_the_epoch_of_the_last_lost_message(scratch, loss):
+def test_index_shows_the_epochs_of_lost_messages(scratch, loss):
     log = open_log(scratch, **LIMITS)
     for epoch in range(1, 21):
         log.writer.begin_epoch(epoch)
         intact = log.segments.active.end
         log.writer.append(numbered(3 * (epoch - 1), 3), epoch)
     log.writer.begin_epoch(21)
+    epochs = log.epochs
     log.close()
     if loss == "cut":
         os.truncate(segments(scratch)[-1], intact)
     else:
         for file in segments(scratch)[-2:]:
             file.unlink()
-    for expected in (20, 0):  # opening the log deletes the index of a damaged segment
+    for is_indexed in (True, False):  # opening the log deletes the index of a damaged segment
         log = open_log(scratch, **LIMITS)
-        assert (log.damage[-1].next_offset, log.damage[-1].last_epoch) == (RECORDS, expected)
+        assert log.holes[-1][1] == RECORDS
+        assert (log.epochs == epochs, log.unrecorded_holes) == (is_indexed, () if is_indexed else log.holes)
         log.close()
 
 
@@ -205,7 +208,7 @@ def test_damage_ends_when_truncation_or_retention_removes_it(scratch):
     files = segments(scratch)
     files[0].unlink()
     files[-2].unlink()
-    log = open_log(scratch, **LIMITS)
+    log = open_log(scratch, manifest=starting_at(0), **LIMITS)
     older, newer = log.damage
     log.maintenance.truncate(newer.first_offset)
     assert log.damage == (older,)

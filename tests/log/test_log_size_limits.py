@@ -6,12 +6,13 @@ import shutil
 from functools import partial
 
 import pytest
-from log_helpers import STREAM, numbered, numbers, open_log, read_all, segments
+from log_helpers import STREAM, numbered, numbers, open_log, open_recorded, read_all, segments
 
 from liftbridge.log import DiskBandwidthThrottle, Log, LogOptions, MasterKeyring, maintenance, size_limits
 from liftbridge.log.encryption_keys import MasterKey
 from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectionFinding
+from liftbridge.log.manifest import Manifest
 
 MESSAGE = 10_000
 LIMITS = [{"retention_max_bytes": 600 * MESSAGE}, {"retention_max_messages": 600}]
@@ -90,28 +91,47 @@ def test_follower_shortens_its_segment_to_the_start_of_the_leader(tmp_path):
 
 
 def test_crash_at_any_step_of_shortening_leaves_a_whole_log(tmp_path, monkeypatch):
-    directory, copies = tmp_path / "log", []
-    log = open_log(directory, retention_max_messages=40)
+    root, copies = tmp_path / "root", []
+    manifest = Manifest(root / "manifest")
+    log = open_log(root / "log", manifest=manifest, retention_max_messages=40)
     fill(log, 100)
+    log.record_commit(100, trusted=True)
+    manifest.flush()
 
     def copying(function):
         def call(*arguments):
-            copies.append(shutil.copytree(directory, tmp_path / str(len(copies))))
+            copies.append(shutil.copytree(root, tmp_path / str(len(copies))))
             return function(*arguments)
 
         return call
 
-    for name in "note_start", "read_start", "sync_directory":
+    monkeypatch.setattr(manifest, "flush_before_deletion", copying(manifest.flush_before_deletion))
+    for name in "copy_end", "sync_directory":
         monkeypatch.setattr(maintenance, name, copying(getattr(maintenance, name)))
     log.maintenance.retain(0, 100)
     log.close()
     starts = []
     for copy in copies:
-        log = open_log(copy)
+        log = open_recorded(copy / "log", False)
         assert (log.next_offset, log.damage) == (100, ())
         starts.append(100 - kept(log))
         log.close()
-    assert starts == [0, 0, 70]
+    assert starts == [0, 0, 70, 70]
+
+
+def test_segment_is_not_shortened_without_the_manifest(tmp_path, monkeypatch):
+    """After a crash, nothing would tell recovery that the copy replaces the segment."""
+
+    def full(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    log = open_log(tmp_path / "log", manifest=Manifest(tmp_path / "manifest"), retention_max_messages=40)
+    fill(log, 100)
+    monkeypatch.setattr("liftbridge.log.manifest.replace_log_file", full)
+    with pytest.raises(OSError, match="No space"):
+        log.maintenance.retain(0, 100)
+    assert kept(log) == 100
+    log.close()
 
 
 def test_shortening_on_a_full_disk_loses_nothing(tmp_path, monkeypatch):

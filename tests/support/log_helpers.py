@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import struct
 import uuid
@@ -11,13 +12,18 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from liftbridge.log import BatchBuilder, CorruptBatchError, Log, LogOptions, SharedLogResources
+from liftbridge._log import crc32c
+from liftbridge.broker.datadir.boot_marker import remember_boot
+from liftbridge.broker.datadir.manifest import load_manifest
+from liftbridge.log import BatchBuilder, CorruptBatchError, Log, LogOptions, MasterKeyring, SharedLogResources
+from liftbridge.log.manifest import Manifest, ManifestEntry
 from liftbridge.proto import api_pb2
 
 # Where thousands of logs can be made without the syncs of a real disk; None where there is no such place.
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 STREAM = uuid.UUID("7d8ac2c5-9d0e-4c8b-8f0c-1f2e3d4c5b6a")
+KEY = (STREAM, 3)  # of the logs of the tests in a manifest
 PREFIX = api_pb2.Message(stream="orders", partition=3).SerializeToString()
 SEGMENT_HEADER = 4096
 BATCH_HEADER = 80
@@ -177,21 +183,61 @@ def numbers(found: Iterable[api_pb2.Message]) -> list[int]:
 SHARED = SharedLogResources()  # for the logs of the tests, as if they belonged to one server
 
 
-def open_log(directory: Path, *, power_lost: bool = False, **options: int) -> Log:
+def shared_with(manifest: Manifest | None = None) -> SharedLogResources:
+    """`SHARED` with a manifest of its own, because all logs of the tests claim to be the same partition."""
+    shared = copy.copy(SHARED)
+    shared.manifest = manifest or Manifest()
+    return shared
+
+
+def starting_at(offset: int) -> Manifest:
+    """A manifest that knows nothing but the start of the log."""
+    return Manifest(None, {KEY: ManifestEntry(start=offset)})
+
+
+def open_log(
+    directory: Path,
+    *,
+    power_lost: bool = False,
+    manifest: Manifest | None = None,
+    replicated: bool = False,
+    keyring: MasterKeyring | None = None,
+    **options: int,
+) -> Log:
+    """Open a log. Without a `manifest`, nothing but its files says what it must contain."""
     return Log.open(
         directory,
         stream_id=STREAM,
         partition=3,
         options=LogOptions(**options),
+        keyring=keyring,
+        replicated=replicated,
         power_lost=power_lost,
-        shared=SHARED,
+        shared=shared_with(manifest),
     )
+
+
+def open_recorded(directory: Path, power_lost: bool, **options: int) -> Log:
+    """Open a log after a crash, with the manifest beside its directory.
+
+    If that is intact, the log counts as replicated, so that a start that it lacks shows as a hole.
+    """
+    if not power_lost:
+        remember_boot(directory.parent)
+    manifest = load_manifest(directory.parent)
+    return open_log(directory, power_lost=True, manifest=manifest, replicated=manifest.is_intact, **options)
 
 
 def create_log_at(time_ns: int, directory: Path, **options: int) -> Log:
     """Create a log while the clock shows this time, for tests whose records have invented timestamps."""
     with mock.patch("time.time_ns", return_value=time_ns):
         return open_log(directory, **options)
+
+
+def write_old_note(directory: Path, name: str, offset: int) -> None:
+    """Write a note as releases before 0.6.0 did."""
+    body = struct.pack("<8sq", b"LBCOMMIT" if name == "incomplete" else b"LBSTART1", offset)
+    (directory / name).write_bytes(body + struct.pack("<I", crc32c(body)))
 
 
 def segments(directory: Path) -> list[Path]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from calls import fresh, read_all, until
@@ -13,6 +14,7 @@ from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
 from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.client import sync
+from liftbridge.log import discard_log
 
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef"}
 
@@ -141,3 +143,11 @@ def test_messages_are_appended_to_a_stream_that_is_in_use(lost, target, client):
     assert found == [b"0", b"1", b"monday", b"tuesday", b"wednesday", b"wednesday"]
     for name, loss in (("cards", "plain text"), ("accounts", "conditions")):
         assert loss in cli(target, "log", "restore", files_of(lost, name), used, status=4, **KEY).err
+
+
+def test_messages_that_were_set_aside_are_restored(lost, target, tmp_path):
+    data = shutil.copytree(lost[0], tmp_path / "data")
+    directory = Path(files_of((data,), "cards")) / "1"
+    kept, name = discard_log(directory, keep=True), fresh()
+    cli(target, "log", "restore", str(kept), name, **KEY)
+    assert contents(read_all(target.api(), name, 1)) == contents(lost[1]["cards"])

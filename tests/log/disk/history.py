@@ -16,7 +16,7 @@ from log_helpers import (
     batch,
     encoded_messages,
     expected,
-    open_log,
+    open_recorded,
     read_past_damage,
     read_past_damage_reverse,
 )
@@ -24,7 +24,9 @@ from log_helpers import (
 from disk.powerloss import Event, Kind, Tree
 from disk.verdicts import judge
 from disk.workload import OPTIONS, record
+from liftbridge.admin.logs.files import read_records
 from liftbridge.log import Log
+from liftbridge.log.inspect import LogInspector
 from liftbridge.proto import api_pb2
 
 
@@ -49,7 +51,8 @@ class History:
     Attributes: `attempts` holds for each offset from 0 on which attempt wrote there, up to the last append
     begun; records below `floor` are there after a kill, below `synced` after a loss of power; the log begins
     between `start` and `start_limit`. The records at `erasing` may be missing, and those at `erased` are in
-    no file.
+    no file. The manifest promises at least the offsets below `promised`. `kept` has the directories that are
+    set aside, each with the offsets and attempts that it must have.
     """
 
     attempts: list[int] = field(default_factory=list)
@@ -59,6 +62,9 @@ class History:
     start_limit: int = 0
     erasing: frozenset[int] = frozenset()
     erased: frozenset[int] = frozenset()
+    promised: int = 0
+    kept: tuple[tuple[str, tuple[tuple[int, int], ...]], ...] = ()
+    power_lost: bool = False
 
     def copy(self) -> History:
         """Return one that goes its own way."""
@@ -72,7 +78,7 @@ class History:
 
     def lose_power(self) -> None:
         """From now on only what was synced is certain."""
-        self.floor = self.synced
+        self.floor, self.power_lost = self.synced, True
 
     def owed(self) -> tuple[object, ...]:
         """All that `check` goes by."""
@@ -83,6 +89,9 @@ class History:
             self.start_limit,
             sorted(self.erasing),
             sorted(self.erased),
+            self.promised,
+            self.kept,
+            self.power_lost,
         )
 
     def _on_append(self, base: int, count: int, attempt: int) -> None:
@@ -93,6 +102,17 @@ class History:
 
     def _on_erase(self, offsets: list[int]) -> None:
         self.erasing = self.erasing.union(offsets)
+        self._forget_kept(max(self.start_limit, max(offsets, default=-1) + 1))
+
+    def _on_kept(self, name: str, end: int) -> None:
+        offsets = (each for each in range(int(name[:20]), end) if each not in self.erasing)
+        self.kept += ((name, tuple((each, self.attempts[each]) for each in offsets)),)
+
+    def _forget_kept(self, below: int) -> None:
+        self.kept = tuple(each for each in self.kept if int(each[0][:20]) >= below)
+
+    def _on_promised(self, offset: int) -> None:
+        self.promised = offset
 
     def _on_erased(self, offsets: list[int]) -> None:
         self.erased = self.erased.union(offsets)
@@ -107,6 +127,7 @@ class History:
 
     def _on_retain(self, limit: int) -> None:
         self.start_limit = max(self.start_limit, limit)
+        self._forget_kept(self.start_limit)
 
     def _on_retained(self, start: int) -> None:
         assert self.start <= start <= self.start_limit
@@ -117,6 +138,7 @@ class History:
             offset -= 1  # a batch goes as a whole
         self.floor = min(self.floor, offset)
         self.synced = min(self.synced, offset)
+        self.promised = min(self.promised, offset)
 
     def _on_truncated(self, end: int) -> None:
         self.check_bounds(self.start, end)
@@ -142,10 +164,21 @@ class History:
         )
 
     def _check_erased(self, log: Log) -> None:
-        files = [path.read_bytes() for path in log.directory.iterdir()] if self.erased else []
+        files = [path.read_bytes() for path in log.directory.rglob("*") if self.erased and path.is_file()]
         for offset in sorted(each for each in self.erased if each < len(self.attempts)):
             field = api_pb2.Message(value=record(offset, self.attempts[offset]).value).SerializeToString()
             assert not any(field in content for content in files), f"the erased record {offset} is in a file"
+
+    def check_kept(self, directory: Path) -> None:
+        """Assert that what was set aside can be read."""
+        for name, owed in self.kept:
+            damage: list[object] = []
+            found = {
+                each.offset: each.value
+                for each in read_records(LogInspector(directory / name), damage.append)
+            }
+            assert not damage
+            assert all(found.get(offset) == record(offset, attempt).value for offset, attempt in owed), name
 
     def check(self, log: Log) -> Found:
         """Assert that an open log holds what it has to, byte for byte; return what it holds."""
@@ -187,11 +220,13 @@ def check_directory(directory: Path, history: History, options: dict[str, int] =
 
     The directory is used up. Raises AssertionError naming what is wrong; HoleError; LogError; OSError.
     """
-    log = open_log(directory, power_lost=True, **options)
+    history.check_kept(directory)
+    log = open_recorded(directory, history.power_lost, **options)
+    assert log.promised.committed >= history.promised, "the manifest has forgotten a promise"
     found = history.check(log)
     if found.damage:
         raise HoleError(found.damage[0])
-    again = open_log(directory, power_lost=True, **options)
+    again = open_recorded(directory, history.power_lost, **options)
     assert again.truncated_bytes == 0, "the first recovery has left something to cut off"
     assert history.check(again) == found, "recovery repeated ends in another state"
     history = history.copy()
@@ -205,7 +240,7 @@ def check_directory(directory: Path, history: History, options: dict[str, int] =
     history.floor = again.writer.sync()
     assert history.floor == base + 3
     again.close()
-    last = open_log(directory, power_lost=True, **options)
+    last = open_recorded(directory, history.power_lost, **options)
     history.check(last)
     last.close()
     return found

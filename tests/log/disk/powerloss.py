@@ -51,6 +51,7 @@ class Kind(IntEnum):
     SYNC_DIRECTORY = 11
     NOTE = 12
     SYNC_FILE_SYSTEM = 13
+    LINK = 14
 
 
 class Order(Enum):
@@ -306,6 +307,8 @@ class Disk:
         node: _File | _Directory | None = None
         if event.kind in (Kind.CREATE, Kind.MKDIR):
             node = self._nodes[event.inode] = _File() if event.kind is Kind.CREATE else _Directory()
+        elif event.kind is Kind.LINK:
+            node = self._file(event.inode)
         directory.pending.append(_Naming(self._order, ((name, node),)))
 
     def _parent(self, path: str) -> tuple[_Directory, str]:

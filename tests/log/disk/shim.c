@@ -52,7 +52,7 @@ _Static_assert(sizeof(off_t) == 8, "offsets must have 64 bits");
 
 /* Kinds of calls, and of events in the journal; powerloss.py has the same numbers. */
 enum { OPEN, READ, CREATE, WRITE, RESIZE, ALLOCATE, RENAME, UNLINK, MKDIR, RMDIR, SYNC, SYNC_DIRECTORY, NOTE,
-       SYNC_FILE_SYSTEM };
+       SYNC_FILE_SYSTEM, LINK };
 
 enum { NOTHING, FAIL, SHORT, KILL_BEFORE, KILL_AFTER, KILL_TORN };
 
@@ -565,6 +565,30 @@ int rename(const char *from, const char *to)
     return rename_file(AT_FDCWD, from, AT_FDCWD, to);
 }
 
+int linkat(int from_directory, const char *from, int to_directory, const char *to, int flags)
+{
+    char one[PATH_MAX], other[PATH_MAX];
+    const char *existing = path_at(from_directory, from, one), *name = path_at(to_directory, to, other);
+    if (existing == NULL && name == NULL)
+        return REAL(linkat)(from_directory, from, to_directory, to, flags);
+    if (existing == NULL || name == NULL)
+        die("a hard link across the border is not modelled");
+    int action = judge(LINK);
+    int rc = fails(action) ? -1 : REAL(linkat)(from_directory, from, to_directory, to, flags);
+    if (rc == 0) {
+        struct stat status;
+        if (fstatat(to_directory, to, &status, 0) < 0)
+            die("fstatat failed");
+        record(LINK, status.st_ino, 0, 0, name, strlen(name), NULL, 0);
+    }
+    return (int)finish(action, rc);
+}
+
+int link(const char *from, const char *to)
+{
+    return linkat(AT_FDCWD, from, AT_FDCWD, to, 0);
+}
+
 int unlinkat(int directory, const char *path, int flags)
 {
     char buffer[PATH_MAX];
@@ -678,19 +702,6 @@ int fstat64(int fd, struct stat64 *status)
 #endif
 
 /* ---- what is not modelled ---- */
-
-int linkat(int from_directory, const char *from, int to_directory, const char *to, int flags)
-{
-    char one[PATH_MAX], other[PATH_MAX];
-    if (path_at(from_directory, from, one) != NULL || path_at(to_directory, to, other) != NULL)
-        die("hard links are not modelled");
-    return REAL(linkat)(from_directory, from, to_directory, to, flags);
-}
-
-int link(const char *from, const char *to)
-{
-    return linkat(AT_FDCWD, from, AT_FDCWD, to, 0);
-}
 
 int symlinkat(const char *target, int directory, const char *path)
 {

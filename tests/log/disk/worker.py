@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 import compaction_helpers  # noqa: F401 - for `run_code`, which would import it in every fork
-import liftbridge.log.start_note
 import repair_helpers  # noqa: F401
 import trio
 from log_helpers import MEMORY, numbered, open_log
@@ -32,6 +31,7 @@ from disk.workload import EVERYTHING, OPTIONS, Workload, note_nothing
 from disk.writer import write
 from liftbridge.log import GroupCommitFlusher, LogDamagedError
 from liftbridge.log.maintenance import LogMaintenance
+from liftbridge.log.promise import LogPromise
 from liftbridge.log.writer import LogWriter
 
 WRONG = 1  # exit codes of a fork: an exception,
@@ -135,7 +135,6 @@ def _remove_without_sync(segment) -> None:
 def _no_directory_sync() -> None:
     liftbridge.log.writer.sync_directory = lambda directory: None
     liftbridge.log.maintenance.remove_segment = _remove_without_sync
-    liftbridge.log.start_note.sync_directory = lambda directory: None  # a note that fails syncs it as well
 
 
 def _no_sync_in_recovery() -> None:
@@ -185,15 +184,19 @@ def _failures_forgotten() -> None:
 
 
 def _removed_before_it_is_noted() -> None:
-    note_start, delete = LogWriter.note_start, LogMaintenance._delete_removed
+    store, delete = LogPromise.store, LogMaintenance._delete_removed
 
     def deleted_first(self):
-        LogWriter.note_start = lambda self: None
+        LogPromise.store = lambda self: None
         delete(self)
-        LogWriter.note_start = note_start
-        self._writer.note_start()
+        LogPromise.store = store
+        self._state.promise.store()
 
     LogMaintenance._delete_removed = deleted_first
+
+
+def _truncated_before_it_is_noted() -> None:
+    LogPromise.note_truncation = lambda self, offset: None
 
 
 MUTANTS: dict[str, Callable[[], None]] = {
@@ -205,6 +208,7 @@ MUTANTS: dict[str, Callable[[], None]] = {
     "errors swallowed": _errors_swallowed,
     "failures forgotten": _failures_forgotten,
     "removed before it is noted": _removed_before_it_is_noted,
+    "truncated before it is noted": _truncated_before_it_is_noted,
 }
 
 TASKS: dict[str, Callable[..., Any]] = {

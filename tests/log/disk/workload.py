@@ -22,6 +22,7 @@ from typing import Any
 
 from log_helpers import MEMORY, PREFIX, Record, batch, messages, open_log
 
+from liftbridge.broker.datadir.manifest import load_manifest
 from liftbridge.log import (
     CorruptBatchError,
     DiskBandwidthThrottle,
@@ -30,6 +31,7 @@ from liftbridge.log import (
     LogFailedError,
     ReceivedBatches,
 )
+from liftbridge.log.manifest import Manifest
 
 Note = Callable[..., None]
 Step = tuple[str, int]
@@ -58,6 +60,7 @@ class Workload:
     tolerant: bool = False  # whether the disk may return errors
     errors: list[str] = field(default_factory=list)
     half_cut: Log | None = None  # a log whose truncation failed: what it still shows may be gone
+    manifest: Manifest | None = None  # beside the directory; loaded once, as by a server
 
     def run(self, script: list[Step]) -> None:
         """Do what a script says."""
@@ -95,7 +98,8 @@ def open_it(work: Workload, _: int) -> None:
             log.close()
         del log
     with work.may_fail("open", None):
-        work.log = open_log(work.directory, power_lost=True, **work.options)
+        work.manifest = work.manifest or load_manifest(work.directory.parent)
+        work.log = open_log(work.directory, power_lost=True, manifest=work.manifest, **work.options)
         damage = [str(each) for each in work.log.damage]
         work.note("opened", start=work.log.start_offset, end=work.log.next_offset, damage=damage)
 
@@ -168,6 +172,24 @@ def retain(work: Workload, _: int) -> None:
     with work.may_fail("retain", log):
         log.maintenance.retain(1000 * log.next_offset, log.synced_offset)
         work.note("retained", start=log.start_offset)
+        if log.maintenance.has_expired_copies(0, 0):
+            log.maintenance.drop_expired_copies(0, 0)
+
+
+def commit(work: Workload, _: int) -> None:
+    """Record that everything is committed, synced or not, as a server does under any sync policy."""
+    if work.log is not None:
+        work.log.record_commit(work.log.next_offset, trusted=True)
+
+
+def flush(work: Workload, _: int) -> None:
+    """Write the manifest."""
+    if work.log is None:
+        return
+    with work.may_fail("flush", None):
+        work.manifest.flush()
+        if not work.tolerant:  # on a full disk, a later removal may delete the manifest
+            work.note("promised", offset=work.log.promised.synced)
 
 
 def begin_epoch(work: Workload, _: int) -> None:
@@ -193,6 +215,17 @@ def truncate(work: Workload, records: int) -> None:
         return
     assert log.failed is not None, "a truncation that failed leaves files that only recovery may judge"
     work.half_cut = log
+
+
+def set_aside(work: Workload, records: int) -> None:
+    """Keep a copy of the last records, and truncate them if that has succeeded."""
+    log = work.log
+    if log is None:
+        return
+    with work.may_fail("set aside", log):
+        if kept := log.maintenance.set_aside(max(log.start_offset, log.next_offset - records)):
+            work.note("kept", name=kept.name, end=log.next_offset)
+        truncate(work, records)
 
 
 def erase(work: Workload, back: int) -> None:
@@ -248,6 +281,9 @@ OPERATIONS: dict[str, Callable[[Workload, int], None]] = {
     "sync": sync,
     "retain": retain,
     "truncate": truncate,
+    "set aside": set_aside,
+    "commit": commit,
+    "flush": flush,
     "erase": erase,
     "epoch": begin_epoch,
     "read": read,
@@ -265,6 +301,8 @@ EVERYTHING: list[Step] = [
     ("sync", 0),
     ("append", 12),
     ("append", 12),
+    ("commit", 0),
+    ("flush", 0),
     ("read", 1000),
     ("sync", 0),
     ("retain", 0),
@@ -281,9 +319,15 @@ EVERYTHING: list[Step] = [
     ("append", 4),
     ("sync", 0),
     ("append", 1),
-    ("truncate", 9),
+    ("commit", 0),
+    ("flush", 0),
+    ("set aside", 9),
     ("append", 1),
+    ("commit", 0),
+    ("flush", 0),
     ("truncate", 1),
+    ("commit", 0),
+    ("flush", 0),
     ("append", 1),
     ("open", 0),
     ("receive", 2),
@@ -309,6 +353,9 @@ def random_script(seed: int | str, length: int, without: tuple[str, ...] = ()) -
         ("retain", 6, 1),
         ("open", 5, 1),
         ("truncate", 3, 20),
+        ("set aside", 2, 30),
+        ("commit", 8, 1),
+        ("flush", 8, 1),
         ("erase", 3, 30),
         ("epoch", 3, 1),
         ("read", 3, 20_000),
