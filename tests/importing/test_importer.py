@@ -16,6 +16,7 @@ from harness import Nats, Server
 from original_files import SECOND, Encryption, Message, creation, stream, write_directory, write_segment
 
 from liftbridge.broker.config import load
+from liftbridge.broker.datadir.manifest import load_manifest
 from liftbridge.importing.importer import DataDirectoryImporter, ImportReporter
 from liftbridge.proto import api_pb2, internal_pb2
 from liftbridge.proto import original_pb2 as original
@@ -349,3 +350,11 @@ def test_json_output_is_one_document(tmp_path):
     old = write_directory(tmp_path / "old", [])
     (line,) = bring(old, to=tmp_path / "new").out.splitlines()
     assert json.loads(line)["streams"] == 0
+
+
+def test_manifest_has_the_start_of_each_imported_log(tmp_path):
+    write_shop(tmp_path / "old")
+    bring(tmp_path / "old", to=tmp_path / "new", key=KEY)
+    manifest = load_manifest(tmp_path / "new")
+    assert manifest.is_intact
+    assert sorted(manifest.get(key).start for key in manifest.logs()) == [0, 0, 0, 0, 0, 100]

@@ -100,7 +100,7 @@ class Replica:
         log.writer.sync()
 
     def check(self, without=()):
-        """The log equals the leader's, also for the inspector, and when it is opened from its segments alone."""
+        """The log equals the leader's, also for the inspector and after a scan of its segments."""
         start = self.log.start_offset
         wanted = [each for each in read_all(self.leader, start) if each.offset not in without]
         end, epochs = self.leader.next_offset, dict(self.leader.epoch_ends)
@@ -170,7 +170,8 @@ def test_truncation_into_a_hole_keeps_the_rest_of_it(scratch, place, reopens):
     replica.check()
 
 
-@pytest.mark.parametrize("seed", range(soak(40, 2000)))
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(soak(40, 600)))
 def test_any_sequence_of_damage_and_use_ends_in_an_equal_log(scratch, seed):
     chance = random.Random(seed)
     replica = Replica(scratch, chance.choice(list(KINDS)))

@@ -119,10 +119,30 @@ def test_migration_keeps_a_present_loss_visible(tmp_path, loss, holes):
         manifest.flush()
 
 
+@pytest.mark.parametrize("loss", ["files", "segments", "replaced", "cannot be listed"])
+def test_migration_distrusts_a_listed_replica_only_if_its_files_are_gone(tmp_path, loss):
+    (tmp_path / "replicas").write_text(f"{STREAM} 3 3\n")
+    path = directory(tmp_path)
+    path.parent.mkdir(parents=True)
+    if loss == "replaced":
+        path.write_text("no directory")
+    elif loss == "cannot be listed":
+        path.symlink_to(path.name)
+    else:
+        path.mkdir()
+    if loss == "segments":
+        (path / "compaction").touch()
+    manifest = start(tmp_path, [stream(STREAM, "a", "b"), stream(OTHER, "a", "b")])
+    assert manifest.get(KEY).trusted == (loss == "cannot be listed")
+    assert manifest.get((OTHER, 3)) is None, "it has never had files"
+
+
 def test_damaged_inventory_leaves_no_log_trusted(tmp_path):
     write_old_log(tmp_path)
     (tmp_path / "replicas").write_bytes(b"\xff garbage")
-    assert not start(tmp_path).get(KEY).trusted
+    manifest = start(tmp_path, [stream(OTHER, "a", "b")])
+    assert not manifest.get(KEY).trusted
+    assert not manifest.get((OTHER, 3)).trusted, "the metadata shows that it may have had files"
 
 
 @pytest.mark.parametrize("lists_replicas", [True, False])

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import uuid
 
-import pytest
-from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
-
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager, held_elsewhere
 from liftbridge.core.metadata.broker_operations import (
     FenceBrokerOperation,
@@ -17,7 +14,7 @@ from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.log.files import segment_path
+from liftbridge.log.manifest import Manifest, ManifestEntry, read_manifest
 
 STREAM, UNKNOWN, DELETED = uuid.UUID(int=1), uuid.UUID(int=2), uuid.UUID(int=3)
 
@@ -75,42 +72,12 @@ def test_clean_up_skips_a_stream_whose_directory_cannot_be_listed(tmp_path):
     assert ReplicaDirectoryManager(tmp_path, "a").clean_up(streams, set()) == []
 
 
-def test_replica_whose_directory_cannot_be_listed_is_not_lost(tmp_path):
-    directory = tmp_path / "streams" / str(STREAM) / "0"
-    directory.parent.mkdir(parents=True)
-    directory.symlink_to(directory.name)
-    inventory = ReplicaFileInventory(tmp_path, "a", cluster(replicas=("a", "b")).streams.values())
-    assert inventory.had_files((STREAM, 0))
-    assert not inventory.lost
-
-
-def test_new_replica_whose_directory_cannot_be_listed_is_not_taken_to_have_files(tmp_path):
-    inventory = ReplicaFileInventory(tmp_path, "a", [])
-    (tmp_path / "streams").symlink_to("streams")
-    assert not inventory.look(cluster(replicas=("a", "b")).streams.values())
-    assert not inventory.had_files((STREAM, 0))
-
-
-@pytest.mark.parametrize("loss", ["directory", "files", "segments", "replaced"])
-def test_missing_replica_files_are_detected(tmp_path, loss):
-    streams = cluster(replicas=("a", "b")).streams.values()
-    directory = tmp_path / "streams" / str(STREAM) / "0"
-    inventory = ReplicaFileInventory(tmp_path, "a", ())
-    inventory.look(streams)
-    assert not ReplicaFileInventory(tmp_path, "a", streams).lost, "it has never had files"
-    directory.mkdir(parents=True)
-    segment_path(directory, 0).write_bytes(b"messages")
-    inventory.look(streams)
-    assert not ReplicaFileInventory(tmp_path, "a", streams).lost
-    segment_path(directory, 0).unlink()
-    if loss == "segments":
-        (directory / "compaction").touch()
-    elif loss != "files":
-        directory.rmdir()
-    if loss == "replaced":
-        directory.write_text("no directory")
-    assert ReplicaFileInventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}
-    (tmp_path / "replicas").write_bytes(b"\xff")
-    assert ReplicaFileInventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}, (
-        "the metadata tells it as well"
-    )
+def test_entries_of_deleted_and_unassigned_logs_are_removed(tmp_path):
+    """That of an assigned log stays although its directory is gone, because it shows the loss."""
+    (tmp_path / "streams" / str(DELETED) / "0").mkdir(parents=True)
+    entries = {(each, 0): ManifestEntry(5) for each in (STREAM, UNKNOWN, DELETED)}
+    manifest = Manifest(tmp_path / "manifest", entries)
+    streams = {str(STREAM): cluster(replicas=("a", "b")).streams["orders"]}
+    ReplicaDirectoryManager(tmp_path / "streams", "a", manifest).clean_up(streams, {str(DELETED)})
+    assert manifest.logs() == [(STREAM, 0)]
+    assert (DELETED, 0) not in read_manifest(manifest.path).entries

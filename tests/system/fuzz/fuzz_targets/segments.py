@@ -27,6 +27,8 @@ from liftbridge.cli.logs.dump import LogDumpOptions, dump
 from liftbridge.log import CorruptBatchError, Log, LogError, LogOptions
 from liftbridge.log.inspect import InspectedBatch, InspectionFinding, LogInspector
 from liftbridge.log.layout import LogFormatError
+from liftbridge.log.migration import OLD_NOTES
+from liftbridge.log.notes import write_number
 from liftbridge.proto import api_pb2
 
 INSTRUMENTED = ("liftbridge.log",)
@@ -61,6 +63,9 @@ def original(which: int) -> dict[str, bytes]:
             )  # fmt: skip
         log.writer.append(builder, epoch=1 + base // 4)
     log.close()
+    # The notes of earlier releases are still read, and the corpus chooses files by their position.
+    for name in ("start", "start.copy"):
+        write_number(directory / name, OLD_NOTES[name], 0)
     files = {path.name: path.read_bytes() for path in sorted(directory.iterdir())}
     shutil.rmtree(directory)
     return files
