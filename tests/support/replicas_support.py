@@ -31,6 +31,7 @@ class Replica:
     readable: bool = True
     matches_leader: bool = True
     leader_start: int = 0
+    erasures_before: int = 0
     stream: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(stream_id=STREAM))
     text: str = ""
 

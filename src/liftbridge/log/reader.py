@@ -31,8 +31,10 @@ from liftbridge._log import (
     CorruptBatchError,
     KeyTable,
     LogSegment,
+    ReceivedBatches,
     RecordFilter,
     first_misplaced,
+    gap_batches,
     message_digests,
 )
 from liftbridge.log.errors import LogClosedError, LogError
@@ -267,6 +269,8 @@ class LogReader:
             read = methodcaller("read_batches", place, epoch, max_bytes, nowait)
             payload, described = self._read_around_damage(segments, place, segment, nowait, read)
             if described:
+                if described[0][3] == BATCH_HEADER:
+                    payload = _trim_first_gap(payload, offset)
                 # Count any gap that retention or compaction left before the first batch as part of that
                 # batch.
                 described[0] = (offset, *described[0][1:])
@@ -452,6 +456,15 @@ class LogReader:
                 return True  # the segment is unreadable, so trust its last timestamp
             sealed.older_than = last if found < 0 else last + 1
         return sealed.older_than > last
+
+
+def _trim_first_gap(payload: bytes, offset: int) -> bytes:
+    """Cut off the offsets below `offset` from a leading control batch. Another log may end inside a gap."""
+    batch = ReceivedBatches(payload[:BATCH_HEADER], 0)
+    _, following, epoch, _ = batch[0]
+    if not batch.base_offset(0) < offset < following:
+        return payload
+    return gap_batches(offset, following, epoch, batch.base_timestamp(0)) + payload[BATCH_HEADER:]
 
 
 def _scan_incrementally(

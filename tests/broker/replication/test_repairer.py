@@ -9,7 +9,13 @@ from repair_helpers import spoil
 from replicas_support import LIMITS, Cluster
 from waiting import until_async
 
-from liftbridge.broker.replication.range_transfer import READ_RANGE, RESPONSE_BYTES
+from liftbridge.broker.replication.range_transfer import (
+    READ_RANGE,
+    RESPONSE_BYTES,
+    RangeRequestRefusedError,
+    ask_range,
+)
+from liftbridge.core.metadata.model import ErasedOffsetList
 
 
 @pytest.fixture
@@ -53,6 +59,12 @@ async def test_replica_with_other_messages_at_these_offsets_does_not_supply_them
     cluster.lose("s1", 3)
     assert not await cluster.repaired("s1", 3)
     assert cluster.replicas["s1"].text == "no replica has the offsets 3 to 5 undamaged"
+
+
+async def test_old_copy_with_erased_messages_supplies_nothing(cluster):
+    cluster.replicas["s2"].model = cluster.model._replace(erasures=ErasedOffsetList(forgotten=1))
+    with pytest.raises(RangeRequestRefusedError, match="may have messages that were erased"):
+        await ask_range(cluster.routers["s1"], "s2", cluster.replicas["s1"], 3, 6)
 
 
 async def test_absent_replica_is_named_and_asked_again(cluster):

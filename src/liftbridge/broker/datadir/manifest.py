@@ -8,8 +8,8 @@ been compared with the other replicas (`core/replication/verdict.py`).
 Releases before 0.6.0 have no manifest. They list the replicas that had files in the file `replicas`, one per
 line with the UUID of the stream, the partition and the replication factor. The migration deletes that file,
 and such a release creates it again. While it exists, any manifest therefore dates from before a rollback.
-If all streams are replicated, that release may not write the file. Its new revision then marks the manifest
-as outdated.
+If all streams are replicated, that release may not write the file. The rollback then shows in a newer
+revision of a directory whose upgrade is not finished.
 
 Invariant: a loss that an earlier release would have noticed is still noticed after the migration.
 
@@ -20,13 +20,15 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
 from liftbridge.broker.datadir.boot_marker import power_may_be_lost
+from liftbridge.broker.datadir.format_version import NewerFormatError, read_format_version
 from liftbridge.broker.datadir.revision import stored_revision
+from liftbridge.core.metadata.features import MANIFEST_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log import has_log_files
 from liftbridge.log.manifest import (
@@ -49,9 +51,11 @@ def load_manifest(data_dir: Path) -> Manifest:
     path, revision = data_dir / MANIFEST_FILE, stored_revision(data_dir)
     if (data_dir / OLD_INVENTORY_FILE).exists():
         with suppress(OSError, ValueError):
-            return Manifest(path, dict(_migrated_entries(data_dir)), revision=revision)
+            return Manifest(path, _migrated_entries(data_dir, _old_inventory(data_dir)), revision=revision)
         return Manifest(path, revision=revision, is_intact=False)
     content, power_lost = read_manifest(path), power_may_be_lost(data_dir)
+    if not content.is_damaged and content.revision < revision and _allows_rollback(data_dir):
+        return Manifest(path, _migrated_entries(data_dir, content.entries), revision=revision)
     is_intact = (
         not content.is_damaged and content.revision >= revision and (power_lost or not content.is_torn)
     )
@@ -145,12 +149,25 @@ def _stored_logs(data_dir: Path) -> Iterator[LogKey]:
     return filter(None, map(log_key, data_dir.glob("streams/*/*")))
 
 
-def _migrated_entries(data_dir: Path) -> Iterator[tuple[LogKey, ManifestEntry]]:
-    """Yield an entry for each line of the old inventory. Raises ValueError if that is damaged."""
-    for line in (data_dir / OLD_INVENTORY_FILE).read_text().splitlines():
-        stream_id, partition, _ = line.split()
-        key = uuid.UUID(stream_id), int(partition)
+def _allows_rollback(data_dir: Path) -> bool:
+    try:
+        return 0 < read_format_version(data_dir) < MANIFEST_LEVEL
+    except (NewerFormatError, OSError):
+        return False
+
+
+def _old_inventory(data_dir: Path) -> list[LogKey]:
+    """Return the replicas that had files according to an earlier release. Raises OSError, ValueError."""
+    lines = map(str.split, (data_dir / OLD_INVENTORY_FILE).read_text().splitlines())
+    return [(uuid.UUID(stream_id), int(partition)) for stream_id, partition, _ in lines]
+
+
+def _migrated_entries(data_dir: Path, logs: Iterable[LogKey]) -> dict[LogKey, ManifestEntry]:
+    """Return the entries of logs that an earlier release has used. One without files is not trusted."""
+    entries = {}
+    for key in logs:
         has_files = True  # if the directory cannot be read, opening the log reports that
         with suppress(OSError):
             has_files = has_log_files(_log_directory(data_dir, key))
-        yield key, ManifestEntry(trusted=has_files)
+        entries[key] = ManifestEntry(trusted=has_files)
+    return entries

@@ -48,6 +48,8 @@ class StorageService(BaseServerService):
     async def remember_boot(self) -> None:
         """Record that since the machine booted, this server has registered and has opened every log."""
         try:
+            # Until it is written again, the manifest may promise messages that a power failure has lost.
+            await trio.to_thread.run_sync(self.log_resources.manifest.flush)
             await trio.to_thread.run_sync(remember_boot, self._path)
         except OSError as error:
             # The next start will assume that the machine has rebooted, which is safe.

@@ -100,7 +100,7 @@ class LogScrubber:
         try:
             while True:
                 async for partition in in_slices(self._partitions):
-                    if partition.state in _CHECKED and partition.data.log.segments.sealed:
+                    if _has_open_log(partition) and partition.data.log.segments.sealed:
                         await self._check(partition)
                 self._forget_closed()
                 await trio.sleep(max(1.0, self._interval / POLLS_PER_INTERVAL))
@@ -126,7 +126,7 @@ class LogScrubber:
         for segment, checked in zip(sealed, times, strict=True):
             if checked > since:
                 continue
-            if partition.state not in _CHECKED or segment not in partition.data.log.segments.sealed:
+            if not _has_open_log(partition) or segment not in partition.data.log.segments.sealed:
                 continue  # the partition was closed, or the segment was removed or replaced
             try:
                 await self._check_one(partition, segment)
@@ -167,3 +167,9 @@ class LogScrubber:
         """Count bytes that were read, and block the worker thread as the rate limit requires."""
         self.checked_bytes += size
         self._throttle.take(size)
+
+
+def _has_open_log(partition: PartitionReplica) -> bool:
+    """Whether a replica leads or follows, which includes a paused one that has other replicas."""
+    is_kept_open = partition.replicates_only and partition.data.is_open and not partition.closing
+    return partition.state in _CHECKED or (is_kept_open and partition.offline is None)

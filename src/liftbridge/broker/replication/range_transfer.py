@@ -21,6 +21,7 @@ from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.offset_ranges import overlap
 from liftbridge.core.replication.verdict import WantedMessages, suppliable_end
 from liftbridge.log import LogError, RepairDataChunk, read_range
+from liftbridge.log.erasure import read_completed
 from liftbridge.proto import internal_pb2
 
 READ_RANGE = PeerRequest("replicas.read_range", internal_pb2.ReadRange, internal_pb2.RangeAnswer)
@@ -57,6 +58,8 @@ class LogRepairRequestHandler:
             return internal_pb2.RangeAnswer(refusal="the range is invalid")
         try:
             log = replica.data.log
+            if await _may_have_erased_messages(replica):
+                return internal_pb2.RangeAnswer(refusal="its log may have messages that were erased")
             end, replacements = _suppliable_end(replica, question), log.replacements
             if end <= question.first < question.next or end < question.first:
                 return self._lacking(replica, question)
@@ -83,6 +86,14 @@ class LogRepairRequestHandler:
                 refusal="it does not know yet whether these offsets are committed"
             )
         return _encode([RepairDataChunk(question.first, question.next, damaged=True)], 0)
+
+
+async def _may_have_erased_messages(replica: RepairableReplica) -> bool:
+    """Whether a log is an old copy that lacks erasures which the metadata no longer lists."""
+    forgotten = replica.model.erasures.forgotten
+    if forgotten <= replica.data.erasures_before:
+        return False
+    return await trio.to_thread.run_sync(read_completed, replica.data.log.directory) < forgotten
 
 
 def _suppliable_end(replica: RepairableReplica, question: internal_pb2.ReadRange) -> int:

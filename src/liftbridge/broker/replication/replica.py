@@ -45,6 +45,7 @@ class ReplicatedLog(Protocol):
     stream: StreamRecord
     model: PartitionRecord
     high_watermark: int
+    erasures_before: int
 
     @property
     def log(self) -> Log: ...

@@ -78,6 +78,8 @@ MIRRORS_LEVEL = 4
 FOLLOWING_LEVEL = 5
 # From this level on, the metadata has the machine and the fitness of each broker.
 TOPOLOGY_LEVEL = 6
+# From this level on, every server keeps a manifest, and the cluster can give up lost offsets.
+MANIFEST_LEVEL = 7
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0"}
@@ -106,7 +108,7 @@ _LEVELS: dict[type[object], int] = {
     AdmitBrokerOperation: COMPARISON_LEVEL,
     PurgeStreamOperation: 3,
     EraseMessagesOperation: 4,
-    GiveUpOffsetsOperation: 7,
+    GiveUpOffsetsOperation: MANIFEST_LEVEL,
     ReassignPartitionsOperation: 1,  # 0.1.0 could decode this operation, but completed it differently
 }
 
