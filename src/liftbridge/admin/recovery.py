@@ -48,7 +48,7 @@ from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.recovery import has_never_run, recovered_state, successor_id
 from liftbridge.log.inspect import InspectionFinding, LogInspector
-from liftbridge.log.manifest import ManifestEntry
+from liftbridge.log.manifest import UNKNOWN_START, ManifestEntry
 
 _WITHOUT_METADATA = "Use another survivor, or copy its streams to a new cluster with `liftbridge log restore`"
 
@@ -132,11 +132,7 @@ class ClusterRecovery:
         if data.format_version:
             store_format_version(data.path, data.format_version)  # part of it was in the old metadata
         (data.path / REPLACED_FILE).unlink(missing_ok=True)
-        # The loss of the missing logs is accepted. They continue after the offsets that they had.
-        for where, (kind, _) in self.losses.items():
-            if kind == "missing" and (entry := data.manifest.get(where)) is not None:
-                data.manifest.put(where, ManifestEntry(start=max(entry.start, entry.committed)))
-        complete_migration(data.manifest)
+        self._update_manifest()
         refill_known(data)
         # Former members may know a newer revision of this directory, which must not count as outdated.
         revisions = DataDirRevisionStore(data.path, self.server_id, data.manifest)
@@ -145,3 +141,17 @@ class ClusterRecovery:
         revisions.rise()
         data.change_cluster(self.cluster_id)
         return old
+
+    def _update_manifest(self) -> None:
+        """Accept the loss of the missing logs, which continue after the offsets that they had.
+
+        Any other log starts with its first file, because it may have been copied from another survivor.
+        """
+        manifest = self._data.manifest
+        for where in manifest.logs():
+            entry = manifest.get(where) or ManifestEntry()
+            if segment_files(self._files.directory(*where)):
+                manifest.put(where, entry._replace(start=UNKNOWN_START))
+            else:
+                manifest.put(where, ManifestEntry(start=max(entry.start, entry.committed)))
+        complete_migration(manifest)

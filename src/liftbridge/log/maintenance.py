@@ -1,19 +1,7 @@
 """Modifies the existing content of a log: retention, truncation, compaction, erasure and repair.
 
-Retention removes whole segments, the oldest first, and never the active one. The age limit removes the
-leading segments whose last record is too old. For the message and byte limits, the segment sizes are summed
-from the newest to the oldest. The first segment that exceeds a limit is removed with all older ones, or
-shortened if it is oversized (`size_limits.py`). What remains is within the limit, or is only a small active
-segment. The oldest segments are also removed if all their records have expired. A segment that was sealed
-early, only to erase a record, is kept as if it were still active.
-
-There are two upper bounds for the time at which a segment's records were stored: its last timestamp, and the
-creation time of any later segment. The creation time helps if the clock was fast, because the timestamp is
-then too late. If the clock was set back, the last timestamp may be inherited from a record before the
-segment, and is ignored. Timestamps may also come from another server, so their age is measured by the slowest
-clock of the cluster. That server may be gone, so they also count only once this one has had the segment for
-the age limit, or for `MIN_SEGMENT_LIFE_NS` if that is shorter. Without the second bound, a copy of old
-messages would stay for another full period.
+Retention removes the oldest segments, up to the offset that `retention.py` computes. The manifest gets the
+new start or end of the log before any file is deleted (`promise.py`).
 
 Threads: all methods that change something block, and belong in worker threads. Appends and reads continue
 meanwhile. Only one of these methods runs at a time.
@@ -34,14 +22,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from liftbridge._log import (
-    ATTRIBUTE_EXPIRY,
-    CLOCK_TOLERANCE_NS,
     SEGMENT_HEADER_BYTES,
     CorruptBatchError,
     LogSegment,
 )
 from liftbridge.log.compaction import CompactionResult, CompactionRun
-from liftbridge.log.erasure import ErasureResult, erase_records, sealed_early
+from liftbridge.log.erasure import ErasureResult, erase_records
 from liftbridge.log.errors import CleaningStoppedError
 from liftbridge.log.files import remove_segment
 from liftbridge.log.holes import LogHoles
@@ -49,6 +35,7 @@ from liftbridge.log.keys import KeyIndexer
 from liftbridge.log.range_repair import ReplicaBatchRange, SegmentRepairOperation, first_bounds
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange
+from liftbridge.log.retention import RetentionPlanner
 from liftbridge.log.segment_swap import swap_steps
 from liftbridge.log.segments import SealedSegment, write_segment
 from liftbridge.log.set_aside import delete_due, due_for_deletion, set_aside
@@ -57,9 +44,7 @@ from liftbridge.log.size_limits import (
     copy_end,
     count_excess,
     exceeds,
-    first_to_keep,
     is_oversized,
-    total,
 )
 from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.throttle import DiskBandwidthThrottle
@@ -67,20 +52,17 @@ from liftbridge.log.truncation import LogTruncationOperation, begin_anew
 from liftbridge.log.writer import LogWriter
 from liftbridge.util.durable_files import sync_directory
 
-MIN_SEGMENT_LIFE_NS = 3600 * 10**9
-
 
 class LogMaintenance:
     """The maintenance operations of one log."""
 
     __slots__ = (
-        "_expiries",
-        "_expiries_clock",
         "_holes",
         "_keys",
         "_lock",
         "_reader",
         "_removed",
+        "_retention",
         "_set_aside",
         "_state",
         "_urgent",
@@ -95,8 +77,7 @@ class LogMaintenance:
         self._reader = reader
         self._holes = holes
         self._set_aside = kept  # the directories of `set_aside.py`
-        self._expiries: dict[SealedSegment, int] = {}  # cached expiry times of the oldest segments
-        self._expiries_clock = state.shared.clock.history  # a jump of the clock invalidates `_expiries`
+        self._retention = RetentionPlanner(state, reader)
         self._removed: tuple[SealedSegment, ...] = ()  # segments whose files are not deleted yet
         self._lock = threading.Lock()
         self._urgent = 0  # number of running or waiting repairs and erasures
@@ -158,7 +139,7 @@ class LogMaintenance:
                 if is_old or self._active_exceeds_limits():
                     self._writer.roll(now_ns)
             self._writer.sync_sealed()
-            return self._remove_before(min(self._retained_start(now_ns, lead_ns), limit_offset))
+            return self._remove_before(min(self._retention.retained_start(now_ns, lead_ns), limit_offset))
 
     def ends_before(self, offset: int) -> bool:
         """Return whether `drop_before` may have something to do. Does not block."""
@@ -294,55 +275,6 @@ class LogMaintenance:
     def _drop_copies(self, now_ns: int, removed_below: int) -> None:
         state = self._state
         self._set_aside = delete_due(state.directory, now_ns, max(removed_below, state.segments.start))
-
-    def _retained_start(self, now_ns: int, lead_ns: int) -> int:
-        """Return the start offset that retention calls for at `now_ns`. Blocks. Raises OSError, LogError."""
-        segments, options = self._state.segments, self._state.options
-        sealed = segments.sealed
-        count = self._count_expired(sealed, now_ns - lead_ns)
-        if options.retention_max_age_ns:
-            count = max(count, self._count_old(segments, now_ns, lead_ns, options.retention_max_age_ns))
-        excess = count_excess(options, segments)
-        if excess > count and is_oversized(options, last := sealed[excess - 1]):
-            later: list[LogSegment | SealedSegment] = [*sealed[excess:], segments.active]
-            try:
-                return first_to_keep(options, self._state.shared.open_segments.get(last), later)
-            except (CorruptBatchError, FileNotFoundError):
-                # A damaged segment cannot be shortened. Keep it, so that it can be repaired, until the later
-                # segments exceed the retention limit without it.
-                excess -= not exceeds(options, *total(later))
-        count = max(count, min(excess, len(sealed) - sealed_early(self._state, segments)))
-        return sealed[count - 1].next_offset if count else segments.start
-
-    def _count_old(self, segments: SegmentSnapshot, now_ns: int, lead_ns: int, max_age_ns: int) -> int:
-        corrected = self._state.shared.clock.corrected
-        oldest, newest_created = now_ns - max_age_ns, now_ns - min(max_age_ns, MIN_SEGMENT_LIFE_NS)
-        created = segments.active.created
-        for number in range(len(segments.sealed), 0, -1):
-            last = segments.sealed[number - 1]
-            if corrected(created) < oldest - CLOCK_TOLERANCE_NS:
-                return number
-            if (
-                corrected(last.summary.last_timestamp) < oldest - lead_ns
-                and corrected(last.created) < newest_created
-                and self._reader.has_last_timestamp(last)
-            ):
-                return number
-            created = last.created
-        return 0
-
-    def _count_expired(self, sealed: Sequence[SealedSegment], now_ns: int) -> int:
-        if self._expiries_clock is not (history := self._state.shared.clock.history):
-            self._expiries_clock, self._expiries = history, {}
-        known, self._expiries = self._expiries, {}
-        for number, each in enumerate(sealed):
-            if not each.summary.attributes & ATTRIBUTE_EXPIRY:
-                return number
-            expiry = known[each] if each in known else self._reader.last_expiry(each)
-            self._expiries[each] = expiry
-            if expiry > now_ns:
-                return number
-        return len(sealed)
 
     # ---- truncation ----
 

@@ -149,6 +149,7 @@ def test_damaged_inventory_leaves_no_log_trusted(tmp_path):
 def test_second_upgrade_accepts_what_the_earlier_release_has_removed(tmp_path, lists_replicas):
     """Such a release writes no `replicas` if every stream is replicated. Its new revision shows then."""
     write_old_log(tmp_path)
+    (tmp_path / "format").write_text("6\n0.5.0\n")
     manifest = start(tmp_path)
     log = open_log(directory(tmp_path), manifest=manifest, replicated=True)
     log.record_commit(10, trusted=True)
@@ -164,5 +165,5 @@ def test_second_upgrade_accepts_what_the_earlier_release_has_removed(tmp_path, l
 
     log = open_log(directory(tmp_path), manifest=start(tmp_path), replicated=True)
     assert (log.damage, log.start_offset, log.next_offset) == ((), 6, 10)
-    assert log.promised.trusted == lists_replicas
+    assert log.promised.trusted
     log.close()

@@ -62,7 +62,7 @@ def test_election_never_relies_on_a_doubtful_log_alone(condition):
             assert verdict.duty is Duty.WITHDRAW
         else:
             has_led = (model.leader, last_epoch) == ("a", 7)
-            assert verdict.duty is (Duty.STEP_DOWN if has_led and others else Duty.NONE)
+            assert verdict.duty is (Duty.STEP_DOWN if has_led and others - {*model.last_known} else Duty.NONE)
             assert verdict.claims_hole == (not others)
             if "a" in model.elr:
                 position = LogEndPosition(1, 1, 1, False, awaits=verdict.awaits)

@@ -139,4 +139,6 @@ def test_rollback_loses_no_acked_message(tmp_path, version, stage, how):
         start(servers.all, {})
         Operator(servers[0]).FinishUpgrade()
         load.check()
+        if version >= "0.4.0":  # earlier releases have no format version that shows a rollback
+            assert not any("manifest" in server.log or "is damaged" in server.log for server in servers.all)
         assert not [line for server in servers.all for line in server.lines if "damage" in line]

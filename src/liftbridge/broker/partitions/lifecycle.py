@@ -232,17 +232,12 @@ class ReplicaLifecycle:
         """Reject messages until the next retry is due, the cluster has learned of a loss, or the log can be
         replaced by a copy of the leader's."""
         was_replaceable, epoch = self._is_replaceable(partition, offline), self._replicator.broker_epoch
-        was_candidate = partition.is_candidate or not epoch
+        was_candidate = self._may_be_candidate(partition)
         with self._retries.delay(partition, offline.problem.cause):
             while not partition.closing:
                 if self._is_replaceable(partition, offline) and not was_replaceable:
                     return
-                if (
-                    offline.is_lost
-                    and was_candidate
-                    and self._replicator.broker_epoch
-                    and not partition.is_candidate
-                ):
+                if offline.is_lost and was_candidate and not self._may_be_candidate(partition):
                     return
                 if epoch != self._replicator.broker_epoch:
                     # This server has registered with a new epoch, and the controller rejects proposals with
@@ -283,6 +278,10 @@ class ReplicaLifecycle:
         partition.reopened()
         end = data.log.next_offset
         logger.warning("%s works again, at offset %d; the problem was: %s", partition, end, failure.reason)
+
+    def _may_be_candidate(self, partition: PartitionReplica) -> bool:
+        """Whether an election may rely on the log. Until the server has registered, it cannot tell."""
+        return partition.is_candidate or not self._replicator.broker_epoch
 
     def _is_replaceable(self, partition: PartitionReplica, offline: OfflineRole) -> bool:
         """Whether the log is damaged or outdated, and another server has all committed messages."""

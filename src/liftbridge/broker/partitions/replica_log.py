@@ -297,7 +297,8 @@ class ReplicaLog(ReplicaProgress):
         self.sync_times.continue_at(self._log.next_offset)
         known = max(self.high_watermark + 1, self._log.promised.committed)
         self.high_watermark, self.recorded = min(known, self._log.next_offset) - 1, None
-        self._is_torn = self._is_torn or (self._log.truncated_bytes > 0 and not power_lost)
+        if self._last_bounds is None:  # otherwise this process knows how far the log was committed
+            self._is_torn = self._log.truncated_bytes > 0 and not power_lost
         self.hide_removed()
 
     def record_commit(self, *, is_complete: bool) -> None:

@@ -1,8 +1,8 @@
 """Repairs damaged logs with the messages of other replicas.
 
 Every component that finds damage reports it here (see `FINDERS`). Each damaged partition gets a task that
-fetches the damaged offsets from the other replicas, the leader first, and writes them to the log
-(`log/range_repair.py`). If several replicas are damaged in different places, their intact parts are combined.
+fetches the damaged offsets from the other replicas (`hole_fetcher.py`), and writes them to the log
+(`log/range_repair.py`).
 
 Readers wait for the repair (`repaired`). They get an error if no replica has the offsets, or if no replica
 that may have them responds in time. The task retries as long as the partition is open.
@@ -29,19 +29,17 @@ from typing import TypeVar
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, ask_range
+from liftbridge.broker.replication.hole_fetcher import HoleFetcher
 from liftbridge.broker.replication.replica import RepairableReplica
 from liftbridge.broker.requests import RequestRouter
+from liftbridge.core.metadata.features import MANIFEST_LEVEL
 from liftbridge.core.metadata.stream_operations import GiveUpOffsetsOperation
 from liftbridge.core.offset_ranges import OffsetRanges, joined, overlap, without
 from liftbridge.core.replication.verdict import may_give_up
 from liftbridge.log import (
     DamagedLogRange,
-    Log,
     LogClosedError,
     LogError,
-    ReceivedBatches,
-    ReplicaBatchRange,
     given_up_range,
 )
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -51,8 +49,6 @@ from liftbridge.util.backoff import ExponentialBackoff
 READER_TIMEOUT = 30.0
 FIRST_RETRY_DELAY = 0.1
 MAX_RETRY_DELAY = 60.0
-# At most this many bytes are fetched before they are written to the log.
-MAX_FETCHED_BYTES = 64 << 20
 MAX_CONCURRENT_REPAIRS = 2
 # The components that find damage: opening a partition, a reader, the leader reading for a follower, the
 # cleaner, the scrubber, and a range request from another replica.
@@ -133,24 +129,6 @@ class _PartitionRepairState:
             )
             if finding.damage is not None:  # otherwise the segment has yet to be examined
                 finding.damage.append(each)
-
-
-@dataclass
-class _FetchedRepairData:
-    """The data that one repair attempt has fetched from other replicas.
-
-    Attributes:
-        copied: the fetched ranges, in offset order.
-        sources: the brokers that supplied them.
-        unanswered: the replicas that may have the missing offsets but did not supply them, with the reasons.
-        log_start: the highest offset at which one of their logs starts.
-    """
-
-    copied: list[ReplicaBatchRange] = field(default_factory=list)
-    sources: dict[str, None] = field(default_factory=dict)
-    unanswered: dict[str, str] = field(default_factory=dict)
-    size: int = 0
-    log_start: int = 0
 
 
 class DamagedLogRepairer:
@@ -314,50 +292,64 @@ class DamagedLogRepairer:
         partition, log = case.partition, case.partition.data.log
         if log.failed is not None:
             return False  # the log is about to be reopened
-        damage = left = await self._in_thread(partition, partial(log.reader.damage_at, offset))
+        finder = case.findings[offset].finder
+        damage = await self._in_thread(partition, partial(log.reader.damage_at, offset))
         for each in damage:
-            self._log(case, each, case.findings[offset].finder)
-        given_up = overlap(_ranges(damage), partition.model.erasures.given_up)
-        fetched = await self._fetch(partition, damage, given_up)
-        is_exhausted = fetched.size < MAX_FETCHED_BYTES
-        if start := _decided_start(log, damage, fetched):
+            self._log(case, each, finder)
+        holes, fetched = _ranges(damage), HoleFetcher(self._requests, partition)
+        given_up = overlap(holes, partition.model.erasures.given_up)
+        await fetched.fetch(damage, given_up)
+        if start := fetched.decided_start(holes):
             await self._in_thread(partition, partial(log.maintenance.shorten_first_hole, start))
-            if log.start_offset > damage[0].first_offset:
-                finder = case.findings[offset].finder
+            if log.start_offset > holes[0][0]:  # the rest is in another segment now
                 case.replace(offset, damage, (), {}, lost=False)
                 case.findings.setdefault(log.start_offset, _SegmentDamage(finder))
                 self._describe(case)
                 return True
-        if is_exhausted:
-            lacking = without(
-                _ranges(damage), [*given_up, *((each.first, each.next_offset) for each in fetched.copied)]
-            )
-            given_up += await self._give_up(partition, overlap(log.promised.accepted, lacking), fetched)
-        copied = [*fetched.copied, *(given_up_range(*each, log.epochs) for each in given_up)]
-        alone = len(partition.model.replicas) < 2
-        if copied or (not alone and any(each.first_offset == each.next_offset for each in damage)):
-            copied.sort(key=lambda each: (each.first, each.next_offset))
-            left = await self._in_thread(partition, partial(log.maintenance.fill, offset, copied))
-            ids = await trio.to_thread.run_sync(log.ids_of, fetched.copied)
-            log.known.merge_ids(ids, partition.model.purged, log.next_offset)
-            self._log_repaired(partition, damage, left, fetched, given_up)
+        given_up += await self._give_up(partition, without(holes, given_up), fetched)
+        left = await self._fill(partition, offset, damage, fetched, given_up)
         # The repair may have uncovered more damage. Other replicas have not been asked for those offsets yet,
         # so they do not count as lost.
         found_since = [each for each in left if not _overlap(each, damage)]
-        lost = not found_since and not fetched.unanswered and is_exhausted
+        lost = not found_since and not fetched.unanswered and fetched.has_asked_for_all
         case.replace(offset, damage, left, fetched.unanswered, lost=lost)
         self._describe(case)
         return not left or bool(found_since) or _size(left) < _size(damage)
 
+    async def _fill(
+        self,
+        partition: RepairableReplica,
+        offset: int,
+        damage: list[DamagedLogRange],
+        fetched: HoleFetcher,
+        given_up: OffsetRanges,
+    ) -> list[DamagedLogRange]:
+        """Write what was fetched or given up into the segment with `offset`, and return the damage left."""
+        log = partition.data.log
+        copied = [*fetched.copied, *(given_up_range(*each, log.epochs) for each in given_up)]
+        needs_no_message = any(each.first_offset == each.next_offset for each in damage)
+        if not copied and not (needs_no_message and len(partition.model.replicas) > 1):
+            return damage
+        copied.sort(key=lambda each: (each.first, each.next_offset))
+        left = await self._in_thread(partition, partial(log.maintenance.fill, offset, copied))
+        ids = await trio.to_thread.run_sync(log.ids_of, fetched.copied)
+        log.known.merge_ids(ids, partition.model.purged, log.next_offset)
+        self._log_repaired(partition, damage, left, fetched, given_up)
+        return left
+
     async def _give_up(
-        self, partition: RepairableReplica, accepted: OffsetRanges, fetched: _FetchedRepairData
+        self, partition: RepairableReplica, holes: OffsetRanges, fetched: HoleFetcher
     ) -> OffsetRanges:
-        """Have the cluster give up the `accepted` offsets if it may. Returns those that are given up."""
+        """Have the cluster give up the accepted losses among `holes` if it may, and return those offsets."""
         state, stream, model = self._controller.state, partition.stream, partition.model
-        running = [each for each in model.replicas if state.registry.alive(each)]
-        if not accepted or not may_give_up(
-            fetched.unanswered, running, matches_leader=partition.matches_leader
-        ):
+        accepted = overlap(partition.data.log.promised.accepted, without(holes, fetched.ranges))
+        if not accepted or not fetched.has_asked_for_all:
+            return ()
+        # Earlier releases refuse for as long as they are out of sync, which the hole itself may cause.
+        running = [
+            each.id for each in state.brokers.values() if each.alive and each.feature_level >= MANIFEST_LEVEL
+        ]
+        if not may_give_up(fetched.unanswered, running, matches_leader=partition.matches_leader):
             return ()
         for each in accepted:
             operation = GiveUpOffsetsOperation(
@@ -385,54 +377,6 @@ class DamagedLogRepairer:
         finally:
             self._busy.pop(partition).set()
 
-    # -- fetching ----------------------------------------------------------------------------------------
-
-    async def _fetch(
-        self, partition: RepairableReplica, damage: Sequence[DamagedLogRange], given_up: OffsetRanges
-    ) -> _FetchedRepairData:
-        """Fetch damaged ranges from the other replicas, except for the offsets that are given up."""
-        model, fetched = partition.model, _FetchedRepairData()
-        others = [each for each in model.replicas if each != self._broker]
-        sources = sorted(others, key=lambda each: (each != model.leader, each not in model.isr))
-        for each in damage:
-            missing = [(each.first_offset, each.next_offset)]
-            if each.first_offset < each.next_offset:  # otherwise only the marker of an epoch is wanted
-                missing = list(without(missing, given_up))
-            for source in sources:
-                if missing and source not in fetched.unanswered:
-                    missing = [
-                        rest
-                        for part in missing
-                        for rest in await self._read(partition, source, part, fetched)
-                    ]
-        return fetched
-
-    async def _read(
-        self, partition: RepairableReplica, source: str, part: tuple[int, int], fetched: _FetchedRepairData
-    ) -> list[tuple[int, int]]:
-        """Fetch a range from one replica. Returns the parts that it does not have."""
-        place, following = part
-        missing = []
-        while fetched.size < MAX_FETCHED_BYTES:
-            try:
-                pieces, log_start = await ask_range(self._requests, source, partition, place, following)
-                fetched.log_start = max(fetched.log_start, log_start)
-                for piece in pieces:
-                    if piece.damaged:
-                        missing.append((piece.first, piece.next_offset))
-                        continue
-                    batches = ReceivedBatches(piece.batches, piece.first) if piece.batches else None
-                    fetched.copied.append(ReplicaBatchRange(piece.first, piece.next_offset, batches))
-                    fetched.sources[source] = None
-                    fetched.size += len(piece.batches)
-            except (RangeRequestRefusedError, ValueError) as error:
-                fetched.unanswered[source] = str(error)
-                return [*missing, (place, following)]
-            place = pieces[-1].next_offset
-            if place >= following:
-                return missing
-        return [*missing, (place, following)]
-
     # -- reporting ---------------------------------------------------------------------------------------
 
     def _log(self, case: _PartitionRepairState, damage: DamagedLogRange, finder: str) -> None:
@@ -448,7 +392,7 @@ class DamagedLogRepairer:
         partition: RepairableReplica,
         damage: Sequence[DamagedLogRange],
         left: Sequence[DamagedLogRange],
-        fetched: _FetchedRepairData,
+        fetched: HoleFetcher,
         given_up: OffsetRanges,
     ) -> None:
         if given_up:
@@ -490,22 +434,6 @@ class DamagedLogRepairer:
                 f"give these messages up with `liftbridge log repair {directory} --accept-loss`"
             )
         partition.damage_changed("; ".join(parts), advice)
-
-
-def _decided_start(log: Log, damage: Sequence[DamagedLogRange], fetched: _FetchedRepairData) -> int:
-    """Return up to which offset a hole at the start of a log is explained by retention or a purge, or 0."""
-    holes = _ranges(damage)
-    if not holes or holes[0][0] != log.start_offset:
-        return 0
-    start, end = holes[0]
-    first_hole = [each for each in fetched.copied if each.first < end]
-    if (
-        log.doubtful_end
-        and all(each.batches is None for each in first_hole)
-        and (first_hole or not fetched.unanswered)
-    ):
-        return end
-    return min(fetched.log_start, end) if fetched.log_start > start else 0
 
 
 def _ranges(damage: Iterable[DamagedLogRange]) -> OffsetRanges:

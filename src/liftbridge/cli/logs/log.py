@@ -35,10 +35,11 @@ _EXITS = """exit status:
 """
 _REPAIR_HELP = """Discard the damaged messages in the logs under DIR, so that subscribers skip them without an
 error. Intact messages are kept byte for byte, and the damaged file is kept as NAME.log.damaged. The
-server must be stopped. If possible, restore the file from a copy or from another replica instead."""
+server must be stopped. If the partition has other replicas, the server first copies what a running one
+has, and the cluster then gives up the rest on all of them."""
 _REPAIR_EXITS = """exit status:
   0  no damage remains
-  1  damage was found, and --accept-loss was not given or does not apply to it
+  1  damage was found, and --accept-loss was not given
   2  the command line is invalid, a server is running, or a log could not be repaired
 """
 _RESTORE_HELP = """Create STREAM from the logs under DIR, with the same offsets and timestamps. If their data

@@ -41,7 +41,7 @@ class Standing(Enum):
     NOT_CANDIDATE = "no automatic election relies on it"
     ONLY_CANDIDATE = "no other replica is known to have every committed message"
     CANDIDATE = "it is one of several that have every committed message"
-    LEADER = "it is such a candidate, and has already led in the current leader epoch"
+    LEADER = "it has already led in the current leader epoch, and another candidate could take over"
 
 
 class Duty(Enum):
@@ -112,13 +112,14 @@ def condition_of(log: LogView, *, trusted: bool, torn: bool, accepted: OffsetRan
 
 def verdict_on(condition: LogCondition, partition: PartitionRecord, broker: str, last_epoch: int) -> Verdict:
     """Return the verdict on the replica of `broker`, whose log ends in the leader epoch `last_epoch`."""
+    successors = {*partition.isr, *partition.elr} - {broker}
     if len(partition.replicas) == 1:
         standing = Standing.ONLY_REPLICA
     elif not partition.is_candidate(broker):
         standing = Standing.NOT_CANDIDATE
     elif not any(partition.is_candidate(each) for each in partition.replicas if each != broker):
         standing = Standing.ONLY_CANDIDATE
-    elif (partition.leader, partition.leader_epoch) == (broker, last_epoch):
+    elif (partition.leader, partition.leader_epoch) == (broker, last_epoch) and successors:
         standing = Standing.LEADER
     else:
         standing = Standing.CANDIDATE

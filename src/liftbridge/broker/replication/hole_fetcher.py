@@ -1,0 +1,98 @@
+"""Fetches the messages of a log's holes from the other replicas, for one attempt of a repair.
+
+The leader is asked first, then the in-sync replicas, and then the rest. Each is asked only for what the
+earlier ones lack, so replicas with different damage complement each other.
+
+Invariant: an attempt fetches little more than `MAX_FETCHED_BYTES`, however large the holes are.
+
+Tests: tests/broker/replication/test_repairer.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, ask_range
+from liftbridge.broker.replication.replica import RepairableReplica
+from liftbridge.broker.requests import RequestRouter
+from liftbridge.core.offset_ranges import OffsetRanges, joined, without
+from liftbridge.log import DamagedLogRange, ReceivedBatches, ReplicaBatchRange
+
+MAX_FETCHED_BYTES = 64 << 20
+
+
+class HoleFetcher:
+    """One attempt to fetch damaged ranges. Call `fetch`.
+
+    Attributes:
+        copied: the fetched ranges.
+        sources: the brokers that supplied them.
+        unanswered: the replicas that may have the missing offsets but did not supply them, with the reasons.
+    """
+
+    def __init__(self, requests: RequestRouter, replica: RepairableReplica) -> None:
+        self._requests = requests
+        self._replica = replica
+        self._size = 0
+        self._log_start = 0  # the highest one of the replicas that have answered
+        self.copied: list[ReplicaBatchRange] = []
+        self.sources: dict[str, None] = {}
+        self.unanswered: dict[str, str] = {}
+
+    @property
+    def has_asked_for_all(self) -> bool:
+        """Whether the attempt has not been ended by its limit."""
+        return self._size < MAX_FETCHED_BYTES
+
+    @property
+    def ranges(self) -> OffsetRanges:
+        """The offsets that were fetched."""
+        return joined((each.first, each.next_offset) for each in self.copied)
+
+    async def fetch(self, damage: Sequence[DamagedLogRange], given_up: OffsetRanges) -> None:
+        """Fetch damaged ranges, except for the offsets that are given up."""
+        model = self._replica.model
+        others = [each for each in model.replicas if each != self._requests.own]
+        sources = sorted(others, key=lambda each: (each != model.leader, each not in model.isr))
+        for each in damage:
+            missing = [(each.first_offset, each.next_offset)]
+            if each.first_offset < each.next_offset:  # otherwise only the marker of an epoch is wanted
+                missing = list(without(missing, given_up))
+            for source in sources:
+                if source not in self.unanswered:
+                    missing = [rest for part in missing for rest in await self._read(source, *part)]
+
+    async def _read(self, source: str, place: int, following: int) -> list[tuple[int, int]]:
+        """Fetch a range from one replica. Returns the parts that it does not have."""
+        missing = []
+        while self.has_asked_for_all:
+            try:
+                pieces, log_start = await ask_range(self._requests, source, self._replica, place, following)
+                self._log_start = max(self._log_start, log_start)
+                for piece in pieces:
+                    if piece.damaged:
+                        missing.append((piece.first, piece.next_offset))
+                        continue
+                    batches = ReceivedBatches(piece.batches, piece.first) if piece.batches else None
+                    self.copied.append(ReplicaBatchRange(piece.first, piece.next_offset, batches))
+                    self.sources[source] = None
+                    self._size += len(piece.batches)
+            except (RangeRequestRefusedError, ValueError) as error:
+                self.unanswered[source] = str(error)
+                break
+            place = pieces[-1].next_offset
+            if place >= following:
+                return missing
+        return [*missing, (place, following)]
+
+    def decided_start(self, holes: OffsetRanges) -> int:
+        """Return up to which offset retention or a purge explains a hole at the start of the log, or 0."""
+        log = self._replica.data.log
+        if not holes or holes[0][0] != log.start_offset:
+            return 0
+        start, end = holes[0]
+        answers = [each for each in self.copied if each.first < end]
+        has_nobody_any = all(each.batches is None for each in answers) and (answers or not self.unanswered)
+        if log.doubtful_end and has_nobody_any:
+            return end
+        return min(self._log_start, end) if self._log_start > start else 0

@@ -1,0 +1,102 @@
+"""Decides where a log starts under its retention limits. `maintenance.py` removes what precedes that.
+
+Retention removes whole segments, the oldest first, and never the active one. The age limit removes the
+leading segments whose last record is too old. For the message and byte limits, the segment sizes are summed
+from the newest to the oldest. The first segment that exceeds a limit is removed with all older ones, or
+shortened if it is oversized (`size_limits.py`). What remains is within the limit, or is only a small active
+segment. The oldest segments are also removed if all their records have expired. A segment that was sealed
+early, only to erase a record, is kept as if it were still active.
+
+There are two upper bounds for the time at which a segment's records were stored: its last timestamp, and the
+creation time of any later segment. The creation time helps if the clock was fast, because the timestamp is
+then too late. If the clock was set back, the last timestamp may be inherited from a record before the
+segment, and is ignored. Timestamps may also come from another server, so their age is measured by the slowest
+clock of the cluster. That server may be gone, so they also count only once this one has had the segment for
+the age limit, or for `MIN_SEGMENT_LIFE_NS` if that is shorter. Without the second bound, a copy of old
+messages would stay for another full period.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from liftbridge._log import (
+    ATTRIBUTE_EXPIRY,
+    CLOCK_TOLERANCE_NS,
+    CorruptBatchError,
+    LogSegment,
+)
+from liftbridge.log.erasure import sealed_early
+from liftbridge.log.reader import LogReader
+from liftbridge.log.segments import SealedSegment
+from liftbridge.log.size_limits import (
+    count_excess,
+    exceeds,
+    first_to_keep,
+    is_oversized,
+    total,
+)
+from liftbridge.log.state import LogState, SegmentSnapshot
+
+MIN_SEGMENT_LIFE_NS = 3600 * 10**9
+
+
+class RetentionPlanner:
+    """The retention of one log. Only one thread at a time may use it."""
+
+    __slots__ = ("_expiries", "_expiries_clock", "_reader", "_state")
+
+    def __init__(self, state: LogState, reader: LogReader) -> None:
+        self._state = state
+        self._reader = reader
+        self._expiries: dict[SealedSegment, int] = {}  # cached expiry times of the oldest segments
+        self._expiries_clock = state.shared.clock.history  # a jump of the clock invalidates `_expiries`
+
+    def retained_start(self, now_ns: int, lead_ns: int) -> int:
+        """Return the start offset that retention calls for at `now_ns`. Blocks. Raises OSError, LogError."""
+        segments, options = self._state.segments, self._state.options
+        sealed = segments.sealed
+        count = self._count_expired(sealed, now_ns - lead_ns)
+        if options.retention_max_age_ns:
+            count = max(count, self._count_old(segments, now_ns, lead_ns, options.retention_max_age_ns))
+        excess = count_excess(options, segments)
+        if excess > count and is_oversized(options, last := sealed[excess - 1]):
+            later: list[LogSegment | SealedSegment] = [*sealed[excess:], segments.active]
+            try:
+                return first_to_keep(options, self._state.shared.open_segments.get(last), later)
+            except (CorruptBatchError, FileNotFoundError):
+                # A damaged segment cannot be shortened. Keep it, so that it can be repaired, until the later
+                # segments exceed the retention limit without it.
+                excess -= not exceeds(options, *total(later))
+        count = max(count, min(excess, len(sealed) - sealed_early(self._state, segments)))
+        return sealed[count - 1].next_offset if count else segments.start
+
+    def _count_old(self, segments: SegmentSnapshot, now_ns: int, lead_ns: int, max_age_ns: int) -> int:
+        corrected = self._state.shared.clock.corrected
+        oldest, newest_created = now_ns - max_age_ns, now_ns - min(max_age_ns, MIN_SEGMENT_LIFE_NS)
+        created = segments.active.created
+        for number in range(len(segments.sealed), 0, -1):
+            last = segments.sealed[number - 1]
+            if corrected(created) < oldest - CLOCK_TOLERANCE_NS:
+                return number
+            if (
+                corrected(last.summary.last_timestamp) < oldest - lead_ns
+                and corrected(last.created) < newest_created
+                and self._reader.has_last_timestamp(last)
+            ):
+                return number
+            created = last.created
+        return 0
+
+    def _count_expired(self, sealed: Sequence[SealedSegment], now_ns: int) -> int:
+        if self._expiries_clock is not (history := self._state.shared.clock.history):
+            self._expiries_clock, self._expiries = history, {}
+        known, self._expiries = self._expiries, {}
+        for number, each in enumerate(sealed):
+            if not each.summary.attributes & ATTRIBUTE_EXPIRY:
+                return number
+            expiry = known[each] if each in known else self._reader.last_expiry(each)
+            self._expiries[each] = expiry
+            if expiry > now_ns:
+                return number
+        return len(sealed)
