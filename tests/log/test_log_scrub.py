@@ -1,12 +1,14 @@
 """Sealed segments are checked completely, and at most once per interval."""
 
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from log_helpers import numbered, open_log, segments
 from repair_helpers import LIMITS, RECORDS, build, follow, repair, spoil, zero
 
-from liftbridge.log import CleaningStoppedError, differing_digests
+from liftbridge.log import CleaningStoppedError, differing_digests, reader, truncation
 
 
 def ignore(size):
@@ -23,6 +25,34 @@ def test_every_flipped_byte_is_found(tmp_path):
         assert log.reader.check(sealed, 1000.0, ignore), position
         spoil(sealed.path, position)
     assert log.reader.check(sealed, 1000.0, ignore) == []
+    log.close()
+
+
+@pytest.mark.parametrize("finder", ["scrub", "repair"])
+def test_files_that_a_running_truncation_has_deleted_are_no_damage(tmp_path, monkeypatch, finder):
+    """A follower that retention has overtaken resets its log just when the scrub of its start begins."""
+    log, examined, found = build(tmp_path), threading.Event(), []
+    sealed, examine, write_segment = log.segments.sealed[1], reader.examine, truncation.write_segment
+    look = {
+        "scrub": lambda: log.reader.check(sealed, 1000.0, ignore),
+        "repair": lambda: log.reader.damage_at(sealed.base_offset),
+    }[finder]
+
+    def examine_and_tell(*arguments):
+        result = examine(*arguments)
+        examined.set()
+        return result
+
+    def write_after_a_look(*arguments):
+        found.append(pool.submit(look))
+        examined.wait()
+        return write_segment(*arguments)
+
+    monkeypatch.setattr(reader, "examine", examine_and_tell)
+    monkeypatch.setattr(truncation, "write_segment", write_after_a_look)
+    with ThreadPoolExecutor(1) as pool:
+        log.maintenance.truncate(0)
+        assert found[0].result() == []
     log.close()
 
 

@@ -397,7 +397,7 @@ class LogReader:
     def damage_at(self, offset: int) -> list[DamagedLogRange]:
         """Read the segment with this offset, and return its damage. Blocks. Raises OSError, LogError."""
         while True:
-            segments = self._state.segments
+            replacements, segments = self._state.replacements, self._state.segments
             if not segments.start <= offset < segments.active.next_offset:
                 return []
             sealed = segments.holder(offset)
@@ -406,8 +406,18 @@ class LogReader:
                 found = None if active is None else damage_of(rescan_active(active))
             else:
                 found = examine(sealed, segments.before(sealed).last_crc)[1]
-            if found is not None and (sealed is None or sealed in self._state.segments.sealed):
+            current = self._settled_segments()
+            is_unchanged = sealed in current.sealed if sealed else replacements == self._state.replacements
+            if found is not None and is_unchanged:
                 return found
+
+    def _settled_segments(self) -> SegmentSnapshot:
+        """Return the segments after any running truncation or compaction has replaced them.
+
+        Both change the files first, which would look like damage in the old segments.
+        """
+        with self.opening, self._state.lock:
+            return self._state.segments
 
     def check(self, sealed: SealedSegment, now: float, spend: Callable[[int], None]) -> list[DamagedLogRange]:
         """Read a whole sealed segment, and return its damage. Blocks, and holds no lock.
@@ -425,7 +435,8 @@ class LogReader:
             return []
         before = segments.before(sealed)
         if not _scan_incrementally(sealed, before, spend):
-            return examine(sealed, before.last_crc)[1]
+            damage = examine(sealed, before.last_crc)[1]
+            return damage if sealed in self._settled_segments().sealed else []
         with suppress(OSError):  # a missing index file is recreated when the server restarts
             os.utime(index_path(sealed.path), (now, now))
         return []
