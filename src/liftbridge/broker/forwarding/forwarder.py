@@ -20,6 +20,7 @@ tests/virtual/test_virtual_detours.py.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -145,12 +146,14 @@ class RpcForwarder:
         waits: bool = True,
     ) -> T | EncodedGrpcMessages:
         context = self.identify(request)
-        backoff, began = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF), trio.current_time()
+        backoff, began = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF), math.inf
         while True:
             try:
                 return await local()
             except WrongServerError as error:
                 refusal = error
+            # Count from the first refusal. The call may have waited here until the election that causes it.
+            began = min(began, trio.current_time())
             hop = self._next_hop(context, refusal.server)
             if request.outlet.responding or not self._may_forward(context, refusal, hop):
                 raise refusal
