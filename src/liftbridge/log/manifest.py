@@ -35,8 +35,8 @@ from typing import NamedTuple, TypeAlias
 from liftbridge._log import crc32c
 from liftbridge.core.epochs import Epochs
 from liftbridge.core.offset_ranges import OffsetRanges
-from liftbridge.log.files import replace_log_file, sync_data
-from liftbridge.util.durable_files import sync_directory, write_all
+from liftbridge.log.files import sync_data
+from liftbridge.util.durable_files import replace_file, sync_directory, write_all
 
 MANIFEST_FILE = "manifest"
 UNKNOWN_START = -1
@@ -196,7 +196,7 @@ class Manifest:
         with self._lock:
             entries, self._changed = dict(self._entries), {}
         content = _MAGIC + _encode_frame(self.revision, ((_COMPLETE, *each) for each in entries.items()))
-        replace_log_file(path, content)
+        replace_file(path, content, sync=sync_data, clean_up_on=(OSError,))
         self._size = self._first_size = len(content)
 
 

@@ -16,12 +16,8 @@ def test_starting_server_of_0_3_or_later_is_not_called_too_old(level):
         return {"b": NoResponse("no handler", declined=True)}
 
     collector = SimpleNamespace(
-        _broker="a",
         _requests=SimpleNamespace(ask_all=ask_all),
-        _state=SimpleNamespace(
-            brokers={"b": SimpleNamespace(feature_level=level)},
-            registry=SimpleNamespace(alive=lambda _: True),
-        ),
+        _state=SimpleNamespace(brokers={"b": SimpleNamespace(feature_level=level)}),
     )
-    responses = trio.run(ClusterHealthCollector.ask_live, collector, ["b"], HEALTH, None)
+    responses = trio.run(ClusterHealthCollector._ask, collector, ["b"], HEALTH, None)
     assert responses["b"].reason == ("its version is too old" if level < 4 else "no handler")

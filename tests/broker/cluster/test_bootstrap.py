@@ -231,10 +231,12 @@ def test_only_the_creator_is_a_member(data, tmp_path):
     joining.close()
 
 
-def test_server_without_metadata_joins_only_its_own_cluster(data):
+@pytest.mark.parametrize("has_manifest", [False, True])
+def test_server_without_metadata_joins_only_its_own_cluster(data, has_manifest):
     data.join_cluster(ONE)
+    data.manifest.is_intact = has_manifest
     for decision in (NewClusterDecision(), JoinClusterDecision(uuid.UUID(int=99), ("a",))):
         with pytest.raises(BootstrapError, match="holds no metadata, but this server belongs to cluster"):
             create_initial_journal(data, decision)
     create_initial_journal(data, JoinClusterDecision(ONE, ("a",)))
-    assert expected_refill(data)
+    assert bool(expected_refill(data)) != has_manifest

@@ -12,7 +12,7 @@ from harness import Server, run_command
 from in_sync_reads import wait_readable
 from operating import Operator
 from reuse import reused
-from servers import NO_FAILOVER, Servers, described, until, values
+from servers import NO_FAILOVER, Servers, described, messages, until, values
 
 from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectedBatch
@@ -179,8 +179,8 @@ def test_damaged_replicas_deliver_every_message(servers):
         assert checked.status == 0, checked
 
 
-def test_only_copy_on_a_follower_is_saved_as_the_leader_advises(tmp_path):
-    """The leader has lost all segments, and with them the epoch in which the follower's log ends."""
+def test_leader_without_segments_gets_what_an_outdated_follower_has(tmp_path):
+    """Only the message that the follower has missed is given up, as the status advises."""
     with Servers(tmp_path, 3, {"clustering.min.insync.replicas": 1}) as servers:
         create(servers.any_api(), STREAM, replicationFactor=2)
         publish_many(servers.any_api(), STREAM, VALUES, ackPolicy=api_pb2.ALL)
@@ -195,14 +195,15 @@ def test_only_copy_on_a_follower_is_saved_as_the_leader_advises(tmp_path):
         leader.start()
         assert servers.leader_of(STREAM) is leader
         follower.start()
-        leader.wait_log(f"{follower.server_id} cannot follow")
+        assert values(leader.api(), STREAM, COUNT) == VALUES
+        advice = f"liftbridge log repair {damaged} --accept-loss"
+        until(lambda: advice in run_command("cluster", "status", "--server", leader.address).out)
 
-        saved = run_command(
-            "log", "restore", str(directory_of(follower)), "saved", "--server", leader.address
-        )
-        assert saved.status == 0, saved.err
         assert leader.stop() == 0
-        assert "given up" in run_command("log", "repair", str(damaged), "--accept-loss").out
+        assert f"{COUNT} to {COUNT} are given up" in run_command(*advice.split()[1:]).out
         leader.start()
         servers.wait_in_sync(STREAM, 2)
-        assert values(servers.leader_of("saved").api(), "saved", COUNT) == VALUES
+        publish_many(servers.leader_of(STREAM).api(), STREAM, [b"new"], ackPolicy=api_pb2.ALL)
+        for server in (leader, follower):
+            *old, new = until(lambda api=server.api(): messages(api, STREAM, COUNT + 1, readISRReplica=True))
+            assert ([each.value for each in old], new.offset, new.value) == (VALUES, COUNT + 1, b"new")

@@ -171,5 +171,6 @@ class LogScrubber:
 
 def _has_open_log(partition: PartitionReplica) -> bool:
     """Whether a replica leads or follows, which includes a paused one that has other replicas."""
-    is_kept_open = partition.replicates_only and partition.data.is_open and not partition.closing
-    return partition.state in _CHECKED or (is_kept_open and partition.offline is None)
+    if partition.state is ReplicaState.PAUSED:
+        return partition.data.is_open and not partition.closing and partition.offline is None
+    return partition.state in _CHECKED
