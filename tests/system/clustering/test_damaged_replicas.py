@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -205,5 +206,5 @@ def test_leader_without_segments_gets_what_an_outdated_follower_has(tmp_path):
         servers.wait_in_sync(STREAM, 2)
         publish_many(servers.leader_of(STREAM).api(), STREAM, [b"new"], ackPolicy=api_pb2.ALL)
         for server in (leader, follower):
-            *old, new = until(lambda api=server.api(): messages(api, STREAM, COUNT + 1, readISRReplica=True))
+            *old, new = until(partial(messages, server.api(), STREAM, COUNT + 1, readISRReplica=True))
             assert ([each.value for each in old], new.offset, new.value) == (VALUES, COUNT + 1, b"new")
