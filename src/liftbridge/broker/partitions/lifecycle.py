@@ -132,11 +132,11 @@ class ReplicaLifecycle:
             self._manifest.put(key, entry := ManifestEntry(trusted=is_new))
         # Without its files and a trusted entry, nothing tells what a log has lost. It is replaced with an
         # empty one only when the cluster knows that. Until this server has registered, it cannot tell.
-        is_relied_on = data.verdict.duty is Duty.WITHDRAW or not broker_epoch
+        may_create = entry.trusted or (broker_epoch > 0 and data.verdict.duty is not Duty.WITHDRAW)
         try:
             await data.open_log(
                 self._keyring,
-                create=entry.trusted or not is_relied_on,
+                create=may_create,
                 power_lost=self._power_lost and not partition.checked,
             )
         except Exception as error:  # one bad log must not affect other partitions

@@ -301,15 +301,10 @@ class PartitionReplica:
         if self.offline is not None:
             return self.offline.problem
         worst = self._problems.worst(leads=self.is_named_leader)
-        if (
-            worst is not None
-            and not self.model.leader
-            and self.data.is_open
-            and self._broker in self.model.elr
-        ):
-            return doubtful_log_problem(
-                worst, self.stream, self.model, self._broker, self.data.verdict.awaits
-            )
+        if worst is None or self.model.leader or not self.data.is_open or self._broker not in self.model.elr:
+            return worst
+        if awaits := self.data.verdict.awaits:
+            return doubtful_log_problem(worst, self.stream, self.model, self._broker, awaits)
         return worst
 
     @property

@@ -67,12 +67,9 @@ class Verdict(NamedTuple):
 
 
 _C, _S, _A = LogCondition, Standing, AwaitedReplicas
+_INTACT = Verdict(Duty.NONE, _A.NONE, claims_hole=True)
 TABLE = {
-    (_C.INTACT_END, _S.ONLY_REPLICA): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
-    (_C.INTACT_END, _S.NOT_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
-    (_C.INTACT_END, _S.ONLY_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
-    (_C.INTACT_END, _S.CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
-    (_C.INTACT_END, _S.LEADER): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
+    **{(_C.INTACT_END, standing): _INTACT for standing in Standing},
     (_C.DAMAGED_END, _S.ONLY_REPLICA): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
     (_C.DAMAGED_END, _S.NOT_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=False),
     (_C.DAMAGED_END, _S.ONLY_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
@@ -102,7 +99,7 @@ def condition_of(log: LogView, *, trusted: bool, torn: bool, accepted: OffsetRan
         torn: whether its last batch was unreadable although no power failure explains that.
         accepted: the lost offsets that an operator has agreed to give up.
     """
-    holes = without(log.holes, accepted)
+    holes = without(log.holes, accepted) if accepted else log.holes
     if not trusted:
         return LogCondition.UNRECORDED
     if torn or (holes and holes[-1][1] == log.next_offset):
@@ -112,6 +109,8 @@ def condition_of(log: LogView, *, trusted: bool, torn: bool, accepted: OffsetRan
 
 def verdict_on(condition: LogCondition, partition: PartitionRecord, broker: str, last_epoch: int) -> Verdict:
     """Return the verdict on the replica of `broker`, whose log ends in the leader epoch `last_epoch`."""
+    if condition is LogCondition.INTACT_END:
+        return _INTACT  # after a start of all servers, this is asked for every partition many times
     successors = {*partition.isr, *partition.elr} - {broker}
     if len(partition.replicas) == 1:
         standing = Standing.ONLY_REPLICA
@@ -132,7 +131,7 @@ def election_position(log: LogView, committed: int, verdict: Verdict) -> LogEndP
     if holes and holes[-1][1] == end > committed and not verdict.claims_hole:
         end = max(holes[-1][0], committed)
         epoch = max((each for each, start in log.epochs if start <= end), default=0)
-    damaged = sum(following - first for first, following in overlap(holes, [(0, end)]))
+    damaged = sum(following - first for first, following in overlap(holes, [(0, end)])) if holes else 0
     return LogEndPosition(epoch, end, min(end, log.synced_offset), False, damaged, verdict.awaits)
 
 
