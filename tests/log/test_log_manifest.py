@@ -10,7 +10,7 @@ import pytest
 
 from liftbridge._log import crc32c
 from liftbridge.log import manifest as module
-from liftbridge.log.manifest import Manifest, ManifestContent, ManifestEntry, read_manifest
+from liftbridge.log.manifest import JournalCommit, Manifest, ManifestContent, ManifestEntry, read_manifest
 
 A, B = (uuid.UUID(int=1), 0), (uuid.UUID(int=2), 7)
 FULL = ManifestEntry(90, 80, 10**18, 5, False, ((1, 5), (4, 60)), ((10, 20),))
@@ -58,6 +58,15 @@ def test_file_has_the_documented_bytes(path):
         + framed(head.pack(6, 1, B[0].bytes, 7, 91, 80, 10**18))
         + framed(head.pack(6, 0, B[0].bytes, 7, 0, 0, 0))
     )
+
+
+def test_journal_commit_is_stored_and_cleared(path):
+    manifest = Manifest(path, {B: FULL})
+    for commit in JournalCommit(2**64 - 1, 5), JournalCommit(2**64 - 1, 6), JournalCommit():
+        manifest.journal = commit
+        manifest.flush()
+        assert not manifest.needs_flush
+        assert read_manifest(path) == ManifestContent({B: FULL}, journal=commit)
 
 
 def test_flush_without_a_change_writes_nothing(path):

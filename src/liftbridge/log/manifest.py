@@ -1,7 +1,8 @@
 """The manifest: a durable record of what each log of a server must contain, kept apart from the logs.
 
 A log cannot tell from its own files whether some are missing. Its entry in the manifest says where it starts,
-how far it is committed, and which leader epochs those messages have (`promise.py`).
+how far it is committed, and which leader epochs those messages have (`promise.py`). The same is true of the
+metadata journal, so the manifest also says how far that is committed.
 
 The file begins with the magic "LBMANIF1". Each write appends a frame with the entries that have changed, so
 its cost does not grow with the number of logs. Integers are little-endian:
@@ -11,6 +12,7 @@ its cost does not grow with the number of logs. Integers are little-endian:
              Kind 0 removes the entry, and kind 1 changes only these three numbers. Kind 2 continues:
              i64 start, u8 trusted, u32 number of epochs, u32 number of accepted ranges,
              the epochs (i64 epoch, i64 first offset), the ranges (i64 first offset, i64 next offset)
+    journal  u8 kind 3, u64 Raft node id, u64 index; it takes the place of an entry
 
 Invariants:
 - Every prefix of the frames describes an earlier state of the logs.
@@ -51,7 +53,8 @@ _REVISION = struct.Struct("<Q")
 _ENTRY = struct.Struct("<B16sIqqq")
 _DETAILS = struct.Struct("<q?II")
 _PAIR = struct.Struct("<qq")
-_REMOVED, _PROGRESS, _COMPLETE = range(3)
+_JOURNAL_ENTRY = struct.Struct("<BQQ")
+_REMOVED, _PROGRESS, _COMPLETE, _JOURNAL = range(4)
 
 
 class ManifestEntry(NamedTuple):
@@ -76,6 +79,16 @@ class ManifestEntry(NamedTuple):
     accepted: OffsetRanges = ()
 
 
+class JournalCommit(NamedTuple):
+    """The journal of the Raft node `node_id` has stored committed entries up to `last_index`."""
+
+    node_id: int = 0
+    last_index: int = 0
+
+
+NO_JOURNAL_COMMIT = JournalCommit()
+
+
 @dataclass
 class ManifestContent:
     """The entries in the intact frames of a file, and the revision in the last of those frames.
@@ -87,6 +100,7 @@ class ManifestContent:
     revision: int = 0
     is_torn: bool = False
     is_damaged: bool = False
+    journal: JournalCommit = NO_JOURNAL_COMMIT
 
 
 class Manifest:
@@ -95,6 +109,7 @@ class Manifest:
     Attributes:
         revision: the revision of the data directory, by which an outdated copy of the file is recognized.
         is_intact: whether the file could be trusted at the start. Then a log without an entry is a new one.
+        journal: what the metadata journal must contain. A new value is durable after the next `flush`.
     """
 
     def __init__(
@@ -104,10 +119,12 @@ class Manifest:
         *,
         revision: int = 0,
         is_intact: bool = True,
+        journal: JournalCommit = NO_JOURNAL_COMMIT,
     ) -> None:
         self.path = path
         self.revision = revision
         self.is_intact = is_intact
+        self.journal = self._stored_journal = journal
         self._entries = dict(entries or {})
         self._changed: dict[LogKey, int] = {}  # the kind of entry that the next frame needs
         self._size = self._first_size = 0  # of the file and its first frame; 0 if it has to be replaced
@@ -139,7 +156,7 @@ class Manifest:
 
     @property
     def needs_flush(self) -> bool:
-        return bool(self._changed) or not self._size
+        return bool(self._changed) or self.journal != self._stored_journal or not self._size
 
     def flush(self, revision: int = 0) -> None:
         """Make all changes durable, and with them a new `revision`. Blocks. Raises OSError.
@@ -184,7 +201,7 @@ class Manifest:
             with self._lock:
                 changes = [(kind, key, self._entries.get(key)) for key, kind in self._changed.items()]
                 self._changed = {}
-            frame = _encode_frame(self.revision, changes)
+            frame = self._next_frame(changes)
             write_all(fd, frame, size)
             sync_data(fd)
         finally:
@@ -195,20 +212,25 @@ class Manifest:
     def _replace(self, path: Path) -> None:
         with self._lock:
             entries, self._changed = dict(self._entries), {}
-        content = _MAGIC + _encode_frame(self.revision, ((_COMPLETE, *each) for each in entries.items()))
+        content = _MAGIC + self._next_frame((_COMPLETE, *each) for each in entries.items())
         replace_file(path, content, sync=sync_data, clean_up_on=(OSError,))
         self._size = self._first_size = len(content)
 
-
-def _encode_frame(revision: int, changes: Iterable[tuple[int, LogKey, ManifestEntry | None]]) -> bytes:
-    parts = [_REVISION.pack(revision)]
-    for kind, (stream_id, partition), entry in changes:
-        parts.append(_ENTRY.pack(kind, stream_id.bytes, partition, *(entry or ManifestEntry())[:3]))
-        if entry is not None and kind == _COMPLETE:
-            parts.append(_DETAILS.pack(entry.start, entry.trusted, len(entry.epochs), len(entry.accepted)))
-            parts += [_PAIR.pack(*pair) for pair in (*entry.epochs, *entry.accepted)]
-    body = b"".join(parts)
-    return _FRAME.pack(len(body), crc32c(body)) + body
+    def _next_frame(self, changes: Iterable[tuple[int, LogKey, ManifestEntry | None]]) -> bytes:
+        parts = [_REVISION.pack(self.revision)]
+        journal = self.journal
+        if journal.node_id or self._stored_journal.node_id:
+            parts.append(_JOURNAL_ENTRY.pack(_JOURNAL, *journal))
+        self._stored_journal = journal  # if the write fails, the next one replaces the whole file
+        for kind, (stream_id, partition), entry in changes:
+            parts.append(_ENTRY.pack(kind, stream_id.bytes, partition, *(entry or ManifestEntry())[:3]))
+            if entry is not None and kind == _COMPLETE:
+                parts.append(
+                    _DETAILS.pack(entry.start, entry.trusted, len(entry.epochs), len(entry.accepted))
+                )
+                parts += [_PAIR.pack(*pair) for pair in (*entry.epochs, *entry.accepted)]
+        body = b"".join(parts)
+        return _FRAME.pack(len(body), crc32c(body)) + body
 
 
 def read_manifest(path: Path) -> ManifestContent:
@@ -250,6 +272,10 @@ def _apply_frame(content: ManifestContent, body: bytes) -> bool:
     entries = content.entries
     try:
         while position < len(body):
+            if body[position] == _JOURNAL:
+                content.journal = JournalCommit(*_JOURNAL_ENTRY.unpack_from(body, position)[1:])
+                position += _JOURNAL_ENTRY.size
+                continue
             kind, stream_id, partition, committed, synced, timestamp = _ENTRY.unpack_from(body, position)
             key, position = (uuid.UUID(bytes=stream_id), partition), position + _ENTRY.size
             if kind == _REMOVED:

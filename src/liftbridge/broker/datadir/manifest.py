@@ -66,7 +66,8 @@ def load_manifest(data_dir: Path) -> Manifest:
             entries[key] = entry._replace(committed=entry.synced, epochs=epochs)
         if not is_intact:  # retention may have advanced the start since
             entries[key] = entries[key]._replace(start=UNKNOWN_START, trusted=False)
-    return Manifest(path, entries, revision=max(revision, content.revision), is_intact=is_intact)
+    revision = max(revision, content.revision)
+    return Manifest(path, entries, revision=revision, is_intact=is_intact, journal=content.journal)
 
 
 def promise_of(directory: Path) -> ManifestEntry | None:

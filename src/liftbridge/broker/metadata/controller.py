@@ -55,7 +55,13 @@ from liftbridge.broker.metadata.initial_journal import (
     NewClusterDecision,
     create_initial_journal,
 )
-from liftbridge.broker.metadata.journal import JournalError, MetadataJournal, RecoveredJournal, read_entries
+from liftbridge.broker.metadata.journal import (
+    JournalError,
+    JournalIncompleteError,
+    MetadataJournal,
+    RecoveredJournal,
+    read_entries,
+)
 from liftbridge.broker.metadata.journal_format import snapshot_path
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, RaftNode, TooManyWaitersError
 from liftbridge.broker.request_coalescing import CoalescedCall
@@ -862,6 +868,20 @@ def _stream(outcome: Outcome | None) -> StreamRecord:
     return outcome
 
 
+def _check_complete(journal: MetadataJournal, data: DataDirectory) -> None:
+    """Raise JournalIncompleteError if the journal has lost committed entries according to the manifest.
+
+    Such a node must not vote, because it could elect a controller that lacks those entries too.
+    """
+    node_id, last_index = data.manifest.journal
+    if journal.node_id == node_id and journal.last_index < last_index:
+        raise JournalIncompleteError(
+            f"the journal in {journal.directory} ends with entry {journal.last_index}, but it has had the "
+            f"committed entries up to {last_index}; start two other servers of the cluster, from which this "
+            "one then copies the metadata. If they are gone for good, use `liftbridge recover`"
+        )
+
+
 def _open(data: DataDirectory, bootstrap: bool) -> tuple[MetadataJournal, RecoveredJournal]:
     """Open the journal of the data directory, or create one."""
     directory = data.path / METADATA_DIRECTORY
@@ -875,6 +895,7 @@ def _open(data: DataDirectory, bootstrap: bool) -> tuple[MetadataJournal, Recove
             create_initial_journal(data, NewClusterDecision())
         journal, recovered = MetadataJournal.open(directory)
         try:
+            _check_complete(journal, data)
             data.join_cluster(journal.cluster_id)
         except BaseException:
             journal.close()

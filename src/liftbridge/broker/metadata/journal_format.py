@@ -80,7 +80,7 @@ class JournalError(Exception):
 
 
 class JournalIncompleteError(JournalError):
-    """A file of the journal is missing."""
+    """A file of the journal is missing, or its end."""
 
 
 class JournalDamagedError(JournalError):
