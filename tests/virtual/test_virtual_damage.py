@@ -26,13 +26,14 @@ ACTIVITIES = ("active", "paused")
 DIMENSIONS = (FILES, DAMAGES, ROLES, STATES, OTHERS, ACTIVITIES, PASTS)
 LATE_SECONDS = 8  # longer than an election waits for an absent replica
 
-# These cases need more than three choices to go wrong, and have lost data with these seeds.
+# These cases need more than three choices to go wrong, and have failed with these seeds.
 KNOWN_LOSSES = (
     ("first-segment,deleted,leader,stopped,on-time,active,truncation", 1),
     ("segment-and-index,deleted,last-in-sync,stopped,late,active,plain", 1),
     ("last-segment,cut,only-copy,stopped,on-time,active,truncation", 1),
     ("directory,older,only-copy,stopped,late,active,plain", 5),
     ("metadata,cut,last-in-sync,running,on-time,paused,plain", 75840),
+    ("server-files,flip-middle,follower,stopped,on-time,active,truncation", 691763),
 )
 
 

@@ -79,3 +79,18 @@ def test_revisions_of_others_are_remembered(directory):
     revisions.save()
     assert not revisions.unsaved
     assert DataDirRevisionStore(directory, "a").others == {"b": 7}
+
+
+def test_flipped_bit_never_raises_the_revision_of_another_server(tmp_path):
+    revisions = DataDirRevisionStore(tmp_path, "s1")
+    revisions.remember("s2", 1234)
+    revisions.rise()
+    assert DataDirRevisionStore(tmp_path, "s1").others == {"s2": 1234}
+    file = tmp_path / "revision"
+    content = file.read_bytes()
+    for position in range(len(content)):
+        for bit in range(8):
+            damaged = bytearray(content)
+            damaged[position] ^= 1 << bit
+            file.write_bytes(damaged)
+            assert DataDirRevisionStore(tmp_path, "s1").others.get("s2") in (None, 1234), damaged

@@ -4,7 +4,8 @@ A revision is a number that only increases. If another server remembers a higher
 restored from an outdated copy (`core/metadata/revision.py`).
 
 The file `revision` has a line for each known server, with its id and its revision. The first line is for this
-server.
+server. A last line has a checksum, because a damaged revision of another server would stop that server.
+Releases before 0.6.0 take this line for another server, and may leave it out or unchanged.
 
 The manifest has the revision too, so each of the two files shows whether the other one is outdated.
 
@@ -21,6 +22,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
+from liftbridge._log import crc32c
 from liftbridge.core.metadata.revision import RANDOM_BITS, DataDirectoryRevision
 from liftbridge.log.manifest import Manifest
 from liftbridge.util.durable_files import replace_file
@@ -28,6 +30,7 @@ from liftbridge.util.durable_files import replace_file
 REVISION_FILE = "revision"
 # The maximum number of servers that are remembered.
 _MAX_SERVERS = 4096
+_CHECKSUM = ".checksum"  # not a valid server id
 
 
 class DataDirRevisionStore(DataDirectoryRevision):
@@ -81,8 +84,7 @@ class DataDirRevisionStore(DataDirectoryRevision):
     def _write(self, own: int) -> None:
         known = dict(self._known)
         everybody = {self.server_id: own, **known}
-        lines = [f"{server_id} {revision}\n" for server_id, revision in everybody.items()]
-        replace_file(self._file, "".join(lines).encode())
+        replace_file(self._file, _encode({**everybody, _CHECKSUM: crc32c(_encode(everybody))}))
         self._saved = known
 
 
@@ -96,13 +98,21 @@ def stored_revision(data_dir: Path) -> int:
     return next(iter(_read(data_dir / REVISION_FILE).values()), 0)
 
 
+def _encode(revisions: Mapping[str, int]) -> bytes:
+    return "".join(f"{server_id} {revision}\n" for server_id, revision in revisions.items()).encode()
+
+
 def _read(file: Path) -> dict[str, int]:
     """Return the stored revisions, or {} if the file is missing or unreadable.
 
-    Without the manifest, the directory then looks like an outdated copy to the other servers.
+    Without the manifest, the directory then looks like an outdated copy to the other servers. If the
+    checksum is wrong, only the first line is returned.
     """
     try:
         lines = [line.split() for line in file.read_text().splitlines()]
-        return {server_id: int(revision) for server_id, revision in lines}
+        revisions = {server_id: int(revision) for server_id, revision in lines}
     except (OSError, ValueError):
         return {}
+    if revisions.pop(_CHECKSUM, None) in (None, crc32c(_encode(revisions))):
+        return revisions
+    return dict(list(revisions.items())[:1])
