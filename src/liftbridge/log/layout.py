@@ -485,6 +485,3 @@ def parse_index(content: bytes) -> IndexFile:
         data,
         problem,
     )
-
-
-# ---- notes ----

@@ -34,9 +34,8 @@ class RepairDataChunk:
 def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[RepairDataChunk]:
     """Return the pieces for the offsets in [`first`, `following`), or for a prefix of that range. Blocks.
 
-    Batches without records at `first` and at `following` are
-    included. The batches total at most `max_bytes`, except that the first may be larger.
-    Raises OSError or LogError.
+    Batches without records at `first` and at `following` are included. The batches total at most
+    `max_bytes`, except that the first may be larger. Raises OSError or LogError.
     """
     pieces: list[RepairDataChunk] = []
     place, epoch, size = first, 0, 0

@@ -80,7 +80,7 @@ class JournalError(Exception):
 
 
 class JournalIncompleteError(JournalError):
-    """A file of the journal is missing, or its end."""
+    """A file of the journal is missing, or the journal ends before entries that were committed."""
 
 
 class JournalDamagedError(JournalError):

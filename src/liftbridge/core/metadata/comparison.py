@@ -2,8 +2,8 @@
 
 The metadata knows which replicas had every committed message (`PartitionRecord.elr`), but not what their
 disks have lost since. A server cannot always detect such a loss itself, because its manifest lags behind its
-logs. The controller therefore asks all replicas where their logs end, and the one
-with the longest log leads, whether or not the metadata lists it as eligible.
+logs. The controller therefore asks all replicas where their logs end, and the one with the longest log leads,
+whether or not the metadata lists it as eligible.
 
 This loses no committed message. Suppose that replica R has every committed message, and that another log is
 chosen. If that log ends in the same leader epoch as R's, it is at least as long and so contains R's log. If

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from liftbridge.core.epochs import Epochs, agreed_end
+from liftbridge.core.epochs import Epochs, agreed_end, epoch_before
 from liftbridge.core.metadata.comparison import AwaitedReplicas, LogEndPosition
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.offset_ranges import OffsetRanges, overlap, without
@@ -130,7 +130,7 @@ def election_position(log: LogView, committed: int, verdict: Verdict) -> LogEndP
     epoch, end, holes = log.last_epoch, log.next_offset, log.holes
     if holes and holes[-1][1] == end > committed and not verdict.claims_hole:
         end = max(holes[-1][0], committed)
-        epoch = max((each for each, start in log.epochs if start <= end), default=0)
+        epoch = epoch_before(log.epochs, end + 1)
     damaged = sum(following - first for first, following in overlap(holes, [(0, end)])) if holes else 0
     return LogEndPosition(epoch, end, min(end, log.synced_offset), False, damaged, verdict.awaits)
 
