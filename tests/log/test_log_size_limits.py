@@ -127,7 +127,7 @@ def test_segment_is_not_shortened_without_the_manifest(tmp_path, monkeypatch):
 
     log = open_log(tmp_path / "log", manifest=Manifest(tmp_path / "manifest"), retention_max_messages=40)
     fill(log, 100)
-    monkeypatch.setattr("liftbridge.log.manifest.replace_log_file", full)
+    monkeypatch.setattr("liftbridge.log.manifest.sync_data", full)
     with pytest.raises(OSError, match="No space"):
         log.maintenance.retain(0, 100)
     assert kept(log) == 100
