@@ -2,7 +2,7 @@
 
 All servers have the same metadata, so local damage loses nothing while the others work. The server moves its
 metadata directory aside and rejoins its cluster as a new Raft node, because it no longer knows how it voted.
-It keeps its logs, which count as incomplete until the partition leaders have compared them with theirs.
+It keeps its logs, and the manifest shows whether they are complete.
 
 Invariant: the metadata is moved aside only if two other members respond. With fewer, this server may be
 needed for a majority, and its metadata may be the last copy. Startup then fails and reports the damage.
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from uuid import UUID
 
 import trio
@@ -48,7 +49,7 @@ async def replace_metadata(
     if len(others) < REQUIRED_MEMBERS:
         return False
     await trio.to_thread.run_sync(data.join_cluster, cluster_id)
-    kept = await trio.to_thread.run_sync(replace_journal, data, DAMAGED_METADATA)
+    kept = await trio.to_thread.run_sync(partial(replace_journal, data, DAMAGED_METADATA, only_metadata=True))
     logger.error(
         "%s. The metadata is copied from %s; the damaged files are in %s", reason, ", ".join(others), kept
     )

@@ -95,7 +95,8 @@ def create_initial_journal(data: DataDirectory, decision: NewClusterDecision | J
     else:
         cluster_id = decision.cluster_id
         logger.info("joining cluster %s of %s", cluster_id, ", ".join(decision.servers))
-        _expect_refill(data, "its data directory was empty" if data.cluster_id is None else DAMAGED_METADATA)
+        reason = DAMAGED_METADATA if joins_again else "its data directory was empty"
+        _expect_refill(data, reason, only_metadata=joins_again)
     try:
         MetadataJournal.create(data.path / METADATA_DIRECTORY, cluster_id, node_id, entries=entries).close()
         data.join_cluster(cluster_id)
@@ -114,15 +115,16 @@ def create_journal_from(directory: Path, state: ClusterState, cluster_id: uuid.U
     sync_directory(directory)
 
 
-def replace_journal(data: DataDirectory, reason: str) -> Path:
+def replace_journal(data: DataDirectory, reason: str, *, only_metadata: bool = False) -> Path:
     """Replace the journal with an empty one for a new Raft node of the same cluster. This blocks.
 
-    `reason` is shown in later log messages. Returns the directory of the old files. Raises BootstrapError.
+    `reason` is shown in later log messages, and `only_metadata` says that it does not concern the logs.
+    Returns the directory of the old files. Raises BootstrapError.
     """
     cluster_id = data.cluster_id
     assert cluster_id is not None, "only a member has a journal to replace"
     try:
-        _expect_refill(data, reason)
+        _expect_refill(data, reason, only_metadata=only_metadata)
         return swap_metadata(data, lambda new: MetadataJournal.create(new, cluster_id, new_node_id()).close())
     except (JournalError, OSError) as error:
         text = f"the metadata in {data.path / METADATA_DIRECTORY} cannot be replaced: {error}"
@@ -168,7 +170,7 @@ def refill_known(data: DataDirectory) -> None:
     sync_directory(data.path)
 
 
-def _expect_refill(data: DataDirectory, reason: str) -> None:
+def _expect_refill(data: DataDirectory, reason: str, *, only_metadata: bool) -> None:
     # The manifest still shows whether the logs have lost anything with the metadata.
-    if reason != DAMAGED_METADATA or not data.manifest.is_intact:
+    if not (only_metadata and data.manifest.is_intact):
         replace_file(data.path / REFILL_FILE, reason.encode())
