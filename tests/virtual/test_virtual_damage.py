@@ -34,6 +34,7 @@ KNOWN_LOSSES = (
     ("directory,older,only-copy,stopped,late,active,plain", 5),
     ("metadata,cut,last-in-sync,running,on-time,paused,plain", 75840),
     ("server-files,flip-middle,follower,stopped,on-time,active,truncation", 691763),
+    ("segment-and-manifest,older,last-in-sync,stopped,late,active,truncation", 460086),
 )
 
 

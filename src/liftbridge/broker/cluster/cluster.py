@@ -637,6 +637,10 @@ class ClusterMembershipManager:
                         nursery.start_soon(ready, stream, ids)
         await controller.consensus.transfer_leadership(successors(controller.state.brokers.values()))
 
+    async def outdate_copies(self) -> None:
+        """Issue a last revision, so that a copy of the files from just before the stop is recognized."""
+        await self._exchange.advance()
+
     def _active_others(self) -> list[str]:
         """Return the other active brokers."""
         brokers = self.controller.state.brokers.values()

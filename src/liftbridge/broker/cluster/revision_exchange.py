@@ -2,9 +2,9 @@
 
 `datadir/revision.py` explains revisions. Every handshake also carries them, so a lost message is harmless.
 
-Invariant: while another server is linked, the revision increases at the first poll after a write. A copy that
-is not recognized has forgotten messages, Raft entries and votes. It could lead a partition without acked
-messages, or help to elect a controller that lacks committed operations.
+Invariant: once this process has met another server, the revision increases at the first poll after a write,
+and at a clean stop. A copy that is not recognized has forgotten messages, Raft entries and votes. It could
+lead a partition without acked messages, or help to elect a controller that lacks committed operations.
 
 Tests: tests/broker/datadir/test_revision.py, tests/virtual/test_virtual_lost_data.py.
 """
@@ -40,6 +40,7 @@ class DataDirRevisionBroadcaster:
         self._revisions = revisions
         self._requests = requests
         self._failing = False
+        self._storing = trio.Lock()
 
     async def run(self, writes: Callable[[], object]) -> None:
         """Increase the data directory's revision after writes, until cancelled.
@@ -49,12 +50,18 @@ class DataDirRevisionBroadcaster:
         seen = writes()
         while True:
             await trio.sleep_until(next_check(POLL_INTERVAL))
-            if (written := writes()) != seen and self._requests.linked():
-                if await self.renew(STEPS_AFTER_WRITES):
-                    seen = written
-                    await self._broadcast()
+            if (written := writes()) != seen and await self.advance():
+                seen = written
             elif self._revisions.unsaved:
                 await self._store(self._revisions.save)
+
+    async def advance(self) -> bool:
+        """Outdate all copies of the data directory, unless it may be one itself. Returns whether it did."""
+        revisions = self._revisions
+        if not revisions.has_met_others or revisions.newer or not await self.renew(STEPS_AFTER_WRITES):
+            return False
+        await self._broadcast()
+        return True
 
     async def renew(self, steps: int = 1) -> bool:
         """Give the data directory a new revision. Returns whether that was possible."""
@@ -62,7 +69,8 @@ class DataDirRevisionBroadcaster:
 
     async def _store(self, store: Callable[[], None]) -> bool:
         try:
-            await trio.to_thread.run_sync(store)
+            async with self._storing:
+                await trio.to_thread.run_sync(store)
         except OSError as error:
             if not self._failing:
                 logger.warning("the revision of the data directory cannot be stored: %s", error)

@@ -76,6 +76,9 @@ class MetadataService(BaseServerService):
         await self.cluster.sessions.wait_active()  # the metadata may be outdated until this server is active
         await self.upgrade.run()
 
+    async def stop(self) -> None:
+        await self.cluster.outdate_copies()
+
     async def close(self) -> None:
         if self._is_open:
             await self.controller.close()
