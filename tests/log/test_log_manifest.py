@@ -10,7 +10,7 @@ import pytest
 
 from liftbridge._log import crc32c
 from liftbridge.log import manifest as module
-from liftbridge.log.manifest import JournalCommit, Manifest, ManifestContent, ManifestEntry, read_manifest
+from liftbridge.log.manifest import JournalEnd, Manifest, ManifestContent, ManifestEntry, read_manifest
 
 A, B = (uuid.UUID(int=1), 0), (uuid.UUID(int=2), 7)
 FULL = ManifestEntry(90, 80, 10**18, 5, False, ((1, 5), (4, 60)), ((10, 20),))
@@ -53,20 +53,27 @@ def test_file_has_the_documented_bytes(path):
     head = struct.Struct("<QB16sIqqq")
     details = struct.pack("<qBII6q", 5, 0, 2, 1, 1, 5, 4, 60, 10, 20)
     assert path.read_bytes() == (
-        b"LBMANIF1"
+        struct.pack("<8s24xI", b"LBMANIF1", crc32c(bytes(24)))
         + framed(head.pack(6, 2, B[0].bytes, 7, 90, 80, 10**18) + details)
         + framed(head.pack(6, 1, B[0].bytes, 7, 91, 80, 10**18))
         + framed(head.pack(6, 0, B[0].bytes, 7, 0, 0, 0))
     )
 
 
-def test_journal_commit_is_stored_and_cleared(path):
+def test_end_of_the_journal_is_in_the_file_without_a_flush(path):
     manifest = Manifest(path, {B: FULL})
-    for commit in JournalCommit(2**64 - 1, 5), JournalCommit(2**64 - 1, 6), JournalCommit():
-        manifest.journal = commit
-        manifest.flush()
+    manifest.flush()
+    for end in JournalEnd(2**64 - 1, 0, 5), JournalEnd(2**64 - 1, 6, 1), JournalEnd():
+        manifest.record_journal(end)
         assert not manifest.needs_flush
-        assert read_manifest(path) == ManifestContent({B: FULL}, journal=commit)
+        assert read_manifest(path) == ManifestContent({B: FULL}, journal=end)
+
+
+def test_end_of_the_journal_is_kept_while_the_file_is_replaced(path, monkeypatch):
+    manifest = Manifest(path)
+    monkeypatch.setattr(module, "sync_data", lambda _: manifest.record_journal(JournalEnd(1, 2, 3)))
+    manifest.flush()
+    assert read_manifest(path).journal == (1, 2, 3)
 
 
 def test_flush_without_a_change_writes_nothing(path):
@@ -114,11 +121,11 @@ def test_arbitrary_bytes_never_raise(path):
     _, ends = write_states(path)
     data, chance = path.read_bytes(), random.Random(85)
     for _ in range(1000):
-        body = bytearray(data[16 : ends[0]])
+        body = bytearray(data[44 : ends[0]])
         at = chance.randrange(len(body))
         body[at : at + chance.randrange(9)] = chance.randbytes(chance.randrange(9))
         rest = chance.choice([framed(bytes(body)), framed(bytes(body[:at])), chance.randbytes(at)])
-        path.write_bytes(data[: chance.choice([8, *ends])] + rest)
+        path.write_bytes(data[: chance.choice([36, *ends])] + rest)
         Manifest(path, read_manifest(path).entries).flush()
 
 

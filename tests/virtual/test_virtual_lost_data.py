@@ -662,20 +662,24 @@ async def test_flipped_bit_in_the_format_version_of_metadata_is_damage_and_not_a
     await wait_isr(cluster)
 
 
+@pytest.mark.parametrize("end", ["stopped", "killed"])
 @scenario
-async def test_server_with_a_shortened_journal_does_not_outvote_the_only_complete_one(cluster):
+async def test_server_with_a_shortened_journal_does_not_outvote_the_only_complete_one(cluster, end):
     await form_filled(cluster)
     await stop(cluster, "s3")
     (journal,) = cluster.directories["s2"].glob("metadata/journal-*")
     size = journal.stat().st_size
     await create("s1", "newer", replicationFactor=2)
     await send("s2", b"x", "newer")
-    await stop(cluster, "s2")
-    await stop(cluster, "s1")
+    if end == "killed":
+        cluster.kill("s1", "s2")
+    else:
+        await stop(cluster, "s2")
+        await stop(cluster, "s1")
     os.truncate(journal, size)
     cluster.start("s3")
     cluster.start("s2")
-    assert "it has had the committed entries up to" in str(await failure_of(cluster, "s2"))
+    assert "has lost its end" in str(await failure_of(cluster, "s2"))
     await start(cluster, "s1")
     await start(cluster, "s2")
     await wait_log("s2", "The metadata is copied from s1, s3")

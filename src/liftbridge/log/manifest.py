@@ -2,22 +2,23 @@
 
 A log cannot tell from its own files whether some are missing. Its entry in the manifest says where it starts,
 how far it is committed, and which leader epochs those messages have (`promise.py`). The same is true of the
-metadata journal, so the manifest also says how far that is committed.
+metadata journal, so the manifest also says where that ends.
 
-The file begins with the magic "LBMANIF1". Each write appends a frame with the entries that have changed, so
-its cost does not grow with the number of logs. Integers are little-endian:
+After a header, each write appends a frame with the entries that have changed, so its cost does not grow with
+the number of logs. Integers are little-endian:
 
+    header   "LBMANIF1", the end of the journal (u64 node id, u64 base, u64 records), u32 CRC-32C of that end
     frame    u32 length of the rest after the checksum, u32 CRC-32C of that rest, u64 revision, entries
     entry    u8 kind, 16s UUID of the stream, u32 partition, i64 committed, i64 synced, i64 timestamp
              Kind 0 removes the entry, and kind 1 changes only these three numbers. Kind 2 continues:
              i64 start, u8 trusted, u32 number of epochs, u32 number of accepted ranges,
              the epochs (i64 epoch, i64 first offset), the ranges (i64 first offset, i64 next offset)
-    journal  u8 kind 3, u64 Raft node id, u64 index; it takes the place of an entry
 
 Invariants:
 - Every prefix of the frames describes an earlier state of the logs.
 - A frame is appended only to a file that this process has written and synced without an error. In any other
   case, the whole file is replaced.
+- The header is overwritten without a sync. It lies within one sector, so a power failure leaves an older one.
 
 Any thread may call any method. Those that do not say that they block never wait for the disk.
 """
@@ -30,6 +31,7 @@ import struct
 import threading
 import uuid
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
@@ -53,8 +55,9 @@ _REVISION = struct.Struct("<Q")
 _ENTRY = struct.Struct("<B16sIqqq")
 _DETAILS = struct.Struct("<q?II")
 _PAIR = struct.Struct("<qq")
-_JOURNAL_ENTRY = struct.Struct("<BQQ")
-_REMOVED, _PROGRESS, _COMPLETE, _JOURNAL = range(4)
+_HEADER = struct.Struct("<8s24sI")
+_JOURNAL_END = struct.Struct("<QQQ")
+_REMOVED, _PROGRESS, _COMPLETE = range(3)
 
 
 class ManifestEntry(NamedTuple):
@@ -79,14 +82,15 @@ class ManifestEntry(NamedTuple):
     accepted: OffsetRanges = ()
 
 
-class JournalCommit(NamedTuple):
-    """The journal of the Raft node `node_id` has stored committed entries up to `last_index`."""
+class JournalEnd(NamedTuple):
+    """The newest journal file of a Raft node, and its number of records. For one node, it only increases."""
 
     node_id: int = 0
-    last_index: int = 0
+    base: int = 0
+    records: int = 0
 
 
-NO_JOURNAL_COMMIT = JournalCommit()
+NO_JOURNAL_END = JournalEnd()
 
 
 @dataclass
@@ -100,7 +104,7 @@ class ManifestContent:
     revision: int = 0
     is_torn: bool = False
     is_damaged: bool = False
-    journal: JournalCommit = NO_JOURNAL_COMMIT
+    journal: JournalEnd = NO_JOURNAL_END
 
 
 class Manifest:
@@ -109,7 +113,7 @@ class Manifest:
     Attributes:
         revision: the revision of the data directory, by which an outdated copy of the file is recognized.
         is_intact: whether the file could be trusted at the start. Then a log without an entry is a new one.
-        journal: what the metadata journal must contain. A new value is durable after the next `flush`.
+        journal: how far the metadata journal must reach.
     """
 
     def __init__(
@@ -119,17 +123,18 @@ class Manifest:
         *,
         revision: int = 0,
         is_intact: bool = True,
-        journal: JournalCommit = NO_JOURNAL_COMMIT,
+        journal: JournalEnd = NO_JOURNAL_END,
     ) -> None:
         self.path = path
         self.revision = revision
         self.is_intact = is_intact
-        self.journal = self._stored_journal = journal
+        self.journal = journal
         self._entries = dict(entries or {})
         self._changed: dict[LogKey, int] = {}  # the kind of entry that the next frame needs
         self._size = self._first_size = 0  # of the file and its first frame; 0 if it has to be replaced
         self._lock = threading.Lock()
         self._writing = threading.Lock()
+        self._writing_header = threading.Lock()
 
     def logs(self) -> list[LogKey]:
         with self._lock:
@@ -154,9 +159,24 @@ class Manifest:
                 if self._entries.pop(key, None) is not None:
                     self._changed[key] = _REMOVED
 
+    def record_journal(self, end: JournalEnd) -> None:
+        """Record how far the journal is synced. Blocks, but does not wait for a sync.
+
+        The record survives a crash of the process at once, and a power failure after the next frame.
+        """
+        if end != self.journal:
+            self.journal = end
+            with suppress(OSError):  # the older end is still true, and `flush` reports a failing disk
+                self._write_header()
+
+    def _write_header(self) -> None:
+        if self.path is not None:
+            with self._writing_header, self.path.open("r+b", buffering=0) as file:
+                write_all(file.fileno(), _encode_header(self.journal), 0)
+
     @property
     def needs_flush(self) -> bool:
-        return bool(self._changed) or self.journal != self._stored_journal or not self._size
+        return bool(self._changed) or not self._size
 
     def flush(self, revision: int = 0) -> None:
         """Make all changes durable, and with them a new `revision`. Blocks. Raises OSError.
@@ -212,16 +232,15 @@ class Manifest:
     def _replace(self, path: Path) -> None:
         with self._lock:
             entries, self._changed = dict(self._entries), {}
-        content = _MAGIC + self._next_frame((_COMPLETE, *each) for each in entries.items())
+        journal = self.journal
+        content = _encode_header(journal) + self._next_frame((_COMPLETE, *each) for each in entries.items())
         replace_file(path, content, sync=sync_data, clean_up_on=(OSError,))
+        if self.journal != journal:  # `record_journal` may have written to the old file
+            self._write_header()
         self._size = self._first_size = len(content)
 
     def _next_frame(self, changes: Iterable[tuple[int, LogKey, ManifestEntry | None]]) -> bytes:
         parts = [_REVISION.pack(self.revision)]
-        journal = self.journal
-        if journal.node_id or self._stored_journal.node_id:
-            parts.append(_JOURNAL_ENTRY.pack(_JOURNAL, *journal))
-        self._stored_journal = journal  # if the write fails, the next one replaces the whole file
         for kind, (stream_id, partition), entry in changes:
             parts.append(_ENTRY.pack(kind, stream_id.bytes, partition, *(entry or ManifestEntry())[:3]))
             if entry is not None and kind == _COMPLETE:
@@ -233,14 +252,21 @@ class Manifest:
         return _FRAME.pack(len(body), crc32c(body)) + body
 
 
+def _encode_header(journal: JournalEnd) -> bytes:
+    end = _JOURNAL_END.pack(*journal)
+    return _HEADER.pack(_MAGIC, end, crc32c(end))
+
+
 def read_manifest(path: Path) -> ManifestContent:
     """Read as much of a file as is intact. A missing or unreadable file counts as damaged. Blocks."""
     try:
         data = path.read_bytes()
     except OSError:
         data = b""
-    content, position = ManifestContent(), len(_MAGIC)
-    content.is_damaged = not data.startswith(_MAGIC) or len(data) == position
+    magic, end, checksum = _HEADER.unpack_from(data.ljust(_HEADER.size))
+    if magic != _MAGIC or crc32c(end) != checksum or len(data) <= _HEADER.size:
+        return ManifestContent(is_damaged=True)
+    content, position = ManifestContent(journal=JournalEnd(*_JOURNAL_END.unpack(end))), _HEADER.size
     while position < len(data) and not content.is_damaged:
         start = position + _FRAME.size
         length, checksum = _FRAME.unpack(data[position:start].ljust(_FRAME.size, b"\0"))
@@ -251,7 +277,7 @@ def read_manifest(path: Path) -> ManifestContent:
             continue
         # The first frame is written atomically. Of a later one, a power failure can leave any part.
         is_last = start + length >= len(data) or not length
-        content.is_torn = is_last and position > len(_MAGIC) and not _ends_with_frame(data, start)
+        content.is_torn = is_last and position > _HEADER.size and not _ends_with_frame(data, start)
         content.is_damaged = not content.is_torn
         break
     return content
@@ -272,10 +298,6 @@ def _apply_frame(content: ManifestContent, body: bytes) -> bool:
     entries = content.entries
     try:
         while position < len(body):
-            if body[position] == _JOURNAL:
-                content.journal = JournalCommit(*_JOURNAL_ENTRY.unpack_from(body, position)[1:])
-                position += _JOURNAL_ENTRY.size
-                continue
             kind, stream_id, partition, committed, synced, timestamp = _ENTRY.unpack_from(body, position)
             key, position = (uuid.UUID(bytes=stream_id), partition), position + _ENTRY.size
             if kind == _REMOVED:

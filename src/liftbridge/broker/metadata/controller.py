@@ -217,6 +217,7 @@ class MetadataController:
                 options,
                 replay_seconds=lambda: metadata.replay_seconds,
                 needs_snapshot=metadata.needs_snapshot,
+                record_end=data.manifest.record_journal,
             )
             await consensus.start()
         except BaseException:
@@ -869,16 +870,16 @@ def _stream(outcome: Outcome | None) -> StreamRecord:
 
 
 def _check_complete(journal: MetadataJournal, data: DataDirectory) -> None:
-    """Raise JournalIncompleteError if the journal has lost committed entries according to the manifest.
+    """Raise JournalIncompleteError if the journal has lost entries or votes according to the manifest.
 
     Such a node must not vote, because it could elect a controller that lacks those entries too.
     """
-    node_id, last_index = data.manifest.journal
-    if journal.node_id == node_id and journal.last_index < last_index:
+    recorded = data.manifest.journal
+    if journal.node_id == recorded.node_id and journal.end < recorded:
         raise JournalIncompleteError(
-            f"the journal in {journal.directory} ends with entry {journal.last_index}, but it has had the "
-            f"committed entries up to {last_index}; start two other servers of the cluster, from which this "
-            "one then copies the metadata. If they are gone for good, use `liftbridge recover`"
+            f"the journal in {journal.directory} has lost its end, after entry {journal.last_index}; start "
+            "two other servers of the cluster, from which this one then copies the metadata. If they are "
+            "gone for good, use `liftbridge recover`"
         )
 
 

@@ -53,6 +53,7 @@ from liftbridge.broker.metadata.journal_format import (
 )
 from liftbridge.broker.metadata.journal_recovery import JournalRecoveryReader, read_entries
 from liftbridge.core.raft import RaftHardState, RaftLogEntry, RaftStateSnapshot, SnapshotMeta
+from liftbridge.log.manifest import JournalEnd
 from liftbridge.util.durable_files import (
     TEMPORARY_SUFFIX,
     StepHook,
@@ -213,6 +214,11 @@ class MetadataJournal:
     @property
     def last_index(self) -> int:
         return self.base + len(self._entries)
+
+    @property
+    def end(self) -> JournalEnd:
+        """How far the files reach. Unlike `last_index`, this never decreases, and it counts votes too."""
+        return JournalEnd(self.node_id, self.base, self._sequence)
 
     def save(self, hard_state: RaftHardState | None, entries: Sequence[RaftLogEntry] = ()) -> None:
         """Store a term, a vote and entries. All of it is on disk when this returns.

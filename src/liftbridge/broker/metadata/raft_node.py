@@ -53,6 +53,7 @@ from liftbridge.core.raft import (
     SnapshotMeta,
     StoredRaftState,
 )
+from liftbridge.log.manifest import NO_JOURNAL_END, JournalEnd
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.sync_progress import SyncProgress
 
@@ -134,6 +135,7 @@ class RaftNode:
     Arguments:
         send: sends a message to another node without blocking. It may lose the message.
         replay_seconds: returns the CPU time that replaying everything applied so far would take.
+        record_end: is called in a worker thread after each write, before any other node learns of that write.
 
     Attributes:
         core: the Raft core. Read only.
@@ -150,6 +152,7 @@ class RaftNode:
         options: RaftNodeOptions | None = None,
         replay_seconds: Callable[[], float] = lambda: 0.0,
         needs_snapshot: Callable[[], bool] = lambda: False,
+        record_end: Callable[[JournalEnd], None] = lambda _: None,
     ) -> None:
         self.journal = journal
         self.applied = 0
@@ -159,6 +162,7 @@ class RaftNode:
         self._options = options or RaftNodeOptions()
         self._replay_seconds = replay_seconds
         self._needs_snapshot = needs_snapshot
+        self._record_end = record_end
         self._replay_before = 0.0  # the value of `replay_seconds()` at the last snapshot
         self._snapshot_seconds = 0.0  # the duration of the last snapshot
         self._lock = trio.Lock()
@@ -438,7 +442,7 @@ class RaftNode:
 
     async def _store(self, readies: Sequence[RaftReadyBatch]) -> None:
         """Write the data of several `RaftReadyBatch` objects to the journal, in as few writes as possible."""
-        journal, steps = self.journal, list(_steps(readies))
+        journal, steps, is_alone = self.journal, list(_steps(readies)), self.alone
         if not steps:
             return
 
@@ -448,6 +452,8 @@ class RaftNode:
                     journal.install(snapshot)
                 if hard_state is not None or entries:
                     journal.save(hard_state, entries)
+            # A single server has nobody to copy the metadata from, and must be able to start from a backup.
+            self._record_end(NO_JOURNAL_END if is_alone else journal.end)
 
         with self._timing_writes():
             await trio.to_thread.run_sync(store)

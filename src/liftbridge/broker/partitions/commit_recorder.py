@@ -1,4 +1,4 @@
-"""Records in the manifest how far the logs and the metadata journal are committed, about once a second.
+"""Records in the manifest how far the logs of this server are committed, about once a second.
 
 No ack waits for this, and all logs share one write (`log/manifest.py`).
 
@@ -12,11 +12,10 @@ from collections.abc import Iterable
 
 import trio
 
-from liftbridge.broker.metadata.raft_node import RaftNode
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.log.manifest import NO_JOURNAL_COMMIT, JournalCommit, Manifest
+from liftbridge.log.manifest import Manifest
 
 RECORD_INTERVAL = 1.0
 
@@ -24,12 +23,11 @@ logger = logging.getLogger("liftbridge.partition")
 
 
 class CommitRecorder:
-    """Keeps `manifest` up to date with `replicas` and `raft`. Call `run`, and `flush` after a stop."""
+    """Keeps `manifest` up to date with `replicas`. Call `run`, and `flush` after the logs are closed."""
 
-    def __init__(self, manifest: Manifest, replicas: Iterable[PartitionReplica], raft: RaftNode) -> None:
+    def __init__(self, manifest: Manifest, replicas: Iterable[PartitionReplica]) -> None:
         self._manifest = manifest
         self._replicas = replicas
-        self._raft = raft
         self._is_failing = False
 
     async def run(self) -> None:
@@ -42,7 +40,6 @@ class CommitRecorder:
 
     async def flush(self) -> None:
         """Write what has changed. A failure is logged, and the next call tries again."""
-        self._record_journal()
         if not self._manifest.needs_flush:
             return
         try:
@@ -53,12 +50,3 @@ class CommitRecorder:
             self._is_failing = True
         else:
             self._is_failing = False
-
-    def _record_journal(self) -> None:
-        raft, manifest = self._raft, self._manifest
-        node_id, last_index = manifest.journal
-        if raft.alone:
-            # A single server has nobody to copy the metadata from, and must be able to start from a backup.
-            manifest.journal = NO_JOURNAL_COMMIT
-        elif raft.journal.node_id != node_id or raft.applied > last_index:  # a start applies entries again
-            manifest.journal = JournalCommit(raft.journal.node_id, raft.applied)

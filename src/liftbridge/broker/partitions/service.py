@@ -101,7 +101,7 @@ class PartitionService(BaseServerService):
         )
         controller.subscribe(self.streams.on_operation, self.streams.on_restored)
         controller.subscribe(replication.on_operation, replication.replicator.update_brokers)
-        self._recorder = CommitRecorder(storage.log_resources.manifest, self.streams, controller.consensus)
+        self._recorder = CommitRecorder(storage.log_resources.manifest, self.streams)
         self._progress = CatchUpProgress(self.streams, cluster.refill)
         self._scrub_rate = DiskBandwidthThrottle(config.streams.scrub_rate)
         self.scrubber = LogScrubber(
