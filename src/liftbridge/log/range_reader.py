@@ -50,10 +50,11 @@ def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[Rep
             piece = RepairDataChunk(place, end if end > place else following, damaged=True)
         else:
             piece, epoch = _within(payload, place, following, epoch)
-        pieces.append(piece)
         size += len(piece.batches)
-        if piece.next_offset == place:
-            break  # only control batches, which cover no offsets, are left
+        if pieces and pieces[-1].first == place and not piece.damaged:
+            # Compaction has left only control batches in the previous segment, and those cover no offsets.
+            piece = RepairDataChunk(place, piece.next_offset, pieces.pop().batches + piece.batches)
+        pieces.append(piece)
         place = piece.next_offset
     return pieces
 
