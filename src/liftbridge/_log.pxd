@@ -43,16 +43,17 @@ cdef enum:
 
 cdef class KeyTable:
     cdef void* table
-    cdef object erased  # owns the table's list of erased offsets
+    cdef object erased  # owns the table's lists of erased offsets and keys
 
     # Return the offset of a key's newest record, -1 for none, or OFFSET_UNKNOWN. `pending`, unless it is None, has the
-    # records that will be appended next, at offset `base`.
+    # records that will be appended next, at offset `base`. `is_deleted` says whether that record is a tombstone, or
+    # has surely expired at `now`.
     cdef int64_t find(
-        self, const uint8_t* key, size_t length, BatchBuilder pending, int64_t base, bint* is_tombstone,
+        self, const uint8_t* key, size_t length, BatchBuilder pending, int64_t base, int64_t now, bint* is_deleted,
     ) noexcept nogil
 
     # Internal to the log core:
-    cdef int _scan(self, segment, int64_t offset, int step) except -1
+    cdef int _scan(self, segment, int64_t offset, int64_t limit, int step) except -1
     cdef void step_pending(self, BatchBuilder builder, int64_t base, int step) noexcept
 
 

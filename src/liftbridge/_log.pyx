@@ -116,7 +116,20 @@ cdef extern from "native/shared/batch.h" nogil:
     const char* batch_check(const uint8_t* batch, uint32_t length, batch_info* info)
     int64_t batch_first_since(const uint8_t* records, const batch_info* info, int64_t wanted)
     int64_t batch_last_expiry(
-        const uint8_t* records, const batch_info* info, const clock_errors* clock, int64_t bound)
+        const uint8_t* records, const batch_info* info, const clock_errors* clock, int64_t bound, bint keys_stay)
+
+cdef extern from "native/log/key_hashes.h" nogil:
+    ctypedef struct erased_key:
+        pass
+
+    ctypedef struct erased_keys:
+        const erased_key* keys
+        size_t count
+
+    uint64_t erased_key_hash(const uint8_t* key, size_t length)
+    bint key_is_erased(
+        const erased_keys* erased, uint64_t stored_hash, const uint8_t* key, size_t length, int64_t offset)
+    bint record_is_erased(const erased_keys* erased, const record_ref* ref)
 
 include "native/shared/filter_rules.pxi"
 
@@ -128,6 +141,7 @@ cdef extern from "native/log/filter.h" nogil:
         bint newest_only
         bint expired_deletes
         bint tombstone_deletes
+        bint placeholders
         const int64_t* offsets
         size_t offset_count
         bint deleted
@@ -165,6 +179,7 @@ cdef extern from "native/log/segment.h" nogil:
         void* context
         int64_t expected
         int sparse
+        erased_keys erased
         record_filter* filter
 
     int allocate_to(int fd, uint64_t start, uint64_t length)
@@ -467,6 +482,7 @@ cdef bytes decode_body(codec, const uint8_t* batch, const batch_info* info):
     )
 
 
+include "native/log/erased_keys.pxi"
 include "native/log/filter.pxi"
 include "native/log/known.pxi"
 include "native/log/received.pxi"
@@ -1184,6 +1200,7 @@ cdef class LogSegment:
     def read_frames(
         self, int64_t offset, int64_t limit, const uint8_t[::1] prefix not None, size_t max_bytes=262144,
         bint nowait=False, int64_t now=0, RecordFilter only=None, ClockSkewPeriodTable clock=None,
+        ErasedKeys erased=None,
     ):
         """Return records as gRPC messages, and the offset at which to continue.
 
@@ -1196,6 +1213,7 @@ cdef class LogSegment:
             now: omit records that have expired at this time (ns). 0 means the current time.
             only: omit records that do not pass this filter. The read then scans at most a few times `max_bytes`.
             clock: the errors of the clock, which correct the expiry times.
+            erased: omit the records of these keys.
 
         An empty result does not mean that `limit` was reached. If a later record is damaged, the records before it are
         returned. Raises CorruptBatchError if the first record is damaged.
@@ -1223,6 +1241,8 @@ cdef class LogSegment:
         self._open_window(&w, self.end, soft, nowait, bodies)
         position = self._begin_at(&w, self._entry_at(offset))
         w.now = now
+        if erased is not None:
+            w.erased = erased.known
         if only is not None:
             only.reset()
             w.filter = &only.state
@@ -1323,6 +1343,7 @@ cdef class LogSegment:
     def read_frames_reverse(
         self, int64_t offset, int64_t floor, const uint8_t[::1] prefix not None, size_t max_bytes=262144,
         bint nowait=False, int64_t now=0, RecordFilter only=None, ClockSkewPeriodTable clock=None,
+        ErasedKeys erased=None,
     ):
         """Return records from `offset` down to `floor`, the newest first, and the offset at which to continue.
 
@@ -1355,6 +1376,8 @@ cdef class LogSegment:
         bodies = _SegmentReadContext(self.codec, clock)
         self._open_window(&w, stop, 0, nowait, bodies)
         w.now = now
+        if erased is not None:
+            w.erased = erased.known
         memset(&found, 0, sizeof(found))
         try:
             if only is not None:
@@ -1476,10 +1499,10 @@ cdef class LogSegment:
         finally:
             free(w.data)
 
-    def last_expiry(self, ClockSkewPeriodTable clock=None):
+    def last_expiry(self, ClockSkewPeriodTable clock=None, bint keys_stay=False):
         """Return the latest expiry time of all records (ns since the epoch), or 2^63 - 1 if any never expires.
 
-        Reads the whole segment. Raises CorruptBatchError, OSError.
+        With `keys_stay`, records with a key never do. Reads the whole segment. Raises CorruptBatchError, OSError.
         """
         cdef window w
         cdef batch_info info
@@ -1499,7 +1522,7 @@ cdef class LogSegment:
                 if records == NULL:
                     w.bad_at = position
                     _raise_for(&w, self.path)
-                expiry = batch_last_expiry(records, &info, w.clock, w.bound)
+                expiry = batch_last_expiry(records, &info, w.clock, w.bound, keys_stay)
                 if expiry < 0:
                     raise CorruptBatchError(self.path, position, "a record in it is malformed")
                 latest = max(latest, expiry)

@@ -31,6 +31,7 @@ EXAMPLES = {
         "settings": {"retention_max_age": "1d"},
         "reset": {"compression": "yes"},
     },
+    "erase-key": {"name": "orders", "key": "-ann smith"},
     "purge-stream": {"name": "orders", "partitions": [1], "before": "1h ago"},
     "pause-stream": {"name": "orders", "partitions": [1, 2]},
     "resume-stream": {"name": "orders"},
@@ -120,6 +121,14 @@ def test_a_purge_says_before_what_it_removes(console, stubs):
     assert values(stubs, "purged", 2) == [b"3", b"4"]
     console.do("purge-stream", name="purged", everything=True)
     assert console.get("stream", name="purged")["stream"]["messages"] == 0
+
+
+def test_key_is_erased(console, stubs):
+    create(stubs, "people")
+    for key in b"ann", b"bob":
+        publish(stubs, "people", key, key=key)
+    console.do("erase-key", name="people", key="ann")
+    assert values(stubs, "people", 1) == [b"bob"]
 
 
 def test_a_plan_changes_nothing(console):

@@ -10,6 +10,7 @@ from pathlib import Path
 from log_helpers import SEGMENT_HEADER, STREAM, segments, shared_with
 
 from liftbridge.log import BatchBuilder, CompactionResult, DiskBandwidthThrottle, Log, LogOptions
+from liftbridge.log.compaction import DeletionRemoval
 from liftbridge.log.header import SegmentHeader
 
 _BATCH = struct.Struct("<IIIHHqIIQqqqihHII")
@@ -109,10 +110,13 @@ def keyed(log: Log, *records: tuple[bytes | None, bytes | None], epoch: int = 0)
     return log.writer.append(entries([Entry(*each) for each in records], log.last_timestamp + 1), epoch)
 
 
-def compact(log: Log, now_ns: int = HOUR, limit_offset: int | None = None) -> CompactionResult:
-    return log.maintenance.compact(
-        now_ns, log.next_offset if limit_offset is None else limit_offset, UNTHROTTLED
-    )
+def compact(
+    log: Log, now_ns: int = HOUR, limit_offset: int | None = None, removable: int = 0
+) -> CompactionResult:
+    """Compact a log whose replicas have agreed to remove the deletions below `removable`."""
+    removal = DeletionRemoval(removable, now_ns if removable else 0)
+    limit = log.next_offset if limit_offset is None else limit_offset
+    return log.maintenance.compact(now_ns, limit, UNTHROTTLED, removal=removal)
 
 
 def open_compacted(directory: Path, **options: float) -> Log:

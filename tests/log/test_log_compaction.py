@@ -20,9 +20,7 @@ from log_helpers import BATCH_HEADER, SEGMENT_HEADER, STREAM, open_log, read_all
 from liftbridge._log import CompactionKeyMap, crc32c, siphash13
 from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, Log, LogOptions, MasterKeyring
 from liftbridge.log.compaction_state import (
-    MAX_POINTS,
     STATE_NAME,
-    CompactionCheckpoint,
     CompactionState,
     read_state,
     truncate_state,
@@ -99,18 +97,17 @@ def test_limit_inside_a_batch_is_respected(tmp_path):
     log.close()
 
 
-def test_tombstone_is_removed_after_its_retention(tmp_path):
-    options = {"tombstone_retention_ns": DAY, "compact_min_dirty_ratio": 0}
+def test_tombstone_is_removed_only_once_that_is_agreed(tmp_path):
+    options = {"compact_min_dirty_ratio": 0}
     log = one_a_segment(tmp_path, Entry(b"a", b"1"), Entry(b"a", None), Entry(None, b""), **options)
     compact(log, now_ns=10 * DAY)
     assert offsets(log) == [1, 2]
-    # Only now was it seen clean, so it stays for a day from here on, however old it is.
-    compact(log, now_ns=11 * DAY - 1)
+    assert compact(log, now_ns=99 * DAY, removable=1).deletions_end == 2
     assert offsets(log) == [1, 2]
     log.close()
     log = open_compacted(tmp_path, segment_max_bytes=1, **options)
-    did = compact(log, now_ns=11 * DAY)
-    assert did.records_removed == 1, "an old tombstone alone makes a run due"
+    did = compact(log, now_ns=11 * DAY, removable=2)
+    assert did.records_removed == 1, "the agreement alone makes a run due"
     assert offsets(log) == [2]
     assert compact(log, now_ns=20 * DAY).bytes_read == 0, "nothing is left to wait for"
     log.close()
@@ -118,30 +115,37 @@ def test_tombstone_is_removed_after_its_retention(tmp_path):
 
 def test_empty_value_is_kept_if_tombstones_are_off(tmp_path):
     """Most clients cannot distinguish an empty value from a missing one."""
-    options = {"tombstone_retention_ns": DAY, "compact_min_dirty_ratio": 0}
+    options = {"compact_min_dirty_ratio": 0}
     entries = [Entry(b"a", b"1"), Entry(b"b", None), Entry(b"a", None), Entry(b"b", None), Entry(None, b"")]
     log = one_a_segment(tmp_path, *entries, **options, tombstones=False)
     for days in (10, 12, 1000):
-        compact(log, now_ns=days * DAY)
+        compact(log, now_ns=days * DAY, removable=4)
         assert offsets(log) == [2, 3, 4]
         log.close()
         log = open_compacted(tmp_path, segment_max_bytes=1, **options, tombstones=False)
     log.close()
     log = open_compacted(tmp_path, segment_max_bytes=1, **options)
-    compact(log, now_ns=1000 * DAY)
+    compact(log, now_ns=1000 * DAY, removable=4)
     assert offsets(log) == [4], "who opts in later has them deleted"
     log.close()
 
 
-def test_expired_tombstone_makes_one_run_due(tmp_path):
-    """Earlier runs that kept the tombstone do not postpone it."""
-    options = {"tombstone_retention_ns": DAY, "compact_min_dirty_ratio": 0}
-    log = one_a_segment(tmp_path, Entry(b"a", None), Entry(None, b""), **options)
-    compact(log, now_ns=10 * DAY)
-    log.writer.append(entries([Entry(None, b"")], log.last_timestamp + 1))
-    assert compact(log, now_ns=10 * DAY + HOUR).clean_offset == 2
-    assert compact(log, now_ns=11 * DAY).records_removed == 1
-    assert compact(log, now_ns=20 * DAY).bytes_read == 0
+def test_expiry_in_the_clean_part_makes_one_run_due(tmp_path):
+    log = one_a_segment(tmp_path, Entry(b"a", b"1", expiry=DAY), Entry(None, b""))
+    assert compact(log).deletions_end == 0
+    assert compact(log, now_ns=DAY - 1).bytes_read == 0
+    assert compact(log, now_ns=DAY).deletions_end == 1
+    assert compact(log, now_ns=2 * DAY).bytes_read == 0
+    assert log.maintenance.retain(2 * DAY, 2) == 0, "retention leaves a deletion to compaction"
+    assert compact(log, now_ns=2 * DAY, removable=1).records_removed == 1
+    log.close()
+
+
+def test_required_offsets_are_compacted_in_the_active_segment(tmp_path):
+    log = open_compacted(tmp_path)
+    keyed(log, (b"a", b"1"), (b"a", None))
+    assert log.maintenance.compact(HOUR, 2, UNTHROTTLED, required=2).records_removed == 1
+    assert log.maintenance.clean_offset() == 2
     log.close()
 
 
@@ -154,9 +158,9 @@ def test_a_tombstone_does_not_outlive_a_newer_record(tmp_path):
 
 def test_record_without_key_and_value_is_not_a_tombstone(tmp_path):
     nothing = [Entry(None, None), Entry(b"", None)]
-    log = one_a_segment(tmp_path, *nothing, Entry(b"a", None), *nothing, tombstone_retention_ns=0)
+    log = one_a_segment(tmp_path, *nothing, Entry(b"a", None), *nothing)
     compact(log)
-    compact(log, now_ns=2 * HOUR)
+    compact(log, now_ns=2 * HOUR, removable=4)
     assert offsets(log) == [0, 1, 3, 4]
     log.close()
 
@@ -171,6 +175,8 @@ def test_expired_record_removes_older_ones_of_its_key(tmp_path):
         Entry(b"c", b"", expiry=HOUR),
     )
     compact(log, now_ns=HOUR)
+    assert offsets(log) == [1, 2, 3, 4]
+    compact(log, now_ns=HOUR, removable=5)
     assert offsets(log) == [2, 4], "offset 4 is in the active segment"
     log.close()
 
@@ -190,7 +196,7 @@ def test_crash_does_not_restore_records_older_than_an_expired_one(tmp_path, monk
         seen.append(offsets(log))
 
     monkeypatch.setattr(type(log.maintenance), "_install", spy)
-    compact(log)
+    compact(log, removable=6)
     assert seen == [[1, 2, 3, 4, 5], [1, 3, 4, 5]]
     log.close()
 
@@ -326,7 +332,12 @@ def test_incomplete_run_reports_remaining_work(tmp_path):
     did = compact(log)
     while did.unfinished:
         assert offsets(log) != list(range(200, 401))
-        before, did = did, log.maintenance.compact(HOUR, log.next_offset, UNTHROTTLED, go_on=True)
+        before, did = (
+            did,
+            log.maintenance.compact(
+                HOUR, log.next_offset, UNTHROTTLED, required=log.segments.active.base_offset
+            ),
+        )
         assert did.clean_offset > before.clean_offset
     assert offsets(log) == list(range(200, 401))
     log.close()
@@ -430,7 +441,7 @@ def test_full_segment_without_removed_records_is_not_rewritten(tmp_path):
 
 def test_segments_without_remaining_records_are_removed(tmp_path):
     log = one_a_segment(tmp_path, *[Entry(b"a", b"", expiry=1)] * 10)
-    assert compact(log).records_removed == 9
+    assert compact(log, removable=9).records_removed == 9
     assert offsets(log) == [9]
     assert read_all(log) == []
     assert (log.start_offset, log.next_offset) == (0, 10)
@@ -496,12 +507,10 @@ def test_run_ends_before_damage_in_the_dirty_part(tmp_path):
 def test_records_that_may_depend_on_damage_remain(tmp_path):
     """The damaged part may contain an older record, which the tombstone still has to hide."""
     records = [Entry(b"a", b"1"), Entry(b"a", None), Entry(b"b", b"", expiry=2 * HOUR), Entry(None, b"")]
-    log = one_a_segment(
-        tmp_path, *records, Entry(None, b""), tombstone_retention_ns=0, compact_min_dirty_ratio=0
-    )
-    write_state(tmp_path, CompactionState(2, (CompactionCheckpoint(2, 0, 1),)))
+    log = one_a_segment(tmp_path, *records, Entry(None, b""), compact_min_dirty_ratio=0)
+    write_state(tmp_path, CompactionState(2, 2))
     damage(segments(tmp_path)[0])
-    did = compact(log, now_ns=3 * HOUR)
+    did = compact(log, now_ns=3 * HOUR, removable=4)
     assert did.records_removed == 0
     assert did.clean_offset == 4
     log.close()
@@ -512,13 +521,13 @@ def test_records_that_may_depend_on_damage_remain(tmp_path):
 
 def test_compaction_state_survives_restart(tmp_path):
     assert read_state(tmp_path) == CompactionState()
-    state = CompactionState(7, (CompactionCheckpoint(3, -5, 1), CompactionCheckpoint(7, 9, 0)))
+    state = CompactionState(7, 6, 5, 4, 3)
     write_state(tmp_path, state)
     assert read_state(tmp_path) == state
 
 
 def test_damaged_compaction_state_is_ignored(tmp_path):
-    state = CompactionState(7, (CompactionCheckpoint(7, 9, 0),))
+    state = CompactionState(7, 6)
     write_state(tmp_path, state)
     content = (tmp_path / STATE_NAME).read_bytes()
     for n in range(len(content)):
@@ -530,34 +539,12 @@ def test_damaged_compaction_state_is_ignored(tmp_path):
         assert read_state(tmp_path) == CompactionState()
 
 
-def test_clean_points_without_tombstones_are_dropped():
-    state = CompactionState()
-    for n in range(1, 11):
-        state = state.after(CompactionCheckpoint(n, n * HOUR, 1), since_ns=(n - 5) * HOUR)
-    assert [point.offset for point in state.points] == [6, 7, 8, 9, 10]
-    assert state.tombstones_below(8 * HOUR) == 8
-    assert state.has_tombstones(6 * HOUR)
-    assert not state.has_tombstones(6 * HOUR - 1)
-
-
-def test_number_of_clean_points_is_limited():
-    state = CompactionState()
-    for n in range(5 * MAX_POINTS):
-        state = state.after(CompactionCheckpoint(n + 1, n, 1), since_ns=-1)
-        assert len(state.points) <= MAX_POINTS
-    assert sum(point.tombstones for point in state.points) == 5 * MAX_POINTS, "none is forgotten"
-    for time in range(0, 5 * MAX_POINTS, 7):
-        assert state.tombstones_below(time) <= time + 1, "none is taken for older than it is"
-
-
 def test_truncation_lowers_the_clean_offset(tmp_path):
-    write_state(tmp_path, CompactionState(9, (CompactionCheckpoint(4, 1, 1), CompactionCheckpoint(9, 2, 1))))
+    write_state(tmp_path, CompactionState(9, 8))
     truncate_state(tmp_path, 9)
     assert read_state(tmp_path).offset == 9
     truncate_state(tmp_path, 6)
-    assert read_state(tmp_path) == CompactionState(
-        6, (CompactionCheckpoint(4, 1, 1), CompactionCheckpoint(6, 2, 1))
-    )
+    assert read_state(tmp_path) == CompactionState(6, 6)
 
 
 def test_truncated_log_is_compacted_again(tmp_path):

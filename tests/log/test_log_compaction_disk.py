@@ -19,7 +19,7 @@ from rounds import calls_of, soak
 
 from liftbridge.log import LogDamagedError
 
-OPTIONS = {"segment_max_bytes": 700, "tombstone_retention_ns": HOUR, "compact_min_dirty_ratio": 0}
+OPTIONS = {"segment_max_bytes": 700, "compact_min_dirty_ratio": 0}
 EXPIRED = HOUR  # for every run, and whoever reads
 RUN = f"""
 from compaction_helpers import compact, open_compacted
@@ -28,7 +28,7 @@ from liftbridge.log import LogError
 try:
     log = open_compacted(Path("log").absolute(), **{OPTIONS!r})
     try:
-        compact(log, now_ns={4 * HOUR})
+        compact(log, now_ns={4 * HOUR}, removable=4)
     finally:
         log.close()
 except (OSError, LogError) as error:
@@ -89,7 +89,7 @@ class Case:
         assert log.damage == ()
         assert log.epochs == self.epochs
         self.check_records(log)
-        compact(log, now_ns=4 * HOUR)
+        compact(log, now_ns=4 * HOUR, removable=4)
         self.check_records(log)
         final = set(stored(directory))
         log.close()

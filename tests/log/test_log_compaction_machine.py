@@ -24,6 +24,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from log_helpers import MEMORY, SEGMENT_HEADER, indexes, read_all, read_all_reverse, segments
 from rounds import ROUNDS, examples
 
+from liftbridge.log.compaction import DeletionRemoval
 from liftbridge.log.compaction_state import STATE_NAME
 
 KEYS = [None, b"", *(b"key-%d" % n for n in range(9)), b"a key that is longer than two words of the hash"]
@@ -47,11 +48,12 @@ class ModelRecord:
 
 
 class CompactionMachine(RuleBasedStateMachine):
+    removal = DeletionRemoval()
+
     @initialize(
         segment_max_bytes=st.sampled_from([500, 3000, 20_000]),
         compact_min_dirty_ratio=st.sampled_from([0.0, 0.0, 0.5]),
         compact_min_lag_ns=st.sampled_from([0, 0, 20]),
-        tombstone_retention_ns=st.sampled_from([0, 30, 10**9]),
         memory=st.sampled_from([1024, 128 << 20]),
     )
     def start(self, memory, **options):
@@ -106,7 +108,7 @@ class CompactionMachine(RuleBasedStateMachine):
         epochs, size = self.log.epochs, len(segments(self.directory))
         active = segments(self.directory)[-1]
         before = active.read_bytes()
-        did = self.log.maintenance.compact(self.now, limit_offset, UNTHROTTLED)
+        did = self.log.maintenance.compact(self.now, limit_offset, UNTHROTTLED, removal=self.removal)
         assert active.read_bytes() == before, "the active segment was touched"
         assert len(segments(self.directory)) == did.segments_after + 1
         assert size == did.segments_before + 1
@@ -115,6 +117,10 @@ class CompactionMachine(RuleBasedStateMachine):
         self.take_over(did)
         found = stored(self.directory)
         assert found == {offset: record.stored for offset, record in self.records.items()}
+
+    @rule(part=parts)
+    def agree_on_removal(self, part):
+        self.removal = DeletionRemoval(round(part * self.log.next_offset), self.now)
 
     def check_limit(self, clean, limit_offset):
         """The cleaned part is sealed, below the limit and old enough."""
@@ -132,15 +138,13 @@ class CompactionMachine(RuleBasedStateMachine):
     def model_compact(self, clean):
         """The records that remain according to the documented rules."""
         latest = {record.entry.key: offset for offset, record in self.records.items() if offset < clean}
-        old = self.now - self.options["tombstone_retention_ns"]
         for offset, record in list(self.records.items()):
             if offset >= clean:
                 continue
             entry = record.entry
-            expired = 0 < entry.expiry <= self.now
+            is_deletion = record.is_tombstone or 0 < entry.expiry <= self.removal.expired_ns
             superseded = entry.key and latest[entry.key] > offset
-            outlived = record.is_tombstone and record.clean_since is not None and record.clean_since <= old
-            if expired or superseded or outlived:
+            if superseded or (is_deletion and offset < self.removal.below):
                 del self.records[offset]
             elif record.clean_since is None:
                 record.clean_since = self.now
@@ -151,7 +155,9 @@ class CompactionMachine(RuleBasedStateMachine):
         self.log.writer.sync()
         before = -1
         while True:
-            did = self.log.maintenance.compact(self.now, self.log.next_offset, UNTHROTTLED)
+            did = self.log.maintenance.compact(
+                self.now, self.log.next_offset, UNTHROTTLED, removal=self.removal
+            )
             self.take_over(did)
             if did.clean_offset == before:
                 break

@@ -11,6 +11,7 @@ from log_helpers import SEGMENT_HEADER, STREAM, segments
 
 from liftbridge._log import UNKNOWN_OFFSET, KeyTable, ReceivedBatches
 from liftbridge.log import DiskBandwidthThrottle, LogOptions
+from liftbridge.log.compaction import DeletionRemoval
 from liftbridge.log.range_repair import ReplicaBatchRange
 from liftbridge.protocol.keys import partition_of_key
 
@@ -19,7 +20,7 @@ from liftbridge.protocol.keys import partition_of_key
 def test_index_agrees_with_the_records_after_any_operations(tmp_path, seed):
     choices, throttle = random.Random(seed), DiskBandwidthThrottle(0)
     options = {"segment_max_bytes": 9000, "compact": True, "compact_min_dirty_ratio": 0, "tombstones": True}
-    options |= {"tombstone_retention_ns": 1, "encryption": seed % 3 == 1}
+    options |= {"encryption": seed % 3 == 1}
     options |= {"compression": "lz4" if seed % 3 == 2 else "none"}
     log, follower = open_keyed(tmp_path / "log", **options), open_keyed(tmp_path / "follower", **options)
     committed = 0
@@ -44,7 +45,9 @@ def test_index_agrees_with_the_records_after_any_operations(tmp_path, seed):
             if action == "truncate":
                 each.maintenance.truncate(offset)
             elif action == "compact":
-                each.maintenance.compact(NOW + step * 10**9, committed, throttle)
+                each.maintenance.compact(
+                    NOW + step * 10**9, committed, throttle, removal=DeletionRemoval(committed)
+                )
             elif action == "erase":
                 each.maintenance.erase(erased, throttle)
             elif action == "drop":

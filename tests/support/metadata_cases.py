@@ -21,7 +21,7 @@ from liftbridge.core.metadata.broker_operations import (
     WithdrawReplicasOperation,
 )
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
+from liftbridge.core.metadata.model import DeletionAgreement, DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.operations import (
     AddPartitionsOperation,
     CreateStreamOperation,
@@ -47,6 +47,7 @@ from liftbridge.core.metadata.replica_operations import (
 )
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import (
+    AgreeOnDeletionsOperation,
     EditStreamOperation,
     EraseMessagesOperation,
     GiveUpOffsetsOperation,
@@ -154,6 +155,14 @@ purges = st.builds(
         max_size=2,
     ).map(tuple),
 )
+agreements = st.builds(
+    AgreeOnDeletionsOperation,
+    name=st.sampled_from(NAMES),
+    stream_id=stream_ids,
+    partition=st.integers(0, 2),
+    leader_epoch=st.integers(0, 9),
+    agreement=st.builds(DeletionAgreement, *[st.integers(0, 9)] * 4),
+)
 given_up = st.builds(
     GiveUpOffsetsOperation,
     name=st.sampled_from(NAMES),
@@ -174,7 +183,7 @@ erasures = st.builds(
     confirmed_by=st.lists(st.sampled_from(["a", "b"]), max_size=2).map(tuple),
 )
 # They mean the stream that has the name when their turn comes.
-of_partitions_by_name = (of_partitions | additions | edits | purges | erasures | given_up).map(
+of_partitions_by_name = (of_partitions | additions | edits | purges | erasures | given_up | agreements).map(
     lambda operation: ("by name", operation)
 )
 
@@ -278,6 +287,7 @@ histories = st.lists(
     | purges
     | erasures
     | given_up
+    | agreements
     | of_partitions
     | of_partitions_by_name
     | of_brokers

@@ -37,7 +37,7 @@ class ExitStatus(enum.IntEnum):
     NOT_OPEN = 9
     """The partition is paused or read-only."""
     UNHEALTHY = 10
-    """`cluster status` found problems, or `stream delete-message` is still pending on some replica."""
+    """`cluster status` found problems, or an erasure is still pending on some replica."""
     NOT_ACCEPTED = 11
     """A server cannot start because its cluster refuses to let it rejoin."""
     CONFLICT = 12

@@ -10,6 +10,8 @@ Invariants:
 - An export changes nothing in the cluster. The exception is that older servers resume a paused partition when
   the export reads it.
 - The messages of an append are in one block.
+- A compacted partition has the current values of one moment. If compaction overtakes the export, that
+  moment is later than the end that the export has read at first.
 
 Tests: tests/cli/transfer/test_cli_backup.py, tests/cli/transfer/test_cli_backup_state.py.
 """
@@ -26,7 +28,7 @@ from liftbridge import client as lc
 from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.broker.stream_state.description import has_server_subject
-from liftbridge.broker.stream_state.messages import checksum_of, stored_form, whole_appends
+from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
 from liftbridge.broker.stream_state.state import export_stream, state_blocks
 from liftbridge.proto import backup_pb2
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
@@ -260,6 +262,7 @@ class StreamExporter:
             block.messages.stream, block.messages.partition = name, number
             block.messages.messages.extend(pending)
             end.messages += len(pending)
+            end.next_offset = max(end.next_offset, offset_of(pending[-1]) + 1)
             end.checksum = checksum_of(pending, end.checksum)
             pending.clear()
             await self._write(block)
@@ -275,8 +278,8 @@ class StreamExporter:
                             if size >= BLOCK_BYTES and whole_appends([encoded]):
                                 await write()
                                 size = 0
-                        left -= len(batch)
-                        advance(len(batch))
+                        advance(min(left, len(batch)))
+                        left = max(0, left - len(batch))
         except lc.NotFoundError:
             raise
         except lc.LiftbridgeError as error:
@@ -297,7 +300,13 @@ class StreamExporter:
         """Yield the messages of a partition in batches. Raises NotFoundError if the stream is deleted."""
         await self._same_stream(name)
         async with self._client.subscribe(
-            name, number, start=found.first_offset, stop=found.high_watermark, resume=True, keep_paused=True
+            name,
+            number,
+            start=found.first_offset,
+            stop=found.high_watermark,
+            resume=True,
+            keep_paused=True,
+            for_copy=True,
         ) as messages:
             while True:
                 with trio.move_on_after(IDLE_TIMEOUT) as limit:

@@ -91,6 +91,14 @@ class PlannedStream:
         return was_keyed and not settings_of_request(self.definition).is_keyed
 
     @property
+    def may_be_compacted(self) -> bool:
+        """Whether the stream is compacted, or its backup is from a version that does not record that."""
+        return (
+            bool(self.overrides.compact_enabled)
+            or settings_in_effect(self.source.description).compact_enabled is not False
+        )
+
+    @property
     def letters_end(self) -> int:
         """For a dead-letter stream, the offset after the last dead letter that its work queues refer to."""
         items = () if self.parent is None else self.parent.source.items

@@ -100,7 +100,9 @@ class RestoreDryRun:
     async def read_messages(self, block: backup_pb2.Block, next_block: NextBlock) -> None:
         """Process the rest of the backup, from the block that the planning returned. Raises BackupError."""
         for name, planned in self.plan.streams.items():
-            selection = RestoreMessageFilter(self.plan.choices.until, planned.letters_end)
+            selection = RestoreMessageFilter(
+                self.plan.choices.until, planned.letters_end, compacted=planned.may_be_compacted
+            )
             self.streams[name] = RestoredStream(planned, selection)
         await self._begin()
         while not block.HasField("end"):
@@ -117,13 +119,13 @@ class RestoreDryRun:
                 await self._handle_gap(gap)
 
     async def _take_messages(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
-        partition, selected = stream.partitions[number], stream.selection.of(number, messages)
         if stream.plan.stops_being_keyed:
-            selected = list(map(without_append, selected))
+            messages = list(map(without_append, messages))
+        partition, (selected, readable) = stream.partitions[number], stream.selection.of(number, messages)
         for request in self._requests(stream, number, selected):
             await self._store(stream, number, request)
-        partition.messages += len(selected)
-        partition.checksum = checksum_of(selected, partition.checksum)
+        partition.messages += len(readable)
+        partition.checksum = checksum_of(readable, partition.checksum)
 
     def _requests(self, stream: RestoredStream, number: int, messages: list[bytes]) -> Iterator[list[bytes]]:
         """Split messages into requests that the target accepts, between appends if possible."""

@@ -3,6 +3,8 @@
 In a point-in-time restore, each partition is cut before its first message that is newer than the given time.
 New messages will reuse the offsets after the cut, so the restore clamps consumer positions to it (`cuts`).
 
+In a compacted stream, a placeholder takes the place of an expired message, so that no older value returns.
+
 Invariant: a job that the restored queue counts as dead keeps its dead letter, even if the letter is newer
 than that time. Otherwise the job could not be retried.
 
@@ -17,6 +19,7 @@ from collections.abc import Sequence
 from liftbridge.broker.stream_state.messages import expiry_of
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.names import DEAD_LETTER_HEADER
+from liftbridge.protocol.placeholders import placeholder_for
 
 
 class RestoreMessageFilter:
@@ -31,17 +34,24 @@ class RestoreMessageFilter:
         cuts: the next offsets of the partitions that end earlier than in the backup.
     """
 
-    def __init__(self, until: int | None, letters_end: int = 0) -> None:
+    def __init__(self, until: int | None, letters_end: int = 0, *, compacted: bool = False) -> None:
         self.cuts: dict[int, int] = {}
         self._until = until
+        self._compacted = compacted
         self._letters_end = letters_end
 
-    def of(self, partition: int, messages: Sequence[bytes]) -> list[bytes]:
-        """Filter the next messages of a partition, and return those to restore."""
+    def of(self, partition: int, messages: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
+        """Filter the next messages of a partition. Returns those to store, and those that readers get."""
         if self._until is not None:
             messages = self._up_to(self._until, partition, messages)
-        now = time.time_ns()
-        return [each for each in messages if not 0 < expiry_of(each) <= now]
+        now, stored, readable = time.time_ns(), [], []
+        for each in messages:
+            if not 0 < expiry_of(each) <= now:
+                stored.append(each)
+                readable.append(each)
+            elif self._compacted and (message := api_pb2.Message.FromString(each)).key:
+                stored.append(placeholder_for(message).SerializeToString())
+        return stored, readable
 
     def _up_to(self, until: int, partition: int, messages: Sequence[bytes]) -> list[bytes]:
         kept = []

@@ -82,6 +82,7 @@ class PartitionProblemCategory(enum.Enum):
     WRITES = "writes"  # the log can be read, but not written
     DAMAGE = "damage"  # some offsets are damaged
     DIFFERENCE = "difference"  # replicas have different messages
+    VALUES = "values"  # replicas have different current values
     CONFLICT = "conflict"  # a follower has committed messages that its leader has lost
     METADATA = "metadata"  # too few replicas in sync, or no leader
     IDS = "ids"  # some message ids needed for deduplication are unknown

@@ -584,6 +584,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         headers: Mapping[str, bytes | None] | None = None,
         on_gap: OnGap | None = None,
         keep_paused: bool = False,
+        for_copy: bool = False,
         on_caught_up: Callable[[], object] | None = None,
     ) -> Subscription:
         """Read a stream: `async with client.subscribe("s", all_partitions=True) as messages`.
@@ -609,6 +610,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 is also logged, and `Subscription.missing` counts the messages.
             keep_paused: With `resume`, read a paused partition to its end, like a read-only one, and leave it
                 paused. Servers before version 0.4 resume it anyway.
+            for_copy: In a compacted stream, also deliver what a copy needs to have the same current values:
+                an empty message for each expired one, and those after `stop` that have replaced earlier ones.
             on_caught_up: With `start="latest_per_key"`, called once when the reader has taken the current
                 values of all keys and asks for more. Changes may arrive before that.
 
@@ -633,6 +636,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             read_replica,
             filter=only,
             keep_paused=keep_paused,
+            for_copy=for_copy,
         )
         found: Subscription
         if all_partitions:

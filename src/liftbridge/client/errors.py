@@ -32,6 +32,7 @@ __all__ = [
     "InvalidArgumentError",
     "JobLostError",
     "LiftbridgeError",
+    "DeletionsMissedError",
     "LogTruncatedError",
     "MessageTooLargeError",
     "NotFoundError",
@@ -289,10 +290,17 @@ class AckTimeoutError(UnknownOutcomeError, TimeoutError):
     """No ack arrived in time. The message may already be stored, or may be stored later."""
 
 
+class DeletionsMissedError(RpcError):
+    """A subscription fell so far behind that compaction has removed deletions which it has not delivered.
+
+    Discard the values that were read, and subscribe again from "earliest" or "latest_per_key".
+    """
+
+
 class LogTruncatedError(LiftbridgeError):
     """A subscription found that the partition no longer contains offsets that it had already delivered.
 
-    Either the stream was deleted and recreated, or its log lost messages that had not been synced.
+    The stream was recreated, or its log has lost messages, as in an unclean election or a recovery.
 
     Attributes:
         expected: The offset that should have come next.

@@ -14,6 +14,7 @@ from liftbridge import client as lc
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.groups import delete_group
 from liftbridge.admin.publishing import republish
+from liftbridge.admin.streams.key_erasure import erase_key
 from liftbridge.admin.values import after_offset, subject_list
 from liftbridge.console import queue_actions as queues
 from liftbridge.console.arguments import OFFERED_SETTINGS, ActionArguments, setting, setting_flag
@@ -191,6 +192,17 @@ async def _purge_plan(client: lc.Client, given: ActionArguments, *, dry_run: boo
 async def _purge(client: lc.Client, given: ActionArguments) -> Document:
     found = await _purge_plan(client, given, dry_run=False)
     return {"done": f"{found['removed']:,} messages of {given.text('name')} are removed", **found}
+
+
+def _erase_key_command(given: ActionArguments) -> CommandLine:
+    return CommandLine("stream erase-key", (given.text("name"), given.text("key")), switch("--yes"))
+
+
+async def _erase_key(client: lc.Client, given: ActionArguments) -> Document:
+    report = await erase_key(client, given.text("name"), given.text("key").encode(), wait=5)
+    if not report.complete:
+        raise ApiError(409, report.summary)
+    return {"done": "; ".join(filter(None, (report.summary, report.dead_letter_note)))}
 
 
 # -- messages ------------------------------------------------------------------------------------------
@@ -394,6 +406,7 @@ ACTIONS: dict[str, ConsoleAction] = {
         lambda given: CommandLine("stream delete", (given.text("name"),), switch("--yes")), _delete
     ),
     "edit-stream": ConsoleAction(_edit_command, _edit),
+    "erase-key": ConsoleAction(_erase_key_command, _erase_key),
     "purge-stream": ConsoleAction(_purge_command, _purge, _purge_plan),
     "pause-stream": ConsoleAction(_stream_command("stream pause"), _pause),
     "resume-stream": ConsoleAction(_stream_command("stream resume"), _resume),

@@ -9,9 +9,8 @@ records or fit together into one file.
 
 Keys are compared by 128 bits of hashes (`native/log/compact.h`). Records without a key, or with an empty one,
 stay. If the options allow it, a record with a key and without a value is a tombstone, which deletes its key.
-It is kept for `tombstone_retention_ns` after it first became part of the clean part, so that all readers
-learn of the deletion. An expired record is removed together with the older records of its key, which would
-otherwise reappear.
+Tombstones and expired records are deletions: they hide the older records of their keys, also in other copies
+of the log. A run therefore removes them only as far as the caller allows (`core/metadata/deletions.py`).
 
 The remaining records keep their offset, epoch, timestamp and bytes. They are copied unchanged into a batch
 with the offsets and the epoch of the old one. A batch that becomes empty is removed. If it was the first of
@@ -40,6 +39,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from liftbridge._log import (
     CompactedSegmentWriter,
@@ -48,7 +48,7 @@ from liftbridge._log import (
     CorruptBatchError,
     LogSegment,
 )
-from liftbridge.log.compaction_state import CompactionCheckpoint, CompactionState, read_state, write_state
+from liftbridge.log.compaction_state import CompactionState, read_state, write_state
 from liftbridge.log.errors import LogClosedError
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.options import LogOptions
@@ -57,11 +57,21 @@ from liftbridge.log.segments import PreviousBatchInfo, SealedSegment
 from liftbridge.log.state import LogState
 from liftbridge.log.throttle import DiskBandwidthThrottle
 from liftbridge.util.durable_files import write_all
+from liftbridge.util.quantities import INT64_MAX
 
-_NO_TIME = -1  # earlier than the time of any `CompactionCheckpoint`
 _MAX_RANGE = (1 << 32) - 1  # the maximum offset range of a segment, whose index stores 32-bit deltas
 # Sync interval while a new file is written. One long sync at the end would delay the syncs of all logs.
 _SYNC_BYTES = 16 << 20
+
+
+class DeletionRemoval(NamedTuple):
+    """The deletions that may be removed: tombstones below an offset, and what had expired there at a time."""
+
+    below: int = 0
+    expired_ns: int = 0
+
+
+NO_REMOVAL = DeletionRemoval()
 
 
 @dataclass(frozen=True)
@@ -74,6 +84,7 @@ class CompactionResult:
         clean_offset: below it, no key has two records.
         unfinished: the key map was full, and the next run continues after the clean offset.
         damaged: the first offsets of damaged segments.
+        deletions_end: the offset after the last deletion below the clean offset, or 0 if there is none.
     """
 
     bytes_read: int
@@ -84,6 +95,7 @@ class CompactionResult:
     clean_offset: int
     unfinished: bool = False
     damaged: tuple[int, ...] = ()
+    deletions_end: int = 0
 
 
 @dataclass(frozen=True)
@@ -94,7 +106,8 @@ class _SegmentCompactionEstimate:
     before: PreviousBatchInfo
     bytes: int
     removed: int = 0
-    tombstones: int = 0
+    deletions_end: int = 0
+    next_expiry: int = INT64_MAX
     readable: bool = True  # False for a damaged segment
 
 
@@ -122,40 +135,48 @@ class CompactionRun:
     full: bool = False  # whether the key map ran out of room
     damaged: set[int] = field(default_factory=set)  # the first offsets of damaged segments
 
-    def run(self, now_ns: int, limit_offset: int, *, go_on: bool = False) -> CompactionResult:
-        """Compact the offsets below `limit_offset` if the log is dirty enough. Blocks.
-
-        `go_on` means that the last run was unfinished, and forces compaction. Raises CleaningStoppedError,
-        OSError if the disk is full or fails, and LogError if the log was closed or has failed. The log may be
-        partly compacted after an error.
-        """
-        since_ns = _NO_TIME
-        if self.options.tombstones:
-            oldest = now_ns - self.options.tombstone_retention_ns + 1
-            since_ns = self.log.shared.clock.history.smallest_since(oldest) - 1
+    def run(
+        self, now_ns: int, limit_offset: int, removal: DeletionRemoval, required: int
+    ) -> CompactionResult:
+        """Compact the offsets below `limit_offset` if that is due, as in `LogMaintenance.compact`. Blocks."""
         state = read_state(self.log.directory)
-        clean = self._clean_offset(state)
-        limit = self._limit(now_ns, limit_offset)
-        tombstones_due = bool(self.sealed) and state.has_tombstones(since_ns)
-        dirty = (go_on and clean < limit) or self._is_dirty(clean, limit, now_ns)
-        if not self.options.compact or not (tombstones_due or dirty):
-            return self._result(clean, 0, 0)
+        clean, limit = self._clean_offset(state), self._limit(now_ns, limit_offset)
+        has_deletions = bool(self.sealed) and state.deletions_end > self.sealed[0].base_offset
+        state = state._replace(offset=clean, deletions_end=state.deletions_end if has_deletions else 0)
+        if has_deletions:
+            deletions_due = removal != (state.removed_below, state.expired_ns)
+        else:
+            is_edited = state.reached > 0 and self.options.tombstones and not state.tombstones
+            deletions_due = bool(self.sealed) and (state.next_expiry <= now_ns or is_edited)
+        dirty = clean < min(limit, required) or self._is_dirty(clean, limit, now_ns)
+        if not self.options.compact or not (deletions_due or dirty):
+            return self._result(state)
         keys, limit = self._build_key_map(clean, limit)
         if limit <= clean:
-            if not tombstones_due:
-                return self._result(clean, 0, 0)  # a damaged segment blocks further compaction
+            if not deletions_due:
+                return self._result(state)  # a damaged segment blocks further compaction
             limit = clean
-        measured = self._measure(keys, clean, limit, state.tombstones_below(since_ns), now_ns)
+        measured = self._measure(keys, limit, removal, now_ns)
         removed = merged = 0
+        self.log.compacted_end = max(self.log.compacted_end, limit)
         for group in self._groups(measured):
             self._rewrite(group, keys, now_ns)
             removed += sum(each.removed for each in group)
             merged += len(group) - 1
         unread = [each.sealed for each in measured if not each.readable and each.sealed.next_offset > clean]
         reached = max(clean, min([limit, *(sealed.base_offset for sealed in unread)]))
-        point = CompactionCheckpoint(reached, now_ns, sum(each.tombstones for each in measured))
-        write_state(self.log.directory, state.after(point, since_ns))
-        return self._result(reached, removed, merged, unfinished=self.full and reached > clean)
+        deletions_end = min(reached, max((each.deletions_end for each in measured), default=0))
+        next_expiry = min((each.next_expiry for each in measured), default=INT64_MAX)
+        state = CompactionState(
+            reached,
+            deletions_end,
+            next_expiry,
+            *removal,
+            max(reached, state.reached),
+            self.options.tombstones,
+        )
+        write_state(self.log.directory, state)
+        return self._result(state, removed, merged, unfinished=self.full and reached > clean)
 
     def erase(self, sealed: SealedSegment, offsets: Sequence[int], now_ns: int) -> None:
         """Rewrite an undamaged segment without the records at `offsets`, all of which it contains. Blocks.
@@ -168,7 +189,9 @@ class CompactionRun:
         before = PreviousBatchInfo.of(self.sealed[at - 1].summary) if at else PreviousBatchInfo()
         self._rewrite([_SegmentCompactionEstimate(sealed, before, sealed.size, len(offsets))], keys, now_ns)
 
-    def _result(self, clean: int, removed: int, merged: int, *, unfinished: bool = False) -> CompactionResult:
+    def _result(
+        self, state: CompactionState, removed: int = 0, merged: int = 0, *, unfinished: bool = False
+    ) -> CompactionResult:
         count = len(self.sealed)
         return CompactionResult(
             self.bytes_read,
@@ -176,12 +199,13 @@ class CompactionRun:
             removed,
             count,
             count - merged,
-            clean,
+            state.offset,
             unfinished,
             tuple(sorted(self.damaged)),
+            state.deletions_end,
         )
 
-    def _spend(self, read: int, written: int = 0) -> None:
+    def spend(self, read: int, written: int = 0) -> None:
         """Count the bytes read and written, and wait until the throttle allows more I/O."""
         self.bytes_read += read
         self.bytes_written += written
@@ -242,7 +266,7 @@ class CompactionRun:
             walk = CompactionPass(segment, 0, clean)
             try:
                 while not walk.done:
-                    self._spend(walk.note(keys, clean, known))
+                    self.spend(walk.note(keys, clean, known))
             except CorruptBatchError:
                 # The map may contain keys from the damaged part, so build a new map that ends before it.
                 self.damaged.add(sealed.base_offset)
@@ -253,7 +277,7 @@ class CompactionRun:
         return keys, limit
 
     def _measure(
-        self, keys: CompactionKeyMap, clean: int, limit: int, tombstones_below: int, now_ns: int
+        self, keys: CompactionKeyMap, limit: int, removal: DeletionRemoval, now_ns: int
     ) -> list[_SegmentCompactionEstimate]:
         """Set the removal rules on `keys`, and measure what would remain of each segment below `limit`."""
         measured = []
@@ -264,11 +288,11 @@ class CompactionRun:
                 break
             keys.decide(
                 limit=limit,
-                tombstones_below=min(tombstones_below, undamaged),
-                expired_below=undamaged,
+                tombstones=self.options.tombstones,
+                deletions_below=min(removal.below, undamaged),
+                expired_at=removal.expired_ns,
                 now=now_ns,
                 clock=self.log.shared.clock.certain_errors,
-                counted_from=clean,
             )
             found = self._measure_one(keys, sealed, before)
             if not found.readable:
@@ -297,11 +321,13 @@ class CompactionRun:
         walk = CompactionPass(segment, before.last_epoch)
         try:
             while not walk.done:
-                self._spend(walk.measure(keys))
+                self.spend(walk.measure(keys))
         except CorruptBatchError:
             self.damaged.add(sealed.base_offset)
             return _SegmentCompactionEstimate(sealed, before, sealed.size, readable=False)
-        return _SegmentCompactionEstimate(sealed, before, walk.kept_bytes, walk.removed, walk.kept_tombstones)
+        return _SegmentCompactionEstimate(
+            sealed, before, walk.kept_bytes, walk.removed, walk.deletions_end, walk.next_expiry
+        )
 
     def _groups(
         self, measured: Sequence[_SegmentCompactionEstimate]
@@ -376,7 +402,7 @@ class CompactionRun:
             while not walk.done:
                 end = output.end
                 read = walk.copy(keys, output)
-                self._spend(read, output.end - end)
+                self.spend(read, output.end - end)
                 if output.end - synced >= _SYNC_BYTES:
                     output.flush()
                     sync_data(fd)

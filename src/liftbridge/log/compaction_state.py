@@ -1,90 +1,48 @@
-"""Stores how far a log has been compacted, and when.
+"""Stores how far a log has been compacted, and which deletions that has left.
 
-Below the clean offset, no key has more than one record. Each run advances the clean offset and records the
-time. A tombstone's retention period starts at that time, because the older records of its key are then gone,
-and removing the tombstone cannot bring them back.
+The file `compaction` in the log's directory has the magic "LBCLEAN2", the fields of `CompactionState` as
+little-endian i64, and a CRC-32C of everything before. Releases before 0.6.0 have another magic, so each
+version ignores the file of the other.
 
-The file `compaction` in the log's directory, little-endian:
-
-    0   8s  magic, "LBCLEAN1"
-    8  i64  clean offset
-   16  u32  number of points, at most 1024
-   20  ...  points, the oldest first: i64 offset, i64 time (ns since the epoch), u64 tombstones that this
-            run left for a later one
-  end  u32  CRC-32C of everything before
-
-Invariant: losing the file is safe. The next run then compacts the whole log again, and the retention period
-of every tombstone starts over.
+Invariant: losing the file is safe. The next run then compacts the whole log again.
 """
 
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from liftbridge._log import crc32c
 from liftbridge.log.files import replace_log_file
+from liftbridge.util.quantities import INT64_MAX
 
 STATE_NAME = "compaction"
-MAX_POINTS = 1024
 
-_MAGIC = b"LBCLEAN1"
-_HEADER = struct.Struct("<8sqI")
-_POINT = struct.Struct("<qqQ")
+_MAGIC = b"LBCLEAN2"
+_BODY = struct.Struct("<8s7q")
 _CHECKSUM = struct.Struct("<I")
 
 
-@dataclass(frozen=True)
-class CompactionCheckpoint:
-    """A compaction checkpoint: at `time_ns`, the log was compacted below `offset`.
+class CompactionState(NamedTuple):
+    """The result of the last compaction run. A deletion is a tombstone or an expired record.
 
-    `tombstones` is the number of tombstones that entered the clean part in that run.
-    """
-
-    offset: int
-    time_ns: int
-    tombstones: int
-
-
-@dataclass(frozen=True)
-class CompactionState:
-    """How far a log has been compacted (`offset`), and checkpoints of earlier runs, oldest first.
-
-    The checkpoints are used to determine when tombstones are old enough to be removed.
+    Attributes:
+        offset: the clean offset, below which no key has more than one record.
+        deletions_end: the offset after the last deletion in that part, or 0 if there is none.
+        next_expiry: when the first of the other records in that part expires (ns).
+        removed_below, expired_ns: the `DeletionRemoval` that the run has applied.
+        reached: how far the log has been compacted. Unlike `offset`, a repair does not lower it.
+        tombstones: 1 if records without a value counted as deletions.
     """
 
     offset: int = 0
-    points: tuple[CompactionCheckpoint, ...] = ()
-
-    def tombstones_below(self, since_ns: int) -> int:
-        """Return the offset below which the log was already compacted at `since_ns`."""
-        return max((point.offset for point in self.points if point.time_ns <= since_ns), default=0)
-
-    def has_tombstones(self, since_ns: int) -> bool:
-        """Return whether the part that was already compacted at `since_ns` may contain tombstones."""
-        below = self.tombstones_below(since_ns)
-        return any(point.tombstones and point.offset <= below for point in self.points)
-
-    def after(self, point: CompactionCheckpoint, since_ns: int) -> CompactionState:
-        """Return the state after a compaction run, with the run's checkpoint `point` added.
-
-        Checkpoints from `since_ns` or earlier are dropped, because the run has removed their tombstones.
-        """
-        below = self.tombstones_below(since_ns)
-        points = [each for each in self.points if each.offset > below]
-        if len(points) >= MAX_POINTS:
-            # Too many checkpoints: merge them in pairs. Each pair keeps the later time, so its tombstones are
-            # kept longer rather than shorter.
-            points = [
-                replace(second, tombstones=first.tombstones + second.tombstones)
-                for first, second in zip(points[::2], points[1::2], strict=True)
-            ]
-        return CompactionState(point.offset, (*points, point))
-
-    def truncated(self, offset: int) -> CompactionState:
-        points = tuple(replace(point, offset=min(point.offset, offset)) for point in self.points)
-        return CompactionState(min(self.offset, offset), points)
+    deletions_end: int = 0
+    next_expiry: int = INT64_MAX
+    removed_below: int = 0
+    expired_ns: int = 0
+    reached: int = 0
+    tombstones: int = 0
 
 
 def read_state(directory: Path) -> CompactionState:
@@ -93,26 +51,25 @@ def read_state(directory: Path) -> CompactionState:
         content = (directory / STATE_NAME).read_bytes()
     except FileNotFoundError:
         return CompactionState()
-    body, checksum = content[: -_CHECKSUM.size], content[-_CHECKSUM.size :]
-    if len(body) < _HEADER.size or checksum != _CHECKSUM.pack(crc32c(body)):
+    body, checksum = content[: _BODY.size], content[_BODY.size :]
+    if not body.startswith(_MAGIC) or checksum != _CHECKSUM.pack(crc32c(body)):
         return CompactionState()
-    magic, offset, count = _HEADER.unpack_from(body)
-    if magic != _MAGIC or len(body) != _HEADER.size + count * _POINT.size:
-        return CompactionState()
-    return CompactionState(
-        offset, tuple(CompactionCheckpoint(*each) for each in _POINT.iter_unpack(body[_HEADER.size :]))
-    )
+    return CompactionState(*_BODY.unpack(body)[1:])
 
 
 def write_state(directory: Path, state: CompactionState) -> None:
     """Replace the state file durably. Raises OSError, in which case the old file stays."""
-    body = _HEADER.pack(_MAGIC, state.offset, len(state.points))
-    body += b"".join(_POINT.pack(each.offset, each.time_ns, each.tombstones) for each in state.points)
+    body = _BODY.pack(_MAGIC, *state)
     replace_log_file(directory / STATE_NAME, body + _CHECKSUM.pack(crc32c(body)))
 
 
-def truncate_state(directory: Path, offset: int) -> None:
-    """Mark the log as dirty from `offset` on, before those offsets are reused. Raises OSError."""
+def truncate_state(directory: Path, offset: int, *, is_repair: bool = False) -> None:
+    """Mark the log as dirty from `offset` on, before it gets other records there. Raises OSError."""
     state = read_state(directory)
-    if state.offset > offset:
-        write_state(directory, state.truncated(offset))
+    # The file of an earlier release reads as empty, and would be wrong after a rollback.
+    if max(state.offset, state.reached) > offset or (not state.offset and (directory / STATE_NAME).exists()):
+        clean, reached = min(offset, state.offset), state.reached if is_repair else min(offset, state.reached)
+        write_state(
+            directory,
+            state._replace(offset=clean, deletions_end=min(state.deletions_end, clean), reached=reached),
+        )

@@ -6,6 +6,9 @@ Each segment that contains such a record is rewritten without it, as in compacti
 The file `erased` in the log's directory stores how many erasures this replica has completed. It has the
 format described in `notes.py`, with the magic "LBERASED". If it is lost, none count as complete.
 
+The records of an erased key are found by a scan of the log. The note `erased-keys`, with the magic
+"LBERKEYS", has a digest of the keys for which that is done, so that a restart does not repeat the scan.
+
 Invariants:
 
 - An offset counts as erased only if no file has its record, also after a power failure.
@@ -19,17 +22,20 @@ import time
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import groupby, takewhile
 from pathlib import Path
 
-from liftbridge._log import CorruptBatchError
+from liftbridge._log import CorruptBatchError, ErasedKeys, offsets_of_erased, xxh64
 from liftbridge.log.compaction import CompactionRun
 from liftbridge.log.notes import read_number, write_number
 from liftbridge.log.reader import LogReader
 from liftbridge.log.state import LogState, SegmentSnapshot
+from liftbridge.util.durable_files import sync_directory
 
 _NOTE_NAME = "erased"
 _MAGIC = b"LBERASED"
+_KEYS_NOTE_NAME = "erased-keys"
+_KEYS_MAGIC = b"LBERKEYS"
 
 
 @dataclass
@@ -78,6 +84,42 @@ def erase_records(
         (done.removed if intact else done.damaged).extend(inside)
     done.gone += done.removed
     return done
+
+
+def unerased_keys(log: LogState, end: int) -> ErasedKeys | None:
+    """Return the keys that are erased up to an offset below `end`, unless no file has them. Blocks."""
+    keys = ErasedKeys(each for each in log.erased_keys.entries if each[0] < end)
+    if not keys.entries or read_number(log.directory / _KEYS_NOTE_NAME, _KEYS_MAGIC) == _digest(keys):
+        return None
+    return keys
+
+
+def erase_keys(log: LogState, keys: ErasedKeys, compaction: Callable[[int], CompactionRun]) -> ErasureResult:
+    """Erase the records of these keys, like `erase_records`. `damaged` gets the first offsets of segments."""
+    done, last = ErasureResult(), max(offset for offset, *_ in keys.entries)
+    run = compaction(last)
+    for sealed in takewhile(lambda each: each.base_offset <= last, run.sealed):
+        try:
+            run.spend(sealed.size)
+            if offsets := offsets_of_erased(sealed.open(), keys):
+                run.erase(sealed, offsets, time.time_ns())
+                done.removed += offsets
+        except (CorruptBatchError, FileNotFoundError):  # noqa: PERF203 (continue with the other segments)
+            done.damaged.append(sealed.base_offset)
+    if not done.damaged:
+        write_number(log.directory / _KEYS_NOTE_NAME, _KEYS_MAGIC, _digest(keys))
+    return done
+
+
+def forget_erased_keys(directory: Path) -> None:
+    """Have the log scanned again, before it gets old records from another replica. Raises OSError."""
+    if (note := directory / _KEYS_NOTE_NAME).exists():
+        note.unlink()
+        sync_directory(directory)
+
+
+def _digest(keys: ErasedKeys) -> int:
+    return xxh64(repr(keys.entries).encode()) >> 1
 
 
 def sealed_early(log: LogState, segments: SegmentSnapshot) -> int:

@@ -7,7 +7,8 @@ The index has three parts:
 - Each record has a link to the previous record of its key, which the leader takes from the table when it
   appends. `search.py` follows these links, and searches where one is missing or leads to a removed record.
 - `<base offset>.keys` has the key table of one sealed segment, as blocks (`derived_blocks.py`) with the magic
-  "LBKEYS01". Opening a log merges these files and scans only the active segment.
+  "LBKEYS01", or "LBKEYS02" with expiry times. Opening a log merges these files and scans only the active
+  segment.
 
 Invariants:
 
@@ -24,7 +25,7 @@ from __future__ import annotations
 import struct
 from contextlib import suppress
 
-from liftbridge._log import CorruptBatchError, KeyTable, LogSegment
+from liftbridge._log import ATTRIBUTE_EXPIRY, CorruptBatchError, KeyTable, LogSegment
 from liftbridge.log.derived_blocks import DerivedBlock
 from liftbridge.log.files import keys_path, replace_log_file
 from liftbridge.log.segments import SealedSegment
@@ -32,7 +33,7 @@ from liftbridge.log.state import LogState
 from liftbridge.log.writer import LogWriter
 from liftbridge.util.quantities import INT64_MAX
 
-_MAGIC = b"LBKEYS01"
+_MAGIC, _EXPIRING_MAGIC = b"LBKEYS01", b"LBKEYS02"
 _IDENTITY = struct.Struct("<16sIqqqQQqI")
 _BLOCK_BYTES = 16 << 20
 
@@ -40,7 +41,7 @@ _BLOCK_BYTES = 16 << 20
 class KeyIndexer:
     """Keeps the key table of a log (`LogState.keys`) in step with changes other than appends.
 
-    All methods but `is_outdated` block, and need the lock of `LogMaintenance`.
+    Unless they say otherwise, the methods block, and need the lock of `LogMaintenance`.
     """
 
     __slots__ = ("_losses", "_merged", "_start", "_state", "_writer", "table")
@@ -51,11 +52,17 @@ class KeyIndexer:
         self._merged: tuple[SealedSegment, ...] | None = None  # the segments at the last refresh
         self._start = self._losses = 0
 
+    def configure(self) -> None:
+        """Track the expiry of keys if the log's options call for that. Does not block."""
+        if self.table.tracks_expiry != (wanted := self._state.options.deletes_expired_keys):
+            self.table.tracks_expiry = self.table.lacks_expiries = wanted
+
     def is_outdated(self) -> bool:
-        """Return whether `refresh` has something to do, which includes reporting damage again."""
+        """Return whether `refresh` has something to do, such as reporting damage again. Does not block."""
         table = self.table
         return (
             not table.is_complete
+            or table.lacks_expiries
             or self._merged != self._state.segments.sealed
             or self._losses != table.losses
         )
@@ -72,12 +79,15 @@ class KeyIndexer:
         with state.lock:
             state.check_usable()
             segments, losses, is_complete = state.segments, table.losses, table.complete_from == 0
-            active = None if is_complete else self._writer.open_active()
+            may_expire = bool((state.attributes | segments.active.attributes) & ATTRIBUTE_EXPIRY)
+            lacks_expiries = table.lacks_expiries and may_expire
+            active = None if is_complete and not lacks_expiries else self._writer.open_active()
+            table.lacks_expiries = False
         if self._start < segments.start:
             table.remove(0, segments.start)
         known, damaged, complete_from = set(self._merged or ()), [], 0
         for sealed in reversed(segments.sealed):  # a removed record gives way before an older one is merged
-            if sealed in known and is_complete and not everything:
+            if sealed in known and is_complete and not (everything or lacks_expiries):
                 continue
             is_replacement = sealed.sparse and self._merged is not None and sealed not in known
             try:
@@ -95,7 +105,7 @@ class KeyIndexer:
                 if table.losses == losses:
                     table.complete_from = complete_from
         self._merged, self._start, self._losses = segments.sealed, segments.start, losses
-        return [] if is_complete else damaged
+        return [] if active is None else damaged
 
     def undo(self, offset: int) -> None:
         """Prepare for a truncation at `offset`, after which the caller calls `refresh` if the table is not
@@ -124,6 +134,7 @@ class KeyIndexer:
             self.table.merge(self._load(segment), sealed.base_offset, replaced_until)
             return
         own = KeyTable(self._state.stream_id.bytes)
+        own.tracks_expiry = bool(segment.attributes & ATTRIBUTE_EXPIRY)
         own.add(segment)
         content = own.dump()
         self.table.merge(content, sealed.base_offset, replaced_until)
@@ -150,4 +161,5 @@ class KeyIndexer:
         extent = segment.base_offset, segment.next_offset, segment.created, segment.end, segment.count
         place = {"base_offset": segment.base_offset, "max_timestamp": segment.next_offset, "count": number}
         place |= {"base_timestamp": segment.created, "epoch": segment.end, "last_delta": 1}
-        return DerivedBlock(_MAGIC, segment, _IDENTITY.pack(*log, *extent, segment.last_crc, number), place)
+        magic = _EXPIRING_MAGIC if segment.attributes & ATTRIBUTE_EXPIRY else _MAGIC
+        return DerivedBlock(magic, segment, _IDENTITY.pack(*log, *extent, segment.last_crc, number), place)

@@ -14,13 +14,14 @@ Each component documents which threads may call it. The attributes of `Log` can 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, DeduplicationState, KeyTable
+from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, DeduplicationState, ErasedKeys, KeyTable
 from liftbridge.core.epochs import Epochs
 from liftbridge.core.offset_ranges import OffsetRanges
+from liftbridge.log.compaction_state import STATE_NAME, read_state
 from liftbridge.log.encryption_keys import MasterKeyring
 from liftbridge.log.holes import LogHoles
 from liftbridge.log.known import ids_of, learn_known
@@ -114,6 +115,8 @@ class Log:
         state = LogState(directory, stream_id, partition, options, codecs, segments, shared, promise)
         state.shared.clock.check()  # recovery may have created a segment
         found.damage = sorted([*found.damage, *learn_known(state)], key=lambda each: each.first_offset)
+        if STATE_NAME in found.names:
+            state.compacted_end = read_state(directory).reached
         log = cls(state, found)
         log.record_commit(found.promised.committed, trusted=entry.trusted)
         log.maintenance.index_keys()
@@ -165,14 +168,22 @@ class Log:
         finally:
             state.lock.release()
 
-    def hide(self, offsets: tuple[int, ...], purged: int = 0) -> None:
-        """Set the offsets (ascending) that reads of messages skip. The files do not change.
+    def hide(self, offsets: tuple[int, ...], purged: int = 0, keys: Collection[tuple[int, ...]] = ()) -> None:
+        """Set the offsets (ascending) and the `ErasedKeys` that reads skip. The files do not change.
 
         The key table ignores these records too, and those below `purged`.
         """
-        self._state.erased = offsets
-        if self._state.keys is not None:
-            self._state.keys.hide(purged, offsets)
+        state = self._state
+        state.erased = offsets
+        if keys or state.erased_keys.entries:
+            state.erased_keys = ErasedKeys(keys)
+        if state.keys is not None:
+            state.keys.hide(purged, offsets, state.erased_keys)
+
+    @property
+    def compacted_end(self) -> int:
+        """No record at or above this offset has made compaction remove an older one from this log."""
+        return min(self._state.compacted_end, self.next_offset)
 
     def ids_of(self, copied: Iterable[ReplicaBatchRange]) -> DeduplicationState:
         """Return the message ids of repaired batches, for `known.merge_ids`. Any thread may call this."""

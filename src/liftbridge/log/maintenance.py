@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from liftbridge._log import (
@@ -26,8 +27,10 @@ from liftbridge._log import (
     CorruptBatchError,
     LogSegment,
 )
-from liftbridge.log.compaction import CompactionResult, CompactionRun
-from liftbridge.log.erasure import ErasureResult, erase_records
+from liftbridge.core.offset_ranges import joined, without
+from liftbridge.log.compaction import NO_REMOVAL, CompactionResult, CompactionRun, DeletionRemoval
+from liftbridge.log.compaction_state import read_state, truncate_state, write_state
+from liftbridge.log.erasure import ErasureResult, erase_keys, erase_records, forget_erased_keys, unerased_keys
 from liftbridge.log.errors import CleaningStoppedError
 from liftbridge.log.files import remove_segment
 from liftbridge.log.holes import LogHoles
@@ -90,8 +93,9 @@ class LogMaintenance:
         """Create an empty key table if the log has become keyed, or drop it if not. Does not block."""
         if not self._state.options.keyed:
             self._keys = self._state.keys = None
-        elif self._keys is None:
-            self._keys = KeyIndexer(self._state, self._writer)
+        else:
+            self._keys = self._keys or KeyIndexer(self._state, self._writer)
+            self._keys.configure()
 
     def has_outdated_keys(self) -> bool:
         """Return whether `index_keys` has work to do. Does not block."""
@@ -322,6 +326,8 @@ class LogMaintenance:
                 and all(start < offset for _, start in state.promise.hidden_epochs)
             ):
                 return active.next_offset
+            if any(last >= offset for last, *_ in state.erased_keys.entries):
+                forget_erased_keys(state.directory)
             if keys is not None:
                 keys.undo(offset)
             try:
@@ -336,6 +342,7 @@ class LogMaintenance:
                 raise
             writer.replace_segments(tuple(sealed), fresh)
             self._holes.truncated(fresh.next_offset)
+            state.compacted_end = min(state.compacted_end, fresh.next_offset)
             state.replacements += 1
             return fresh.next_offset
 
@@ -362,18 +369,32 @@ class LogMaintenance:
     # ---- compaction ----
 
     def compact(
-        self, now_ns: int, limit_offset: int, throttle: DiskBandwidthThrottle, *, go_on: bool = False
+        self,
+        now_ns: int,
+        limit_offset: int,
+        throttle: DiskBandwidthThrottle,
+        *,
+        removal: DeletionRemoval = NO_REMOVAL,
+        required: int = 0,
     ) -> CompactionResult:
         """Compact the sealed segments by key if they are dirty enough, and return the result.
 
-        `limit_offset` is the high watermark plus one; nothing at or above it is removed. `go_on` means that
-        the last call was unfinished.
+        `limit_offset` is the high watermark plus one; nothing at or above it is removed. The offsets below
+        `required` are compacted however few of them are dirty, even if they are in the active segment.
 
         Raises CleaningStoppedError if `throttle` is stopped, LogFailedError, LogClosedError, or OSError if
         the disk is full or fails. After an OSError the log is still usable, and may be partly compacted.
         """
         with self._lock:
-            return self._compaction(throttle, self._check_compactable).run(now_ns, limit_offset, go_on=go_on)
+            if self._state.segments.active.base_offset < required <= limit_offset:
+                self._seal(required - 1)
+            return self._compaction(throttle, self._check_compactable).run(
+                now_ns, limit_offset, removal, required
+            )
+
+    def clean_offset(self) -> int:
+        """Return the offset below which no key has two intact records. Blocks. Raises OSError."""
+        return max(read_state(self._state.directory).offset, self._state.segments.start)
 
     def _compaction(self, throttle: DiskBandwidthThrottle, check_usable: Callable[[], None]) -> CompactionRun:
         """Sync the sealed segments, and return a compaction run over them."""
@@ -456,16 +477,25 @@ class LogMaintenance:
     def erase(self, offsets: Sequence[int], throttle: DiskBandwidthThrottle) -> ErasureResult:
         """Remove the records at these offsets from the files, durably. The offsets stay empty.
 
-        Offsets without a record cost a short read. Raises the errors of `compact`. After an error, some of
-        the records may already be erased.
+        The keys that the log hides are removed too. Offsets without a record cost a short read. Raises the
+        errors of `compact`. After an error, some of the records may already be erased.
         """
         state = self._state
         with self._preempting_compaction():
             state.check_usable()
             self._delete_removed()
-            # This also makes the deletions of an interrupted retention durable.
-            self._drop_copies(time.time_ns(), max(offsets, default=-1) + 1)
-            return self._erase(offsets, throttle)
+            end = state.segments.active.next_offset
+            keys = unerased_keys(state, end)
+            # This also makes the deletions of an interrupted retention durable. Messages that were set aside
+            # can have an erased key at any offset.
+            self._drop_copies(time.time_ns(), (max(offsets, default=-1) if keys is None else end) + 1)
+            of_keys = ErasureResult()
+            if keys is not None:
+                of_keys = erase_keys(state, keys, partial(self._rewriting, throttle))
+            done = self._erase([each for each in offsets if each < end], throttle)
+            if of_keys.damaged:
+                done.gone = [each for each in done.gone if each < of_keys.damaged[0]]
+            return ErasureResult(done.gone, of_keys.removed + done.removed, of_keys.damaged + done.damaged)
 
     def give_up(self, first: int, following: int, throttle: DiskBandwidthThrottle) -> list[Path]:
         """Remove the records of a range that the cluster has given up, and return where they are set aside.
@@ -490,16 +520,55 @@ class LogMaintenance:
                 self._erase(offsets, throttle)
         return kept
 
-    def _erase(self, offsets: Sequence[int], throttle: DiskBandwidthThrottle) -> ErasureResult:
-        def compaction(offset: int) -> CompactionRun:
-            self._seal(offset)
-            return self._compaction(throttle, self._state.check_usable)
+    def _rewriting(self, throttle: DiskBandwidthThrottle, offset: int) -> CompactionRun:
+        """Return a run with which the segments up to that of `offset` can be rewritten."""
+        self._seal(offset)
+        return self._compaction(throttle, self._state.check_usable)
 
-        done = erase_records(self._state, self._reader, offsets, compaction)
+    def _erase(self, offsets: Sequence[int], throttle: DiskBandwidthThrottle) -> ErasureResult:
+        done = erase_records(self._state, self._reader, offsets, partial(self._rewriting, throttle))
         self._index_keys(everything=bool(done.removed))
         return done
 
     # ---- repair ----
+
+    def discard_uncompacted(self, limit: int) -> tuple[list[int], Path | None]:
+        """Turn the segments that have records only below `limit` into holes, unless they are known to be
+        compacted. Returns their first offsets, and where they are set aside. Raises the errors of `fill`.
+
+        All replicas have compacted those offsets, so the files may be old copies. They could have values
+        whose deletions are in a hole here, and removed everywhere else.
+        """
+        state, kept = self._state, None
+        with self._preempting_compaction():
+            if state.compacted_end >= limit:
+                return [], None
+            self._writer.sync_sealed()
+            old = [
+                each
+                for each in state.segments.sealed
+                if each.base_offset < limit and self._ends_by(each, limit)
+            ]
+            if old:
+                kept = set_aside(state.directory, old[0].base_offset, [each.path for each in old])
+                self._set_aside += (kept.name,)
+                for each in old:
+                    remove_segment(each.path)
+                    state.shared.open_segments.forget(each)
+                with state.lock:
+                    if self._keys is not None:
+                        self._keys.forget()
+            write_state(state.directory, read_state(state.directory)._replace(reached=limit))
+            state.compacted_end = limit
+            return [each.base_offset for each in old], kept
+
+    def _ends_by(self, sealed: SealedSegment, limit: int) -> bool:
+        """Return whether a segment has intact records, and none of them at or above `limit`."""
+        holes = joined(
+            (each.first_offset, each.next_offset) for each in self._reader.damage_at(sealed.base_offset)
+        )
+        intact = without([(sealed.base_offset, sealed.next_offset)], holes)
+        return bool(intact) and intact[-1][1] <= limit
 
     def fill(self, offset: int, copied: Sequence[ReplicaBatchRange]) -> list[DamagedLogRange]:
         """Repair the segment that contains `offset` with batches from another replica.
@@ -525,6 +594,9 @@ class LogMaintenance:
         sealed = segments.holder(offset) if offset >= segments.start else None
         if sealed is None:
             return []
+        # The other replica may not have compacted or erased these offsets yet.
+        truncate_state(state.directory, sealed.base_offset, is_repair=True)
+        forget_erased_keys(state.directory)
         at = segments.sealed.index(sealed)
         left = SegmentRepairOperation(
             log=state,

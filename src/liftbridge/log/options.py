@@ -40,7 +40,8 @@ class LogOptions:
         compact_max_lag_ns: compaction runs if an uncompacted record in a sealed segment has this age.
         tombstones: whether a record with a key and without a value deletes its key. Otherwise it stays like
             any other record. Most clients cannot distinguish an empty value from none.
-        tombstone_retention_ns: how long a tombstone is kept after the first compaction that covers it.
+        tombstone_retention_ns: how long a tombstone or an expired record is kept after all replicas have
+            compacted it (`core/metadata/deletions.py`).
         compact_memory_bytes: the memory limit of compaction's key map, at 32 bytes per key. Keys that do not
             fit are left for the next run.
         keyed: whether the log has an index of its keys (`keys.py`).
@@ -68,6 +69,11 @@ class LogOptions:
     keyed: bool = False
     dedup_window_ns: int = 0
     dedup_max_bytes: int = 256 << 20
+
+    @property
+    def deletes_expired_keys(self) -> bool:
+        """Whether the leader appends a tombstone when the newest record of a key expires."""
+        return self.keyed and self.compact and self.tombstones
 
     @cached_property
     def segment_bytes(self) -> int:

@@ -179,7 +179,9 @@ class LogReader:
             if segment is None:
                 continue
             clock = self._clock.certain_errors
-            read = methodcaller("read_frames", offset, end, prefix, max_bytes, nowait, 0, only, clock)
+            read = methodcaller(
+                "read_frames", offset, end, prefix, max_bytes, nowait, 0, only, clock, self._state.erased_keys
+            )
             frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
             assert following > offset, "a read must make progress"
             if frames or following < min(end, segment.next_offset) or only is not None:
@@ -216,7 +218,16 @@ class LogReader:
                 continue
             clock = self._clock.certain_errors
             read = methodcaller(
-                "read_frames_reverse", offset, lowest, prefix, max_bytes, nowait, 0, only, clock
+                "read_frames_reverse",
+                offset,
+                lowest,
+                prefix,
+                max_bytes,
+                nowait,
+                0,
+                only,
+                clock,
+                self._state.erased_keys,
             )
             frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
             assert following < offset, "a read must make progress"
@@ -337,6 +348,22 @@ class LogReader:
                 end = segment.next_offset
                 return first_misplaced(segment, offset, self._state.partition, partitions), end
 
+    def current_offsets(self, offsets: range, now_ns: int, part: int, parts: int) -> memoryview:
+        """Return the offsets of the values that were current when the log ended at `offsets.stop`.
+
+        This scans the log, for one of `parts` shares of the keys. Blocks. Raises OSError, LogError.
+        """
+        state, offset = self._state, offsets.start
+        table = KeyTable(state.stream_id.bytes, part, parts)
+        table.tracks_expiry, table.complete_from = True, 0
+        table.hide(offset, state.erased, state.erased_keys)
+        while offset < min(offsets.stop, (segments := state.segments).active.next_offset):
+            segment = self._open_segment_at(segments, max(offset, segments.start), nowait=False)
+            if segment is not None:
+                offset = segment.next_offset
+                table.add(segment, offsets.stop)
+        return table.offsets(offsets.start, offsets.stop, tombstones=not state.options.tombstones, now=now_ns)
+
     # ---- for repair ----
 
     def digests(self, offset: int, limit: int, max_bytes: int) -> tuple[bytes, int, int]:
@@ -444,10 +471,13 @@ class LogReader:
     # ---- for retention ----
 
     def last_expiry(self, sealed: SealedSegment) -> int:
-        """Return when the last record of a segment expires (ns), `MAX_TIMESTAMP` if never or unknown."""
+        """Return when the last record of a segment expires (ns), `MAX_TIMESTAMP` if never or unknown.
+
+        In a compacted log, an expired record with a key deletes that key, so only compaction may remove it.
+        """
         try:
             opened = self._prepare(self._state.segments, sealed, self._open_segments.get(sealed))
-            return opened.last_expiry(self._clock.certain_errors)
+            return opened.last_expiry(self._clock.certain_errors, self._state.options.compact)
         except CorruptBatchError:
             return MAX_TIMESTAMP
 

@@ -44,13 +44,13 @@ MIN_SEGMENT_LIFE_NS = 3600 * 10**9
 class RetentionPlanner:
     """The retention of one log. Only one thread at a time may use it."""
 
-    __slots__ = ("_expiries", "_expiries_clock", "_reader", "_state")
+    __slots__ = ("_expiries", "_expiries_basis", "_reader", "_state")
 
     def __init__(self, state: LogState, reader: LogReader) -> None:
         self._state = state
         self._reader = reader
         self._expiries: dict[SealedSegment, int] = {}  # cached expiry times of the oldest segments
-        self._expiries_clock = state.shared.clock.history  # a jump of the clock invalidates `_expiries`
+        self._expiries_basis: object = None  # a jump of the clock or an edit invalidates `_expiries`
 
     def retained_start(self, now_ns: int, lead_ns: int) -> int:
         """Return the start offset that retention calls for at `now_ns`. Blocks. Raises OSError, LogError."""
@@ -89,8 +89,8 @@ class RetentionPlanner:
         return 0
 
     def _count_expired(self, sealed: Sequence[SealedSegment], now_ns: int) -> int:
-        if self._expiries_clock is not (history := self._state.shared.clock.history):
-            self._expiries_clock, self._expiries = history, {}
+        if self._expiries_basis != (basis := (self._state.shared.clock.history, self._state.options.compact)):
+            self._expiries_basis, self._expiries = basis, {}
         known, self._expiries = self._expiries, {}
         for number, each in enumerate(sealed):
             if not each.summary.attributes & ATTRIBUTE_EXPIRY:

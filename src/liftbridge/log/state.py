@@ -18,7 +18,7 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from pathlib import Path
 
-from liftbridge._log import DeduplicationState, LogAppendState, LogSegment
+from liftbridge._log import DeduplicationState, ErasedKeys, LogAppendState, LogSegment
 from liftbridge.log.clock import TimestampCorrector
 from liftbridge.log.errors import LogClosedError, LogFailedError
 from liftbridge.log.header import SegmentHeader
@@ -28,6 +28,8 @@ from liftbridge.log.promise import LogPromise
 from liftbridge.log.resources import SharedLogResources
 from liftbridge.log.segment_codecs import SegmentCodecFactory
 from liftbridge.log.segments import PreviousBatchInfo, SealedSegment
+
+_NO_KEYS = ErasedKeys()
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +81,8 @@ class LogState(LogAppendState):
         known: the ids and sequence numbers of recent messages, for deduplication.
         keys: the key table of a keyed log, otherwise None.
         erased: the offsets whose records no subscriber may get, ascending. The files may still have them.
+        erased_keys: the same for whole keys.
+        compacted_end: the highest offset up to which a compaction has begun to rewrite the log.
         replacements: the number of truncations and repairs so far.
         failed: why the log accepts no more changes, or None.
         read_only: the write error that showed the file system to be read-only, or None.
@@ -88,8 +92,10 @@ class LogState(LogAppendState):
     __slots__ = (
         "attributes",
         "codecs",
+        "compacted_end",
         "directory",
         "erased",
+        "erased_keys",
         "known",
         "partition",
         "promise",
@@ -126,6 +132,8 @@ class LogState(LogAppendState):
         self.known = DeduplicationState()
         self.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
         self.erased: tuple[int, ...] = ()
+        self.erased_keys = _NO_KEYS
+        self.compacted_end = 0
         self.replacements = 0
 
     def header(self, base_offset: int, created: int, end_offset: int = -1) -> SegmentHeader:

@@ -102,14 +102,16 @@ class Queue(_message.Message):
     def __init__(self, parts: _Optional[_Mapping[str, bytes]] = ..., partitions: _Optional[int] = ..., reach: _Optional[int] = ..., has_letters: bool = ..., letters_end: _Optional[int] = ..., continues: bool = ...) -> None: ...
 
 class Erasures(_message.Message):
-    __slots__ = ("offsets", "forgotten", "ids")
+    __slots__ = ("offsets", "forgotten", "ids", "keys")
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
     IDS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     offsets: _containers.RepeatedScalarFieldContainer[int]
     forgotten: int
     ids: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., forgotten: _Optional[int] = ..., ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., forgotten: _Optional[int] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Cursor(_message.Message):
     __slots__ = ("cursor_id", "partition", "offset")

@@ -492,16 +492,18 @@ class PurgeStreamResponse(_message.Message):
     def __init__(self, partitions: _Optional[_Iterable[_Union[PurgedPartition, _Mapping]]] = ...) -> None: ...
 
 class DeleteMessagesRequest(_message.Message):
-    __slots__ = ("stream", "partition", "offsets", "stream_id")
+    __slots__ = ("stream", "partition", "offsets", "key", "stream_id")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     offsets: _containers.RepeatedScalarFieldContainer[int]
+    key: bytes
     stream_id: str
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., stream_id: _Optional[str] = ...) -> None: ...
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., key: _Optional[bytes] = ..., stream_id: _Optional[str] = ...) -> None: ...
 
 class PendingErasure(_message.Message):
     __slots__ = ("broker", "reason", "working")
@@ -514,18 +516,22 @@ class PendingErasure(_message.Message):
     def __init__(self, broker: _Optional[str] = ..., reason: _Optional[str] = ..., working: bool = ...) -> None: ...
 
 class DeleteMessagesResponse(_message.Message):
-    __slots__ = ("stream_id", "partition", "empty", "erased_on", "pending")
+    __slots__ = ("stream_id", "partition", "empty", "erased_on", "pending", "offsets", "next_partition")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     EMPTY_FIELD_NUMBER: _ClassVar[int]
     ERASED_ON_FIELD_NUMBER: _ClassVar[int]
     PENDING_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PARTITION_FIELD_NUMBER: _ClassVar[int]
     stream_id: str
     partition: int
     empty: _containers.RepeatedScalarFieldContainer[int]
     erased_on: _containers.RepeatedScalarFieldContainer[str]
     pending: _containers.RepeatedCompositeFieldContainer[PendingErasure]
-    def __init__(self, stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., erased_on: _Optional[_Iterable[str]] = ..., pending: _Optional[_Iterable[_Union[PendingErasure, _Mapping]]] = ...) -> None: ...
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    next_partition: int
+    def __init__(self, stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., erased_on: _Optional[_Iterable[str]] = ..., pending: _Optional[_Iterable[_Union[PendingErasure, _Mapping]]] = ..., offsets: _Optional[_Iterable[int]] = ..., next_partition: _Optional[int] = ...) -> None: ...
 
 class ExplainMessageRequest(_message.Message):
     __slots__ = ("stream", "partition", "offset", "resume")

@@ -18,6 +18,7 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ADD_PARTITIONS: _ClassVar[OperationKind]
     EDIT_STREAM: _ClassVar[OperationKind]
     PURGE_STREAM: _ClassVar[OperationKind]
+    AGREE_ON_DELETIONS: _ClassVar[OperationKind]
     ERASE_MESSAGES: _ClassVar[OperationKind]
     GIVE_UP_OFFSETS: _ClassVar[OperationKind]
     CHECK_MIRROR: _ClassVar[OperationKind]
@@ -49,6 +50,7 @@ SET_STREAM_READONLY: OperationKind
 ADD_PARTITIONS: OperationKind
 EDIT_STREAM: OperationKind
 PURGE_STREAM: OperationKind
+AGREE_ON_DELETIONS: OperationKind
 ERASE_MESSAGES: OperationKind
 GIVE_UP_OFFSETS: OperationKind
 CHECK_MIRROR: OperationKind
@@ -245,7 +247,7 @@ class PurgeStream(_message.Message):
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[_Union[Purge, _Mapping]]] = ...) -> None: ...
 
 class EraseMessages(_message.Message):
-    __slots__ = ("name", "stream_id", "partition", "offsets", "leader_epoch", "confirmed", "confirmed_by", "ids")
+    __slots__ = ("name", "stream_id", "partition", "offsets", "leader_epoch", "confirmed", "confirmed_by", "ids", "keys")
     NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -254,6 +256,7 @@ class EraseMessages(_message.Message):
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     CONFIRMED_BY_FIELD_NUMBER: _ClassVar[int]
     IDS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     name: str
     stream_id: bytes
     partition: int
@@ -262,7 +265,34 @@ class EraseMessages(_message.Message):
     confirmed: int
     confirmed_by: _containers.RepeatedScalarFieldContainer[str]
     ids: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., confirmed: _Optional[int] = ..., confirmed_by: _Optional[_Iterable[str]] = ..., ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., confirmed: _Optional[int] = ..., confirmed_by: _Optional[_Iterable[str]] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class Deletions(_message.Message):
+    __slots__ = ("clean", "since_ns", "removed", "expired_ns")
+    CLEAN_FIELD_NUMBER: _ClassVar[int]
+    SINCE_NS_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_NS_FIELD_NUMBER: _ClassVar[int]
+    clean: int
+    since_ns: int
+    removed: int
+    expired_ns: int
+    def __init__(self, clean: _Optional[int] = ..., since_ns: _Optional[int] = ..., removed: _Optional[int] = ..., expired_ns: _Optional[int] = ...) -> None: ...
+
+class AgreeOnDeletions(_message.Message):
+    __slots__ = ("name", "stream_id", "partition", "leader_epoch", "agreement")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    AGREEMENT_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    partition: int
+    leader_epoch: int
+    agreement: Deletions
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., agreement: _Optional[_Union[Deletions, _Mapping]] = ...) -> None: ...
 
 class OffsetRange(_message.Message):
     __slots__ = ("first", "next")
@@ -613,7 +643,7 @@ class BrokerRecord(_message.Message):
     def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ..., machine: _Optional[str] = ..., unfit: bool = ...) -> None: ...
 
 class PartitionState(_message.Message):
-    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids", "given_up")
+    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids", "given_up", "erased_keys", "deletions")
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     ISR_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -638,6 +668,8 @@ class PartitionState(_message.Message):
     ERASED_END_FIELD_NUMBER: _ClassVar[int]
     ERASED_IDS_FIELD_NUMBER: _ClassVar[int]
     GIVEN_UP_FIELD_NUMBER: _ClassVar[int]
+    ERASED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    DELETIONS_FIELD_NUMBER: _ClassVar[int]
     replicas: _containers.RepeatedScalarFieldContainer[str]
     isr: _containers.RepeatedScalarFieldContainer[str]
     leader: str
@@ -662,7 +694,9 @@ class PartitionState(_message.Message):
     erased_end: int
     erased_ids: _containers.RepeatedScalarFieldContainer[bytes]
     given_up: _containers.RepeatedCompositeFieldContainer[OffsetRange]
-    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
+    erased_keys: _containers.RepeatedScalarFieldContainer[bytes]
+    deletions: Deletions
+    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ...) -> None: ...
 
 class StreamState(_message.Message):
     __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas")
@@ -753,14 +787,16 @@ class MirrorStateResult(_message.Message):
     def __init__(self, problem: _Optional[str] = ..., lasting: bool = ...) -> None: ...
 
 class SourceCheck(_message.Message):
-    __slots__ = ("partition", "unclean_epoch", "divergence")
+    __slots__ = ("partition", "unclean_epoch", "divergence", "clean_at_start")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     UNCLEAN_EPOCH_FIELD_NUMBER: _ClassVar[int]
     DIVERGENCE_FIELD_NUMBER: _ClassVar[int]
+    CLEAN_AT_START_FIELD_NUMBER: _ClassVar[int]
     partition: int
     unclean_epoch: int
     divergence: str
-    def __init__(self, partition: _Optional[int] = ..., unclean_epoch: _Optional[int] = ..., divergence: _Optional[str] = ...) -> None: ...
+    clean_at_start: int
+    def __init__(self, partition: _Optional[int] = ..., unclean_epoch: _Optional[int] = ..., divergence: _Optional[str] = ..., clean_at_start: _Optional[int] = ...) -> None: ...
 
 class CheckMirror(_message.Message):
     __slots__ = ("name", "stream_id", "check")
@@ -1282,18 +1318,30 @@ class PurgeAnswer(_message.Message):
     def __init__(self, partitions: _Optional[_Iterable[_Union[PurgePosition, _Mapping]]] = ...) -> None: ...
 
 class ErasureQuestion(_message.Message):
-    __slots__ = ("stream_id", "partition", "offsets", "applied", "wait")
+    __slots__ = ("stream_id", "partition", "offsets", "applied", "wait", "key", "skips_keys")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     APPLIED_FIELD_NUMBER: _ClassVar[int]
     WAIT_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_KEYS_FIELD_NUMBER: _ClassVar[int]
     stream_id: bytes
     partition: int
     offsets: _containers.RepeatedScalarFieldContainer[int]
     applied: int
     wait: float
-    def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., applied: _Optional[int] = ..., wait: _Optional[float] = ...) -> None: ...
+    key: bytes
+    skips_keys: bool
+    def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., applied: _Optional[int] = ..., wait: _Optional[float] = ..., key: _Optional[bytes] = ..., skips_keys: bool = ...) -> None: ...
+
+class KeyOffsets(_message.Message):
+    __slots__ = ("offsets", "hindrance")
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    HINDRANCE_FIELD_NUMBER: _ClassVar[int]
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    hindrance: str
+    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., hindrance: _Optional[str] = ...) -> None: ...
 
 class ErasureAnswer(_message.Message):
     __slots__ = ("erased", "hindrance", "confirmed")
@@ -1316,20 +1364,22 @@ class ExplainQuestion(_message.Message):
     def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ErasurePlan(_message.Message):
-    __slots__ = ("leads", "leader_epoch", "high_watermark", "empty", "refusal", "ids")
+    __slots__ = ("leads", "leader_epoch", "high_watermark", "empty", "refusal", "ids", "keys")
     LEADS_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     EMPTY_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     IDS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     leads: bool
     leader_epoch: int
     high_watermark: int
     empty: _containers.RepeatedScalarFieldContainer[int]
     refusal: str
     ids: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, leads: bool = ..., leader_epoch: _Optional[int] = ..., high_watermark: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., refusal: _Optional[str] = ..., ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, leads: bool = ..., leader_epoch: _Optional[int] = ..., high_watermark: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., refusal: _Optional[str] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class KeyCheckQuestion(_message.Message):
     __slots__ = ("stream_id", "partitions", "applied")
@@ -1464,6 +1514,52 @@ class ComparedRange(_message.Message):
     digests: bytes
     next: int
     def __init__(self, refusal: _Optional[str] = ..., equal: bool = ..., digests: _Optional[bytes] = ..., next: _Optional[int] = ...) -> None: ...
+
+class CurrentValuesQuestion(_message.Message):
+    __slots__ = ("partition", "first", "next", "erasures", "now_ns", "part", "parts")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    ERASURES_FIELD_NUMBER: _ClassVar[int]
+    NOW_NS_FIELD_NUMBER: _ClassVar[int]
+    PART_FIELD_NUMBER: _ClassVar[int]
+    PARTS_FIELD_NUMBER: _ClassVar[int]
+    partition: ReplicaId
+    first: int
+    next: int
+    erasures: int
+    now_ns: int
+    part: int
+    parts: int
+    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., first: _Optional[int] = ..., next: _Optional[int] = ..., erasures: _Optional[int] = ..., now_ns: _Optional[int] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ...) -> None: ...
+
+class CurrentValuesAnswer(_message.Message):
+    __slots__ = ("is_valid", "count", "digest", "offsets")
+    IS_VALID_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    is_valid: bool
+    count: int
+    digest: int
+    offsets: bytes
+    def __init__(self, is_valid: bool = ..., count: _Optional[int] = ..., digest: _Optional[int] = ..., offsets: _Optional[bytes] = ...) -> None: ...
+
+class CompactionQuestion(_message.Message):
+    __slots__ = ("partition", "wanted")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    WANTED_FIELD_NUMBER: _ClassVar[int]
+    partition: ReplicaId
+    wanted: int
+    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., wanted: _Optional[int] = ...) -> None: ...
+
+class CompactionAnswer(_message.Message):
+    __slots__ = ("clean", "now_ns")
+    CLEAN_FIELD_NUMBER: _ClassVar[int]
+    NOW_NS_FIELD_NUMBER: _ClassVar[int]
+    clean: int
+    now_ns: int
+    def __init__(self, clean: _Optional[int] = ..., now_ns: _Optional[int] = ...) -> None: ...
 
 class PeerIdentity(_message.Message):
     __slots__ = ("server_id", "node_id", "cluster_id", "incarnation", "led")

@@ -42,5 +42,7 @@ BEGUN_CURSORS = "__group-begun:"
 
 # The header of a message by which a stream recognizes duplicates.
 MESSAGE_ID_HEADER = "Nats-Msg-Id"
+# The header of a tombstone that a leader appends for an expired message. It has the offset of that message.
+EXPIRED_HEADER = "Liftbridge-Expired"
 # The headers that the server adds to each delivered message. They repeat the fields of the same names.
 ADDED_HEADERS = ("subject", "reply")

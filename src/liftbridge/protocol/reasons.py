@@ -16,7 +16,8 @@ import enum
 
 TRAILER = "liftbridge-reason"
 DAMAGED_OFFSETS_TRAILER = "liftbridge-damaged-offsets"
-"""The first and the last unreadable offset of a DATA_LOSS error, such as `10-19`, if they are known."""
+"""The first and the last unreadable offset of a DATA_LOSS error, such as `10-19`, if they are known. With
+OFFSETS_REUSED, the offsets whose messages are lost."""
 NEWEST_OFFSET_TRAILER = "liftbridge-newest-offset"
 """With KEY_CONFLICT, the offset of the key's newest message, or -1 if the key has none."""
 
@@ -94,6 +95,11 @@ class Reason(str, enum.Enum):
     """All messages of a read-only partition were delivered."""
     EMPTY_RANGE = "EMPTY_RANGE", INVALID_ARGUMENT
     """The stop position is before the start position or the first message."""
+    DELETIONS_MISSED = "DELETIONS_MISSED", OUT_OF_RANGE
+    """Compaction has removed deletions that the subscriber has not read. Discard its values, and reload."""
+    OFFSETS_REUSED = "OFFSETS_REUSED", OUT_OF_RANGE
+    """Messages that the subscriber has read were lost, and others get their offsets. Reload, or continue at
+    the first offset in the trailer `liftbridge-damaged-offsets`."""
 
     # Publishing
     PUBLISH_AGAIN = "PUBLISH_AGAIN", UNKNOWN

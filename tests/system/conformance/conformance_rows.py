@@ -483,6 +483,12 @@ ROWS: list[Row] = [
 # What the original accepts and this server refuses, with the reason.
 REFUSED = (
     (
+        "continuing a running subscription after compaction has removed a tombstone or an expired message"
+        " that it has not read",
+        "the subscriber [would keep a deleted value](../guides/consume.md#when-a-reader-has-to-reload); "
+        "it gets `OUT_OF_RANGE`",
+    ),
+    (
         "a message whose header `Liftbridge-Delay` or `Liftbridge-Deliver-At` names a delay longer than the "
         "retention of its stream, or than its `Nats-TTL`",
         "the [job](queue-protocol.md#delays) would be removed before it is due",

@@ -202,6 +202,29 @@ def test_command_tells_what_it_has_erased(server, api):
     )
 
 
+@pytest.mark.parametrize("keyed", [False, True])
+def test_command_erases_a_key_in_every_partition(server, api, client, keyed):
+    name, key = create(api, partitions=3, keyed=nullable(keyed), encryption=nullable(True)), secret()
+    for number in range(3):
+        for each, ttl in (key, b"never"), (key + b"2", b"never"), (key, b"1ns"):
+            client.publish(
+                name,
+                b"value of " + each + b".",
+                key=each,
+                partition=None if keyed else number,
+                headers={"Nats-TTL": ttl},
+            )
+    assert files_with(server, key + b".")
+    assert "the key is erased on" in command(server, "stream", "erase-key", name, key.decode()).out
+    assert not files_with(server, key + b".")
+    with client.subscribe(name, all_partitions=True, start="earliest", stop="latest") as messages:
+        assert [each.key for each in messages] == [key + b"2"] * 3
+    (document,) = command(server, "stream", "erase-key", name, key.decode(), "--json").documents
+    assert (document["complete"], len(document["partitions"])) == (True, 1 if keyed else 3)
+    assert "no replica" in command(server, "stream", "erase-key", name, "unknown").out
+    assert "the key is empty" in command(server, "stream", "erase-key", name, "", status=2).err
+
+
 def test_message_is_hidden_while_its_file_cannot_be_written_and_erased_after_a_kill(tmp_path):
     with Server(tmp_path) as server:
         api = server.api()

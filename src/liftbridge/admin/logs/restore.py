@@ -21,6 +21,7 @@ from pathlib import Path
 import trio
 
 from liftbridge import client as lc
+from liftbridge._log import ErasedKeys
 from liftbridge.admin.errors import CommandError, ExitStatus, explain
 from liftbridge.admin.logs.files import is_encrypted, partition_directory, read_records
 from liftbridge.admin.logs.stored_consumers import StoredConsumerState
@@ -35,6 +36,7 @@ from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.broker.stream_state.description import definition_of, describe, subjects_of
 from liftbridge.broker.stream_state.messages import stored_form
 from liftbridge.broker.stream_state.state import export_stream, read_page, state_blocks
+from liftbridge.core.metadata.erasures import ERASED_KEY
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.log.inspect import InspectionFinding, LogInspector
@@ -192,9 +194,10 @@ class LogRestorer:
             log, promised=promise_of(log), live=True, first_offset=max(offset, partition.purged)
         )
         where, erased = {"stream": stream.name, "partition": partition.id}, set(partition.erasures.offsets)
+        erased_keys = ErasedKeys(map(ERASED_KEY.unpack, partition.erasures.keys))
         pending, size = list[bytes](), 0
         for record in read_records(inspector, on_damage):
-            if record.offset in erased:
+            if record.offset in erased or erased_keys.covers(record.key or b"", record.offset):
                 continue
             message = api_pb2.Message(
                 offset=record.offset,

@@ -267,7 +267,7 @@ class IncrementalBackup(StreamExporter):
         self._cutter = _PartitionBackupChunker(new, usable, self._uploads)
         await super()._write_partition(name, number, found, advance)
         await self._cutter.cut()
-        new.next_offset = found.high_watermark + 1
+        new.next_offset = max([found.high_watermark, *(each.last_offset for each in new.objects[-1:])]) + 1
 
     async def _continues(
         self, name: str, number: int, found: lc.PartitionContents, last: backup_pb2.StoredObject

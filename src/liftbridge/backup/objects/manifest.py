@@ -22,7 +22,7 @@ from __future__ import annotations
 import hashlib
 import io
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from liftbridge.backup.file_format import BackupFileError, BackupWriter, read_blocks
@@ -69,7 +69,7 @@ class BackupManifest:
     """The description of one backup: everything except its messages.
 
     Attributes:
-        erased: the erased offsets, keyed by stream and partition. The objects may still contain them, and
+        erased: the erased offsets and keys, by stream and partition. The objects may still contain them, and
             readers skip them. This field is set only when two backups are merged, and is never stored.
     """
 
@@ -79,7 +79,7 @@ class BackupManifest:
     state: dict[str, list[backup_pb2.Block]] = field(default_factory=dict)
     partitions: dict[str, dict[int, backup_pb2.StoredPartition]] = field(default_factory=dict)
     gaps: list[backup_pb2.Gap] = field(default_factory=list)
-    erased: dict[tuple[str, int], Sequence[int]] = field(default_factory=dict)
+    erased: dict[tuple[str, int], backup_pb2.Erasures] = field(default_factory=dict)
 
     @classmethod
     def load(cls, store: ObjectStore, number: int) -> BackupManifest:

@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 
+from liftbridge._log import ErasedKeys
 from liftbridge.backup.file_format import BackupFileError
 from liftbridge.backup.objects.leases import StorageLease
 from liftbridge.backup.objects.manifest import (
@@ -33,6 +34,7 @@ from liftbridge.backup.objects.manifest import (
 from liftbridge.backup.objects.store import ObjectMissingError, ObjectStore, ObjectStoreError, StorageAddress
 from liftbridge.backup.reporting import BackupError, BackupFailureKind
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of
+from liftbridge.core.metadata.erasures import ERASED_KEY, keys_at
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.formatting import time_as_text
@@ -202,15 +204,24 @@ def _trimmed(
     contents: Iterator[list[backup_pb2.Block]],
 ) -> Iterator[list[backup_pb2.Block]]:
     """Yield the `contents` of `objects` without purged, erased or already yielded messages."""
-    first, erased = partition.first_offset, manifest.erased.get((partition.stream, partition.partition), ())
+    erased = manifest.erased.get((partition.stream, partition.partition), backup_pb2.Erasures())
+    first, keys = (
+        partition.first_offset,
+        ErasedKeys(map(ERASED_KEY.unpack, keys_at(erased.keys, erased.offsets))),
+    )
     for each in objects:
         blocks = next(contents)
-        gone = {offset for offset in erased if each.first_offset <= offset <= each.last_offset}
+        gone = {offset for offset in erased.offsets if each.first_offset <= offset <= each.last_offset}
         for messages in (block.messages.messages for block in blocks):
             del messages[bisect_right(messages, each.last_offset, key=offset_of) :]
             del messages[: bisect_left(messages, first, key=offset_of)]
-            if gone:
-                messages[:] = [message for message in messages if offset_of(message) not in gone]
+            if gone or erased.keys:
+                parsed = zip(messages, map(api_pb2.Message.FromString, messages), strict=True)
+                messages[:] = [
+                    raw
+                    for raw, one in parsed
+                    if one.offset not in gone and not keys.covers(one.key, one.offset)
+                ]
         first = max(first, each.last_offset + 1)
         yield [block for block in blocks if block.messages.messages]
 
@@ -261,12 +272,10 @@ def _joined(before: BackupManifest, after: BackupManifest, until: int) -> Backup
 def _extend(joined: BackupManifest, name: str, after: BackupManifest) -> None:
     """Merge the newer messages and erasures of stream `name` from the later backup `after` into `joined`."""
     partitions = joined.partitions[name]
-    erasures = {}
     for block in after.state.get(name, ()):
         for item in block.states.items:
             if item.HasField("erasures"):
-                erasures[item.partition] = item.erasures
-                joined.erased[name, item.partition] = item.erasures.offsets
+                joined.erased[name, item.partition] = item.erasures
                 joined.state[name].append(block)
     for new in after.partitions.get(name, {}).values():
         old = partitions.get(new.partition)
@@ -276,7 +285,7 @@ def _extend(joined: BackupManifest, name: str, after: BackupManifest) -> None:
         if new.first_offset > old.next_offset:
             reason = f"offsets {old.next_offset} to {new.first_offset - 1} were removed between two backups"
             joined.gaps.append(backup_pb2.Gap(stream=name, partitions=[new.partition], reason=reason))
-        known = erasures.get(new.partition, backup_pb2.Erasures())
+        known = joined.erased.get((name, new.partition), backup_pb2.Erasures())
         if new.erasures != old.erasures and not (
             known.forgotten <= old.erasures and new.erasures <= known.forgotten + len(known.offsets)
         ):

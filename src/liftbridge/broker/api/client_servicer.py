@@ -35,6 +35,7 @@ from liftbridge.broker.partitions.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.partitions.current_values import current_values, resolve_current
 from liftbridge.broker.partitions.frame_cache import EncodedMessageCache
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.resumption import response_headers, with_reader_state
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import (
     confirm_leader,
@@ -286,9 +287,13 @@ class ApiServicer(PublishServicer):
                 wanted = resolve_current(partition, input_message, report_gaps=report_gaps)
             else:
                 wanted = await resolve(partition, input_message, report_gaps=report_gaps)
+            wanted = await with_reader_state(partition, input_message, wanted)
             heartbeats = SubscriptionHeartbeats(request, self._tasks)
-            if confirmed := heartbeats.confirmation + (
-                () if wanted.scan is None else wanted.scan.CONFIRMATION
+            filtered = () if wanted.scan is None else wanted.scan.CONFIRMATION
+            if (
+                confirmed := heartbeats.confirmation
+                + filtered
+                + response_headers(partition, input_message, wanted)
             ):
                 request.begin_response(confirmed)
             reader = self._quotas.reader(request)

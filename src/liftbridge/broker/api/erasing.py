@@ -1,15 +1,18 @@
-"""The handler of `DeleteMessages`, which erases single messages.
+"""The handler of `DeleteMessages`, which erases single messages or a whole key.
 
 An operator can call any server. That server asks the partition leader whether the offsets are committed,
 and then commits one metadata operation that lists them. Every replica erases them, including replicas
 that were down at the time (`partitions/eraser.py`). Finally the server asks each replica for its progress
 and reports it.
 
+A key is erased as its newest offsets, with an entry that covers the rest (`core/metadata/erasures.py`).
+
 Invariants:
 - Only committed offsets are erased, so no later message can be assigned an erased offset.
 - In a keyed stream, a user cannot erase a key's newest message without its older ones.
+- In a compacted stream, the newest message of a key takes along those that it has superseded.
 - A replica is reported as done only if it has confirmed that itself.
-- A repeated request erases nothing more.
+- A repeated request for offsets erases nothing more.
 
 Tests: tests/system/server/test_server_erasures.py, tests/system/clustering/test_erasures.py.
 """
@@ -18,6 +21,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from itertools import islice
 
 import trio
 
@@ -25,13 +29,18 @@ from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, leader_unavailabl
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.partitions.key_reads import erasure_refusal
+from liftbridge.broker.partitions.erased_keys import (
+    emptied_keys,
+    erased_key,
+    erasure_refusal,
+    stored_messages,
+)
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, PeerRequest, answered
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.erasures import ERASED_ID, KEPT, MAX_AT_ONCE, check_offsets, ids_at
-from liftbridge.core.metadata.features import ERASED_IDS_LEVEL, check_level
+from liftbridge.core.metadata.erasures import ERASED_ID, KEPT, MAX_AT_ONCE, check_offsets, ids_at, keys_at
+from liftbridge.core.metadata.features import DELETIONS_LEVEL, ERASED_IDS_LEVEL, check_level
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import named_partition
@@ -40,11 +49,13 @@ from liftbridge.core.metadata.validation import check_purge_stream
 from liftbridge.log import CorruptBatchError, Log, LogError
 from liftbridge.net.rpc import CallContext
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.keys import partition_of_key
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
 
 PLAN_ERASURE = PeerRequest("streams.plan_erasure", internal_pb2.ErasureQuestion, internal_pb2.ErasurePlan)
 ERASURE_STATE = PeerRequest("streams.erasure_state", internal_pb2.ErasureQuestion, internal_pb2.ErasureAnswer)
+FIND_KEY = PeerRequest("streams.find_key", internal_pb2.ErasureQuestion, internal_pb2.KeyOffsets)
 # How long a call waits for the replicas to finish erasing. A client repeats the call to wait longer.
 ERASE_TIMEOUT = 2.0
 # A replica waits for its erasure to finish before it responds. This is the extra time allowed for the
@@ -64,6 +75,7 @@ class EraseHandler:
         self._pausing = services[PartitionService].pausing
         self._eraser = services[PartitionService].eraser
         self._authorizer = services[AccessControlService].authorizer
+        self._requests.serve(FIND_KEY, self._answer_key)
         self._requests.serve(PLAN_ERASURE, self._answer_plan)
         self._requests.serve(ERASURE_STATE, self._answer_state)
 
@@ -72,34 +84,32 @@ class EraseHandler:
     ) -> cluster_pb2.DeleteMessagesResponse:
         """Erase messages, and return the progress of each replica. Raises MetadataError."""
         check_purge_stream(request.stream)
-        check_offsets(request.offsets)
-        client = "" if self._authorizer is None else self._authorizer.client_of(context)
+        if not request.key:
+            check_offsets(request.offsets)
+        elif request.offsets:
+            raise invalid("specify either a key or offsets")
         await self._controller.refresh()
-        stream, model = self._resolve(request)
-        offsets = sorted(set(request.offsets))
-        empty = set(offsets).intersection(model.erasures.offsets)
+        offsets, unsearched = sorted(set(request.offsets)), dict[str, str]()
+        if request.key:
+            offsets, unsearched = await self._find_key(request)
+        empty = set(offsets).intersection(self._resolve(request)[1].erasures.offsets)
         if new := [each for each in offsets if each not in empty]:
-            plan = await self._plan(request, new)
-            if plan.refusal:
-                raise MetadataError(Reason.FAILED_PRECONDITION, f"nothing was erased: {plan.refusal}")
-            empty.update(plan.empty)
-            operation = await self._operation(stream, model, new, plan)
-            try:
-                await self._controller.propose(operation)
-            except MetadataError as error:
-                if error.code is Reason.INTERNAL:  # the operation may have been committed anyway
-                    log_erasure(client, stream.name, model.id, new, context.peer, certain=False)
-                raise
-            except trio.Cancelled:
-                log_erasure(client, stream.name, model.id, new, context.peer, certain=False)
-                raise
-            log_erasure(client, stream.name, model.id, new, context.peer)
-            stream, model = self._resolve(request)
+            empty.update(await self._commit(request, new, context))
+        stream, model = self._resolve(request)
         response = cluster_pb2.DeleteMessagesResponse(
-            stream_id=str(stream.stream_id), partition=model.id, empty=sorted(empty)
+            stream_id=str(stream.stream_id),
+            partition=model.id,
+            empty=sorted(empty),
+            offsets=offsets if request.key else (),
         )
+        if request.key and not stream.settings.is_keyed:
+            response.next_partition = (model.id + 1) % len(stream.partitions)
         wait = max(0.0, min(ERASE_TIMEOUT, (context.deadline - trio.current_time()) / 2))
-        for broker, answer in (await self._states(stream, model, offsets, wait)).items():
+        states = dict.fromkeys(model.replicas, internal_pb2.ErasureAnswer(erased=True))
+        if offsets:
+            states = await self._states(stream, model, offsets, wait)
+        states |= {broker: internal_pb2.ErasureAnswer(hindrance=why) for broker, why in unsearched.items()}
+        for broker, answer in states.items():
             if answer.erased:
                 response.erased_on.append(broker)
             else:
@@ -107,19 +117,83 @@ class EraseHandler:
                 response.pending.add(broker=broker, reason=reason, working=not answer.hindrance)
         return response
 
+    async def _commit(
+        self, request: cluster_pb2.DeleteMessagesRequest, offsets: Sequence[int], context: CallContext
+    ) -> Sequence[int]:
+        """Record an operator's erasure of the sorted `offsets`. Returns those that had no message."""
+        client = "" if self._authorizer is None else self._authorizer.client_of(context)
+        plan = await self._plan(request, offsets, checks_keys=not request.key)
+        if plan.refusal:
+            raise MetadataError(Reason.FAILED_PRECONDITION, f"nothing was erased: {plan.refusal}")
+        if request.key:
+            plan.keys.append(erased_key(request.key, offsets[-1]))
+        elif plan.keys:
+            await self._controller.require_level(DELETIONS_LEVEL, "erasing the newest message of a key")
+        stream, model = self._resolve(request)
+        operation = await self._operation(stream, model, offsets, plan)
+        try:
+            await self._controller.propose(operation)
+        except MetadataError as error:
+            if error.code is Reason.INTERNAL:  # the operation may have been committed anyway
+                log_erasure(client, stream.name, model.id, offsets, context.peer, certain=False)
+            raise
+        except trio.Cancelled:
+            log_erasure(client, stream.name, model.id, offsets, context.peer, certain=False)
+            raise
+        log_erasure(client, stream.name, model.id, offsets, context.peer)
+        return plan.empty
+
+    async def _find_key(self, request: cluster_pb2.DeleteMessagesRequest) -> tuple[list[int], dict[str, str]]:
+        """Return the offsets by which to erase a key, and the replicas that may keep it, with the reasons.
+
+        The leader's newest message of the key covers all replicas. If it has none, a follower still may.
+        """
+        await self._controller.require_level(DELETIONS_LEVEL, "erasing a key")
+        if not request.HasField("partition"):
+            stream = self._controller.state.stream(request.stream)
+            request.partition = (
+                partition_of_key(request.key, len(stream.partitions)) if stream.settings.is_keyed else 0
+            )
+        await self._plan(request, ())  # waits for a leader with an open log
+        stream, model = self._resolve(request)
+        question = self._question(stream, model, (), 0)
+        question.key = request.key
+
+        async def search(brokers: Sequence[str]) -> dict[str, internal_pb2.KeyOffsets]:
+            silent = internal_pb2.KeyOffsets(hindrance="it does not answer")
+            responses = await self._requests.ask_all(brokers, FIND_KEY, question)
+            return dict.fromkeys(brokers, silent) | answered(responses)
+
+        answers = await search([model.leader])
+        if hindrance := answers[model.leader].hindrance:
+            text = f"nothing was erased: {model.leader} cannot search for the key, because {hindrance}"
+            raise MetadataError(Reason.FAILED_PRECONDITION, f"{text}; see `liftbridge cluster status`")
+        if not answers[model.leader].offsets:
+            answers = await search([each for each in model.replicas if each != model.leader])
+        if self._resolve(request)[1].leader_epoch != model.leader_epoch:
+            raise MetadataError(Reason.UNAVAILABLE, "nothing was erased: the leader has changed; try again")
+        found = sorted({offset for each in answers.values() for offset in each.offsets})[-MAX_AT_ONCE:]
+        listed = set(model.erasures.keys)
+        found = (
+            found
+            or sorted(each for each in model.erasures.offsets if erased_key(request.key, each) in listed)[-1:]
+        )
+        return found, {broker: each.hindrance for broker, each in answers.items() if each.hindrance}
+
     async def copy_erasures(
         self,
         stream: StreamRecord,
         partition: int,
         offsets: Sequence[int],
         ids: Sequence[bytes] = (),
+        keys: Sequence[bytes] = (),
         *,
         only_stored: bool = False,
     ) -> None:
         """Repeat the erasures of an original stream in its restored copy or mirror. Raises MetadataError.
 
-        `ids` are those of the erased messages. With `only_stored`, offsets without a message are skipped.
-        This does not wait for the replicas.
+        `ids` and `keys` are as in `ErasedOffsetList`. With `only_stored`, offsets without a message are
+        skipped. This does not wait for the replicas.
         """
         request = cluster_pb2.DeleteMessagesRequest(
             stream=stream.name, stream_id=str(stream.stream_id), partition=partition
@@ -130,6 +204,7 @@ class EraseHandler:
             new = sorted(wanted[first : first + MAX_AT_ONCE])
             plan = await self._plan(request, new)
             plan.ids.extend(ids)
+            plan.keys.extend(keys)
             if new := sorted(set(new).difference(plan.empty if only_stored else ())):
                 await self._controller.propose(await self._operation(*self._resolve(request), new, plan))
                 _logger.info(
@@ -145,7 +220,7 @@ class EraseHandler:
         return stream, named_partition(stream, request.partition if request.HasField("partition") else None)
 
     async def _plan(
-        self, request: cluster_pb2.DeleteMessagesRequest, offsets: Sequence[int]
+        self, request: cluster_pb2.DeleteMessagesRequest, offsets: Sequence[int], *, checks_keys: bool = False
     ) -> internal_pb2.ErasurePlan:
         """Ask the leader to check the sorted `offsets`. Raises MetadataError unless all are committed."""
         stream, model = self._resolve(request)
@@ -162,6 +237,7 @@ class EraseHandler:
             question.applied = state.applied_index
 
         question = self._question(stream, model, offsets, 0)
+        question.skips_keys = not checks_keys
         plan = await self._requests.ask_leader(
             stream.name,
             model.id,
@@ -173,7 +249,7 @@ class EraseHandler:
         )
         if isinstance(plan, NoResponse) or not plan.leads:
             raise leader_unavailable("nothing was erased", where, self._resolve(request)[1].leader)
-        if offsets[-1] > plan.high_watermark:
+        if offsets and offsets[-1] > plan.high_watermark:
             last = (
                 f"the last one has offset {plan.high_watermark}"
                 if plan.high_watermark >= 0
@@ -209,6 +285,7 @@ class EraseHandler:
             confirmed,
             tuple(states),
             ids,
+            keys_at(plan.keys, offsets),
         )
 
     async def _states(
@@ -244,7 +321,8 @@ class EraseHandler:
         partition = self._replica(question)
         if partition is None or partition.leader_role is None or not partition.established:
             return internal_pb2.ErasurePlan()
-        ids = filter(None, map(partition.data.log.known.id_at, question.offsets))
+        log, floor = partition.data.log, partition.data.start_offset
+        ids = filter(None, map(log.known.id_at, question.offsets))
         plan = internal_pb2.ErasurePlan(
             leads=True,
             ids=[ERASED_ID.pack(*each) for each in ids],
@@ -252,17 +330,35 @@ class EraseHandler:
             high_watermark=partition.data.high_watermark,
         )
         try:
-            plan.empty.extend(
-                await trio.to_thread.run_sync(_empty_offsets, partition.data.log, question.offsets)
-            )
-            if partition.settings.log.keyed:
-                bounds = partition.data.start_offset, plan.high_watermark
-                plan.refusal = await trio.to_thread.run_sync(
-                    erasure_refusal, partition.data.log, question.offsets, *bounds
-                )
+            plan.empty.extend(await trio.to_thread.run_sync(_empty_offsets, log, question.offsets))
+            if not question.skips_keys:
+                await trio.to_thread.run_sync(_check_keys, log, question.offsets, floor, plan)
         except (OSError, LogError):
             return internal_pb2.ErasurePlan()  # the log is closing or has failed, so the sender retries
         return plan
+
+    async def _answer_key(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.KeyOffsets:
+        """Report the newest offsets of a key in the local replica."""
+        await self._controller.consensus.wait_applied(question.applied)
+        partition = self._replica(question)
+        if (
+            partition is None
+            or not partition.data.is_open
+            or self._controller.broker not in partition.model.isr
+        ):
+            return internal_pb2.KeyOffsets(hindrance="it is not in sync")
+        log = partition.data.log
+        last = partition.data.high_watermark if partition.leader_role is None else log.next_offset - 1
+        try:
+            offsets = await trio.to_thread.run_sync(_newest_offsets, log, question.key, last)
+        except (OSError, LogError) as error:
+            return internal_pb2.KeyOffsets(hindrance=f"its log cannot be read: {error}")
+        with trio.move_on_after(ERASE_TIMEOUT):  # the newest message may have been acked before its commit
+            while offsets and partition.data.high_watermark < offsets[0]:
+                await partition.waiters.wait()
+        if offsets and partition.data.high_watermark < offsets[0]:
+            return internal_pb2.KeyOffsets(hindrance="the key's newest message is not committed yet")
+        return internal_pb2.KeyOffsets(offsets=offsets)
 
     async def _answer_state(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasureAnswer:
         """Report the erasure progress of the local replica."""
@@ -277,6 +373,26 @@ class EraseHandler:
                         break
                 await self._eraser.wait_changed()
         return answer
+
+
+def _newest_offsets(log: Log, key: bytes, last: int) -> list[int]:
+    """Return as many offsets of a key as one erasure can list, the newest first. Blocks."""
+    linked = log.keys is not None and log.keys.newest(key) >= 0
+    return [each.offset for each in islice(stored_messages(log, key, last, 0, linked=linked), MAX_AT_ONCE)]
+
+
+def _check_keys(log: Log, offsets: Sequence[int], floor: int, plan: internal_pb2.ErasurePlan) -> None:
+    """Add a refusal or keys to a plan, so that no older message takes the place of an erased one. Blocks."""
+    if not (log.options.keyed or log.options.compact):
+        return
+    try:
+        emptied = emptied_keys(log, offsets, plan.high_watermark)
+        plan.refusal = erasure_refusal(log, offsets, emptied, floor) if log.options.keyed else ""
+    except CorruptBatchError as error:
+        plan.refusal = f"the messages of the keys cannot be checked: {error}"
+        return
+    if log.options.compact or log.compacted_end:
+        plan.keys.extend(erased_key(*each) for each in emptied.items())
 
 
 def _empty_offsets(log: Log, offsets: Sequence[int]) -> list[int]:

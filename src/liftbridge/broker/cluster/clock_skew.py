@@ -22,6 +22,7 @@ from statistics import median_low
 
 import trio
 
+from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.services import ServerProblem
 from liftbridge.util.quantities import SECOND
@@ -50,6 +51,7 @@ class ClockSkewMonitor:
     Attributes:
         problem: the result of the last check. None if the clocks agree or no server responded.
         lead_ns: how far this clock was ahead of the slowest one at that check.
+        compared: the servers of that check, including this one. Empty before the first check.
     """
 
     def __init__(self, requests: RequestRouter, clock: Callable[[], int] = time.time_ns) -> None:
@@ -57,6 +59,8 @@ class ClockSkewMonitor:
         self._clock = clock
         self.problem: ServerProblem | None = None
         self.lead_ns = 0
+        self.compared: set[str] = set()
+        self._shared_check = CoalescedCall(self.check)
         requests.serve(CLOCK, self._answer)
 
     async def _answer(self, _: None) -> int:
@@ -67,6 +71,10 @@ class ClockSkewMonitor:
         while True:
             await trio.sleep(CHECK_INTERVAL)
             await self.check()
+
+    async def wait_checked(self) -> None:
+        """Wait for a check that begins after this call, before acting on the time."""
+        await self._shared_check.ask()
 
     async def check(self) -> None:
         """Compare the clocks once."""
@@ -81,7 +89,7 @@ class ClockSkewMonitor:
         async with trio.open_nursery() as nursery:
             for server in self._requests.linked():
                 nursery.start_soon(measure, server)
-        self.lead_ns = max([0, *ahead.values()])
+        self.lead_ns, self.compared = max([0, *ahead.values()]), {self._requests.own, *ahead}
         before, self.problem = self.problem, _problem(ahead)
         if self.problem is not None and before is None:
             logger.warning("this server has a problem: %s", self.problem)

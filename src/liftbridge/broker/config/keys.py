@@ -111,7 +111,8 @@ class StreamsConfig:
     """† Treat a message with a key and an empty value as a tombstone, which compaction removes after
     `streams.compact.tombstone.retention`. If the retention is set, this defaults to `true`."""
     compact_tombstone_retention: int = _option(values.duration(MINUTE), 24 * HOUR)
-    """† How long tombstones are kept, so that subscribers see them."""
+    """† How long tombstones and expired messages are kept at least, once all replicas have compacted them.
+    Subscribers and mirrors that fall further behind have to start again."""
     compact_memory_bytes: int = _option(values.size(MIN_COMPACT_MEMORY_BYTES), 128 << 20)
     """† Memory for a partition's keys during compaction, 32 bytes each. More keys take more passes."""
     auto_pause_time: int = _default("auto_pause_time", 0)

@@ -11,6 +11,7 @@ reached the stop offset, the mirror continues after that offset.
 
 Invariants:
 - Only messages that the source has committed are copied, and only into the history to which they belong.
+- A compacted mirror stops if the source has removed deletions that it has not copied.
 - A copier that has been failing for `PROBLEM_DELAY` reports a problem until it copies again.
 
 Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
@@ -46,6 +47,7 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GAPS_HEADER
+from liftbridge.protocol.reader_state import STATE_HEADER, ReaderState
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
 
@@ -55,6 +57,7 @@ FIRST_BACKOFF, MAX_BACKOFF = 0.05, 2.0
 PROBLEM_DELAY = 5.0
 # After this long without a message, the copier checks whether its subscription has stalled.
 IDLE_TIMEOUT = 3.0
+MISSED_DELETIONS = "has removed deletions before they were copied, so deleted keys may still have values here"
 
 
 @dataclass
@@ -189,11 +192,22 @@ class MirrorMessageCopier:
             reading = _SourceSubscription(
                 source, connection, call, stop, metadata, history, there.uncleanEpoch * doubtful
             )
+            await self._keep_start(call)
             await self._read(reading, first)
+        except RpcError as error:
+            if error.reason != Reason.DELETIONS_MISSED or not target.partition.settings.log.compact:
+                raise
+            await target.keep(MirrorDivergenceResult(self._number, divergence=MISSED_DELETIONS))
         except SourceDivergedError as error:
             await target.keep(MirrorDivergenceResult(self._number, divergence=str(error)))
         finally:
             call.cancel()
+
+    async def _keep_start(self, call: GrpcClientCall) -> None:
+        """Before the first message, record which deletions of the source the mirror never needs."""
+        state = ReaderState.decode(call.leading.get(STATE_HEADER, ""))
+        if state and state.clean_at_start and not self._target.next_offset and self._target.tracks_deletions:
+            await self._target.keep(MirrorDivergenceResult(self._number, clean_at_start=state.clean_at_start))
 
     async def _subscribe(
         self, call: GrpcClientCall, stream: str, start: int, stop: int | None
@@ -210,7 +224,13 @@ class MirrorMessageCopier:
             startOffset=start,
             resume=True,
             keepPaused=True,
+            forCopy=True,
         )
+        target = self._target
+        if target.next_offset and target.tracks_deletions and target.partition.settings.log.compact:
+            # The call begins at the anchor, but the mirror has all deletions up to its end.
+            clean = max(target.mirror().check_of(self._number).clean_at_start, target.next_offset)
+            request.readerState = ReaderState(clean).encode()
         if stop is not None:
             request.stopPosition, request.stopOffset = api_pb2.STOP_OFFSET, stop
         with trio.move_on_after(RESPONSE_TIMEOUT):

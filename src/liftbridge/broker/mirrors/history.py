@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.placeholders import is_placeholder
 
 
 class SourceDivergedError(Exception):
@@ -67,7 +68,7 @@ class LogDivergenceCheck:
             )
         if anchor is None or first.offset > anchor.offset:
             self._continue_without_anchor()
-        elif _content(first) != _content(anchor):
+        elif not _is_same(first, anchor):
             raise SourceDivergedError(
                 f"has lost messages, and has a different message at offset {anchor.offset}"
             )
@@ -92,5 +93,10 @@ def start_of(anchor: api_pb2.Message | None, next_offset: int) -> int:
     return next_offset if anchor is None else anchor.offset
 
 
-def _content(message: api_pb2.Message) -> tuple[object, ...]:
-    return message.timestamp, message.subject, message.key, message.value
+def _is_same(message: api_pb2.Message, anchor: api_pb2.Message) -> bool:
+    is_alike = (message.timestamp, message.subject, message.key) == (
+        anchor.timestamp,
+        anchor.subject,
+        anchor.key,
+    )
+    return is_alike and (message.value == anchor.value or is_placeholder(message))

@@ -26,10 +26,17 @@ async def absent_ranges(
     removed: list[lc.Gap] = []
 
     def absent_before(offset: int) -> range:
-        return range(max([expected, *(gap.next for gap in removed if gap.next <= offset)]), offset)
+        return range(max([expected, *(gap.next for gap in removed if gap.next <= offset)]), min(offset, end))
 
     subscription = client.subscribe(
-        stream, partition, start=0, stop=end - 1, resume=True, keep_paused=True, on_gap=removed.append
+        stream,
+        partition,
+        start=0,
+        stop=end - 1,
+        resume=True,
+        keep_paused=True,
+        for_copy=True,
+        on_gap=removed.append,
     )
     async with subscription as messages:
         while batch := await messages.encoded_batch():

@@ -22,6 +22,7 @@ from liftbridge.broker.partition_health import PartitionHealthProblem, Partition
 from liftbridge.broker.partitions.appended_copies import append_copies
 from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.core.metadata.features import DELETIONS_LEVEL
 from liftbridge.core.metadata.mirror_operations import RecordMirrorCheckOperation
 from liftbridge.core.metadata.model import MirrorDivergenceResult, MirrorRecord
 from liftbridge.log import Log
@@ -68,6 +69,11 @@ class MirrorWriter:
     @property
     def next_offset(self) -> int:
         return self._data.log.next_offset
+
+    @property
+    def tracks_deletions(self) -> bool:
+        """Whether the metadata can record how far the source was compacted when the mirror began."""
+        return self._controller.state.in_effect(DELETIONS_LEVEL)
 
     async def last_message(self) -> api_pb2.Message | None:
         """Return the newest message, committed or not."""

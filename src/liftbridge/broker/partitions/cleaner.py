@@ -5,7 +5,8 @@ costs one entry and a short check per interval. The first check happens after a 
 interval. Otherwise all partitions of a server that has just started would be due together.
 
 Only the partition leader applies the retention rules, so the clocks of followers do not matter. Followers
-remove the segments before the leader's start offset. Each replica is compacted separately.
+remove the segments before the leader's start offset. Each replica is compacted separately, but removes
+tombstones and expired records only as all have agreed (`deletion_agreement.py`).
 
 A partition is due at once when its settings have changed, or its first messages were purged. With a retention
 limit in bytes or messages, it is also due whenever a segment is full, because a disk can fill long before the
@@ -50,6 +51,7 @@ import trio
 
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, LogClosedError, LogError
+from liftbridge.log.compaction import CompactionResult, DeletionRemoval
 from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 
 _CLEANED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
@@ -71,6 +73,7 @@ class _PartitionCleaningState:
     discarded: bool = False
     idle: trio.Event | None = None  # set when the running job ends; None if no job is running
     unfinished: bool = False  # the last compaction could not process all keys
+    required: int = 0  # the leader waits until the offsets below this one are compacted
     due: _ScheduledJob | None = None  # the next job; None while one runs or is queued for compaction
     hastened: bool = False  # run the next job as soon as the current one ends
     retry_delay: float = FIRST_RETRY_DELAY  # the backoff while the log exceeds its retention limit
@@ -100,6 +103,7 @@ class LogCleaner:
         wait_current: waits until the metadata is current.
         clock: returns ns since the epoch.
         clock_lead: returns how many ns that clock is ahead of the slowest one in the cluster.
+        compacted: is awaited after each compaction on a leader, with its `CompactionResult.deletions_end`.
     """
 
     def __init__(
@@ -111,9 +115,11 @@ class LogCleaner:
         wait_current: Callable[[], Awaitable[None]],
         clock: Callable[[], int] = time.time_ns,
         clock_lead: Callable[[], int] = lambda: 0,
+        compacted: Callable[[PartitionReplica, int], Awaitable[None]] | None = None,
     ) -> None:
         self._clock, self._clock_lead = clock, clock_lead
         self._throttle = throttle
+        self._compacted = compacted
         self._wait_current = wait_current
         self._removers = trio.CapacityLimiter(workers)
         self._compactors = trio.CapacityLimiter(min(workers, compactions))
@@ -150,6 +156,12 @@ class LogCleaner:
         else:
             self._push(entry, trio.current_time())
             self._forget_outdated()
+
+    def compact_below(self, partition: PartitionReplica, offset: int) -> None:
+        """Compact a registered partition up to an offset as soon as possible, even if little is dirty."""
+        if (entry := self._entries.get(partition)) is not None and entry.required != offset:
+            entry.required = offset
+            self.hasten(partition)
 
     def discard(self, partition: PartitionReplica) -> None:
         """Start no more jobs for a partition. A running job continues."""
@@ -335,8 +347,11 @@ class LogCleaner:
                 await self._wait_current()
                 if not entry.discarded:
                     with self._running_job(entry):
-                        entry.unfinished = await self._compact(partition, go_on=entry.unfinished)
+                        done = await self._compact(entry)
+                        entry.unfinished = done is not None and done.unfinished
                         await self._index_keys(partition)
+                    if done is not None and self._compacted and partition.state is ReplicaState.LEADING:
+                        await self._compacted(partition, done.deletions_end)
             finally:
                 self._compacting[stream] -= 1
                 self._change_queue()
@@ -357,21 +372,26 @@ class LogCleaner:
         self._queue_changed.set()
         self._queue_changed = trio.Event()
 
-    async def _compact(self, partition: PartitionReplica, *, go_on: bool) -> bool:
-        """Run one compaction pass, and return whether keys remain for another pass."""
+    async def _compact(self, entry: _PartitionCleaningState) -> CompactionResult | None:
+        """Run one compaction pass, and return its result if it has succeeded."""
+        partition, agreed = entry.partition, entry.partition.model.deletions
         if partition.state not in _CLEANED or not partition.settings.log.compact:
-            return False
+            return None
+        log = partition.data.log
         compact = partial(
-            partition.data.log.maintenance.compact,
+            log.maintenance.compact,
             self._clock(),
             partition.data.high_watermark + 1,
             self._throttle,
-            go_on=go_on,
+            removal=DeletionRemoval(agreed.removed, agreed.expired_ns),
+            required=log.segments.active.base_offset
+            if entry.unfinished
+            else max(entry.required, agreed.clean),
         )
         try:
             done = await trio.to_thread.run_sync(compact, limiter=self._compactors)
         except (LogClosedError, CleaningStoppedError):
-            return False  # the partition was closed, or the server stops
+            return None  # the partition was closed, or the server stops
         except LogError as error:
             partition.data.fail(f"the log failed: {error}")
         except OSError as error:
@@ -385,8 +405,8 @@ class LogCleaner:
                 if done.unfinished:
                     text += "; it continues, because the keys exceed streams.compact.memory"
                 logger.info(text, partition, done.records_removed, done.segments_before, done.segments_after)
-            return done.unfinished
-        return False
+            return done
+        return None
 
 
 def _has_urgent_size_limit(partition: PartitionReplica) -> bool:

@@ -33,7 +33,6 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.replication.replica import KEPT_ASIDE
 from liftbridge.broker.time_slices import in_slices
@@ -224,10 +223,7 @@ class LogEraser:
         erasures = partition.model.erasures
         if max(progress.confirmed, partition.data.erasures_before) < erasures.forgotten:
             if partition.successors:
-                partition.data.outdated = True
-                partition.take_offline(
-                    PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, OLD_COPY, reads=False)
-                )
+                partition.data.replace_log(OLD_COPY)
             if partition.leader_role is None:
                 return OLD_COPY
             logger.error("%s: %s; no other replica is in sync, so erase them again", partition, OLD_COPY)

@@ -59,6 +59,11 @@ class FollowerRole(ReplicaRole):
                 PartitionProblemCause.REPLICAS_DIFFER,
             )
             return
+        if self._replica.log.start_offset == self._replica.log.next_offset:
+            self._replica.clean_before = model.deletions.clean
+        if self._replica.may_have_missed_deletions:
+            self._replica.replace_log("its log ends before deletions that compaction has removed since")
+            return
         self.fetcher = replicator.follow(self._replica)
         self._replica.services.role_changes.info("%s follows %s", self._replica, model.leader)
 

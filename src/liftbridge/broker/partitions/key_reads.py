@@ -1,4 +1,4 @@
-"""Reads the messages of one key in a keyed partition: for `FetchKey`, and before a purge or an erasure.
+"""Reads the messages of one key in a keyed partition: for `FetchKey`, and before a purge.
 
 Invariants:
 - A read returns only committed messages, and none that is older than a message of the same key that the log
@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from functools import partial
 
-from liftbridge._log import UNKNOWN_OFFSET, CorruptBatchError, RecordFilter
+from liftbridge._log import UNKNOWN_OFFSET, RecordFilter
 from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.frame_cache import Read
 from liftbridge.broker.partitions.partition import PartitionReplica
@@ -126,37 +126,8 @@ def start_of_append(log: Log, offset: int, floor: int) -> int:
     return offset
 
 
-def erasure_refusal(log: Log, offsets: Collection[int], floor: int, committed: int) -> str:
-    """Return why these offsets cannot be erased, or "". Blocks.
-
-    A key's newest committed message must not go while an older one stays, because a writer that has read only
-    the older one would meet its condition again.
-    """
-    erased, seen = set(offsets), {b""}
-    anything = RecordFilter()
-    anything.keep_newest(expired_deletes=True, tombstone_deletes=False)  # so that it finds expired messages
-    try:
-        for offset in sorted((each for each in erased if floor <= each <= committed), reverse=True):
-            frames, _ = log.reader.read_frames_reverse(offset, offset, b"", 1, only=anything)
-            if not frames or (key := next(messages_in(frames)).key) in seen:
-                continue
-            seen.add(key)
-            kept = (
-                each.offset for each in _backwards(log, committed, floor, key) if each.offset not in erased
-            )
-            if (older := next(kept, offset)) < offset:
-                return (
-                    f"offset {offset} is the newest message of its key, and the older one at offset {older} "
-                    "would take its place; erase all messages of the key, which `liftbridge history` lists, "
-                    "or append a newer one first"
-                )
-    except CorruptBatchError as error:
-        return f"the messages of the keys cannot be checked: {error}"
-    return ""
-
-
-def _backwards(log: Log, offset: int, floor: int, *keys: bytes) -> Iterator[api_pb2.Message]:
-    search = FilteredLogReader(RecordFilter(keys=keys), keys=keys, skips=bool(keys))
+def _backwards(log: Log, offset: int, floor: int) -> Iterator[api_pb2.Message]:
+    search = FilteredLogReader(RecordFilter(), skips=False)
     while offset >= max(floor, log.start_offset):
         frames, offset = search.read(log.reader, offset, floor, b"", reverse=True)
         yield from messages_in(frames)

@@ -58,6 +58,7 @@ _LEADER_PROBLEMS = (
     PartitionProblemCategory.IDS,
     PartitionProblemCategory.MIRROR,
     PartitionProblemCategory.MIRROR_STATE,
+    PartitionProblemCategory.VALUES,
 )
 
 logger = logging.getLogger("liftbridge.partition")
@@ -470,8 +471,17 @@ class LeaderRole(ReplicaRole):
         if key and partition_of_key(key, len(self._replica.stream.partitions)) != self._replica.model.id:
             raise ValueError("its key belongs to another partition, so the copy cannot be keyed")
 
+    @property
+    def stores_messages(self) -> bool:
+        """Whether new messages are stored now, and not refused or held for the next leader."""
+        return not (self.ended or self._sink.readonly or self._sink.holding)
+
+    def append_received(self) -> None:
+        """Append the messages that have arrived, so that `restore` can follow in the same step."""
+        self._committer.append()
+
     def restore(self, builder: BatchBuilder, offset: int) -> None:
-        """Append messages of a backup or of another cluster. New messages have to be refused meanwhile.
+        """Append messages that no publisher waits for, such as those of a backup. The sink must be empty.
 
         Arguments:
             builder: messages without gaps between them. Empty afterwards.

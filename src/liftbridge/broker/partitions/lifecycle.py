@@ -35,6 +35,7 @@ from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.follower_role import FollowerRole
+from liftbridge.broker.partitions.key_expiry import KeyExpirer
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.offline_role import OfflineRole
 from liftbridge.broker.partitions.partition import PartitionReplica
@@ -74,6 +75,7 @@ class ReplicaLifecycle:
         services: ReplicaDependencies,
         cleaner: LogCleaner,
         eraser: LogEraser,
+        expirer: KeyExpirer,
         autopause: IdlePartitionPauser,
         wait_current: Callable[[], Awaitable[None]],
         *,
@@ -86,6 +88,7 @@ class ReplicaLifecycle:
         self._repairer = services.repairer
         self._cleaner = cleaner
         self._eraser = eraser
+        self._expirer = expirer
         self._autopause = autopause
         self._wait_current = wait_current
         self._manifest = services.log_resources.manifest
@@ -223,6 +226,7 @@ class ReplicaLifecycle:
         """Let publishers, subscribers and maintenance use a replica whose role has begun."""
         partition.set_ready()
         self._eraser.add(partition)
+        self._expirer.add(partition)
         if not partition.replicates_only:
             self._cleaner.add(partition)
 
@@ -296,8 +300,9 @@ class ReplicaLifecycle:
         if timeout.cancelled_caught or not self._is_replaceable(partition, offline):
             return False
         logger.warning("%s: its log is deleted, and copied again from %s", partition, partition.model.leader)
-        # An outdated log must not be kept, because it has erased messages.
-        discard = partial(discard_log, partition.data.directory, keep=not partition.data.outdated)
+        # An old copy may have erased messages that the metadata no longer lists.
+        keep = not (partition.data.outdated and partition.model.erasures.forgotten)
+        discard = partial(discard_log, partition.data.directory, keep=keep)
         self._manifest.remove([key_of(partition)])
         try:
             await trio.to_thread.run_sync(self._manifest.flush_before_deletion)

@@ -73,6 +73,7 @@ class PartitionProblems:
             found.get(PartitionProblemCategory.MORE_SUBJECTS)
             or found.get(PartitionProblemCategory.DAMAGE)
             or found.get(PartitionProblemCategory.DIFFERENCE)
+            or found.get(PartitionProblemCategory.VALUES)
             or found.get(PartitionProblemCategory.IDS)
         )
 

@@ -41,7 +41,8 @@ from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.broker.time_slices import BurstLogger
 from liftbridge.core.metadata.comparison import LogEndPosition
-from liftbridge.core.metadata.erasures import ERASED_ID
+from liftbridge.core.metadata.deletions import may_have_missed
+from liftbridge.core.metadata.erasures import ERASED_ID, ERASED_KEY
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.replication.verdict import (
     LogCondition,
@@ -116,10 +117,10 @@ class ReplicaLog(ReplicaProgress):
             messages are removed or changed.
         sync_times, commit_times: when offsets were synced here, and committed here as the leader.
         erasures_before: how many erasures were complete on all replicas when this log was last empty.
+        clean_before: `DeletionAgreement.clean` when this log was last empty.
         recorded: the high watermark that the manifest has, or None if the log's entry is due anyway.
         on_segment_full: called when an append begins a new segment. The cleaner sets it.
-        outdated: whether the log may still contain erased messages that the metadata no
-            longer lists (`eraser.py`).
+        outdated: whether the log is an old copy that may have erased or deleted messages (`replace_log`).
     """
 
     # Slots save memory: instances with more than 30 attributes cannot use key-sharing dicts.
@@ -128,6 +129,7 @@ class ReplicaLog(ReplicaProgress):
         "_last_bounds",
         "_log",
         "_refusals",
+        "clean_before",
         "counts",
         "directory",
         "erasures_before",
@@ -176,7 +178,7 @@ class ReplicaLog(ReplicaProgress):
         self.repaired = repaired
         self.role = ReplicaRole()
         self.log_version = object()
-        self.erasures_before = 0
+        self.erasures_before = self.clean_before = 0
         self.outdated = False
         self.on_segment_full: Callable[[], None] | None = None
         self.recorded: int | None = self.high_watermark
@@ -323,13 +325,25 @@ class ReplicaLog(ReplicaProgress):
         log, erasures = self._log, self.model.erasures
         if log is None:
             return
-        log.hide(tuple(sorted(erasures.offsets)), self.model.purged)
+        log.hide(tuple(sorted(erasures.offsets)), self.model.purged, [*map(ERASED_KEY.unpack, erasures.keys)])
         if erasures.offsets:
             ids = sorted(map(ERASED_ID.unpack, erasures.ids))
             log.known.set_erased(each for each in ids if each[0] >= self.model.purged)
             self.messages_changed()
             if log.start_offset == log.next_offset:
                 self.erasures_before = erasures.forgotten
+
+    @property
+    def may_have_missed_deletions(self) -> bool:
+        """Whether the log is an old copy that ends before deletions which the others may have removed."""
+        log = self.log
+        end = max(self.high_watermark + 1, log.compacted_end, log.start_offset)
+        return may_have_missed(self.model.deletions, end, self.clean_before)
+
+    def replace_log(self, reason: str) -> None:
+        """Go offline, and copy the leader's log anew as soon as another replica is complete."""
+        self.outdated = True
+        self.take_offline(PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False))
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         self.settings = settings
@@ -380,11 +394,11 @@ class ReplicaLog(ReplicaProgress):
         self.take_offline(log_problem(reason, failed or LogError(reason), cause))
 
     def skip_purged(self) -> None:
-        """Advance the log past all purged and erased offsets, so that they are not reused.
+        """Advance the log past all purged, erased and compacted offsets, so that they are not reused.
 
         This matters only if the log has lost messages. Raises OSError and LogError.
         """
-        log, end = self.log, max(self.model.purged, self.model.erasures.end)
+        log, end = self.log, max(self.model.purged, self.model.erasures.end, self.model.deletions.clean)
         if log.next_offset < end:
             log.writer.append_gap(end)
             self.request_sync(log)

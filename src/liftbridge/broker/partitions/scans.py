@@ -59,7 +59,9 @@ def _shared_limits() -> _SharedLimits:
 
 def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: int) -> FilteredScan | None:
     """Return the scan for a request, or None if it has no filter. Raises RpcFailedError."""
-    if not (request.subjects or request.keys or request.headers or request.headerNames or request.newestOnly):
+    has_filter = request.subjects or request.keys or request.headers or request.headerNames
+    has_placeholders = request.forCopy and options.compact
+    if not (has_filter or request.newestOnly or has_placeholders):
         return None
     if request.newestOnly and not request.reverse:
         raise rpc_error(Reason.INVALID_ARGUMENT, "newestOnly searches from the end; set reverse, too")
@@ -73,6 +75,8 @@ def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: 
         # A lookup of a deleted key must not return an older value that compaction has yet to remove.
         by_key = options.compact and bool(wanted.keys) and b"" not in wanted.keys
         scan.only.keep_newest(expired_deletes=by_key, tombstone_deletes=by_key and options.tombstones)
+    elif has_placeholders:
+        scan.only.keep_placeholders()
     return scan
 
 

@@ -14,20 +14,31 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from weakref import WeakKeyDictionary
 
 import trio
 
+from liftbridge.broker.partition_health import (
+    PartitionHealthProblem,
+    PartitionProblemCategory,
+    PartitionProblemCause,
+)
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.replication.range_comparison import ReplicaDifference, ReplicaRangeComparator
+from liftbridge.broker.replication.value_comparison import CurrentValueComparator
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.log import CleaningStoppedError, CorruptBatchError, DiskBandwidthThrottle, LogError
 from liftbridge.log.segments import SealedSegment
 
 # The scrubber looks for due segments this many times per scrub interval, but at most once per second.
 POLLS_PER_INTERVAL = 100
+MEND_VALUES = (
+    "find its key with `liftbridge log dump` on that server, and publish the right value or a tombstone, or "
+    "erase the key; if many keys differ, remove the log of the wrong replica"
+)
 _CHECKED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 
 logger = logging.getLogger("liftbridge.partition")
@@ -47,6 +58,7 @@ class LogScrubber:
 
     Arguments:
         comparison: compares segments with those of other replicas.
+        values: compares the current values of compacted partitions, once per interval.
         throttle: limits the bytes per second.
         interval: the time between two checks of a segment, in seconds. 0 for no checks.
         clock: returns seconds since the epoch.
@@ -60,6 +72,7 @@ class LogScrubber:
         self,
         partitions: Iterable[PartitionReplica],
         comparison: ReplicaRangeComparator,
+        values: CurrentValueComparator,
         throttle: DiskBandwidthThrottle,
         *,
         interval: float,
@@ -69,6 +82,7 @@ class LogScrubber:
         self.damaged_segments = 0
         self._partitions = partitions
         self._comparison = comparison
+        self._values = values
         self._throttle = throttle
         self._interval = interval
         self._clock = clock
@@ -76,6 +90,7 @@ class LogScrubber:
         self._checked: WeakKeyDictionary[SealedSegment, float] = WeakKeyDictionary()
         self._progress: dict[PartitionReplica, ScrubProgress] = {}
         self._differences: dict[PartitionReplica, dict[int, list[ReplicaDifference]]] = {}
+        self._values_agreed_at: dict[PartitionReplica, float] = {}
 
     @property
     def progress(self) -> ScrubProgress:
@@ -102,6 +117,7 @@ class LogScrubber:
                 async for partition in in_slices(self._partitions):
                     if _has_open_log(partition) and partition.data.log.segments.sealed:
                         await self._check(partition)
+                        await self._compare_values(partition)
                 self._forget_closed()
                 await trio.sleep(max(1.0, self._interval / POLLS_PER_INTERVAL))
         finally:
@@ -109,7 +125,7 @@ class LogScrubber:
 
     def _forget_closed(self) -> None:
         present = set(self._partitions)
-        for kept in (self._progress, self._differences):
+        for kept in (self._progress, self._differences, self._values_agreed_at):
             for partition in [each for each in kept if each not in present]:
                 del kept[partition]
 
@@ -162,6 +178,27 @@ class LogScrubber:
             known.pop(segment.base_offset, None)
         texts = [str(difference) for differences in known.values() for difference in differences]
         partition.differences_changed(texts)
+
+    async def _compare_values(self, partition: PartitionReplica) -> None:
+        """Compare the current values if that is due. A difference is compared again at each poll."""
+        leader, difference = partition.leader_role, None
+        if partition.state is not ReplicaState.LEADING:
+            return
+        if not partition.settings.log.compact or len(partition.model.isr) < 2:
+            difference = ""
+        elif self._values_agreed_at.get(partition, 0) <= self._clock() - self._interval:
+            with suppress(CleaningStoppedError):
+                difference = await self._values.compare(partition, self._throttle.take)
+            if difference == "":
+                self._values_agreed_at[partition] = self._clock()
+        if difference is None or partition.leader_role is not leader:
+            return
+        if difference and partition.data.problems.get(PartitionProblemCategory.VALUES) is None:
+            logger.error("%s: %s", partition, difference)
+        problem = PartitionHealthProblem(
+            PartitionProblemCause.REPLICAS_DIFFER, difference, MEND_VALUES, stores=True
+        )
+        partition.data.problems.set(PartitionProblemCategory.VALUES, problem if difference else None)
 
     def _spend(self, size: int) -> None:
         """Count bytes that were read, and block the worker thread as the rate limit requires."""

@@ -27,7 +27,9 @@ from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.commit_recorder import CommitRecorder
 from liftbridge.broker.partitions.confirmation import LeaderConfirmer
+from liftbridge.broker.partitions.deletion_agreement import DeletionCoordinator
 from liftbridge.broker.partitions.eraser import LogEraser
+from liftbridge.broker.partitions.key_expiry import KeyExpirer
 from liftbridge.broker.partitions.leadership_transfer import LeadershipTransfer
 from liftbridge.broker.partitions.long_delays import RetentionMaxAgeCache
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
@@ -38,6 +40,7 @@ from liftbridge.broker.partitions.scrubber import LogScrubber
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.service import ReplicationService
+from liftbridge.broker.replication.value_comparison import CurrentValueComparator
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.log import DiskBandwidthThrottle
@@ -72,14 +75,17 @@ class PartitionService(BaseServerService):
         self._autopause = IdlePartitionPauser()
         cleaner_rate = DiskBandwidthThrottle(config.streams.cleaner_max_rate)
         self.eraser = LogEraser(cleaner_rate, controller.wait_current)
+        self._controller, self._clocks = controller, services[ClusterHealthService].clocks
         self._cleaner = LogCleaner(
             workers=config.streams.cleaner_workers,
             compactions=config.streams.compact_max_goroutines,
             throttle=cleaner_rate,
-            wait_current=controller.wait_current,
+            wait_current=self._wait_current,
             clock=storage.clock.now,
-            clock_lead=lambda: services[ClusterHealthService].clocks.lead_ns,
+            clock_lead=lambda: self._clocks.lead_ns,
+            compacted=self._agree_on_deletions,
         )
+        self._expirer = KeyExpirer(self._clocks, storage.clock.now, self._cleaner.hasten)
         self.publisher = NatsPublisher(
             connections.publishes, config.clustering.namespace, services.read_cycle
         )
@@ -97,16 +103,21 @@ class PartitionService(BaseServerService):
             publisher=self.publisher,
             cleaner=self._cleaner,
             eraser=self.eraser,
+            expirer=self._expirer,
             autopause=self._autopause,
         )
         controller.subscribe(self.streams.on_operation, self.streams.on_restored)
         controller.subscribe(replication.on_operation, replication.replicator.update_brokers)
         self._recorder = CommitRecorder(storage.log_resources.manifest, self.streams)
+        self._deletions = DeletionCoordinator(
+            controller, cluster.requests, self.streams.replica, self._cleaner.compact_below, storage.clock.now
+        )
         self._progress = CatchUpProgress(self.streams, cluster.refill)
         self._scrub_rate = DiskBandwidthThrottle(config.streams.scrub_rate)
         self.scrubber = LogScrubber(
             self.streams,
             replication.use(self.streams.replica, self._scrub_rate.take),
+            CurrentValueComparator(cluster.requests, self.streams.replica),
             self._scrub_rate,
             interval=config.streams.scrub_interval / 1e9,
         )
@@ -141,9 +152,19 @@ class PartitionService(BaseServerService):
             self.tasks.start_soon(self.eraser.run)
         await self.tasks.start(self.streams.run)
         self.tasks.start_soon(self._recorder.run)
+        self.tasks.start_soon(self._expirer.run)
         self.tasks.start_soon(self._progress.run)
         self.tasks.start_soon(self._mark_cut_off)
         self.tasks.start_soon(self._autopause.run, self.pausing.pause_idle)
+
+    async def _wait_current(self) -> None:
+        """Wait until the metadata is current, and this server's clock has been compared with the others."""
+        await self._controller.wait_current()
+        if not self._clocks.compared:
+            await self._clocks.wait_checked()
+
+    async def _agree_on_deletions(self, partition: PartitionReplica, deletions_end: int) -> None:
+        await self._deletions.advance(partition, deletions_end)
 
     async def _mark_cut_off(self) -> None:
         """Send away the clients of partitions about which this server learns nothing new.
@@ -190,6 +211,8 @@ class PartitionService(BaseServerService):
             yield ServerProblem("filling", str(self._progress))
         if hindrance := self.eraser.hindrance:
             yield ServerProblem("not_erased", hindrance)
+        if problem := self._deletions.problem():
+            yield problem
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         partitions = list(self.streams)

@@ -53,6 +53,7 @@ from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.ingest import IngestConnection
+from liftbridge.broker.partitions.key_expiry import KeyExpirer
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
 from liftbridge.broker.partitions.nats_ack_streams import NatsAckSubjectLookup
 from liftbridge.broker.partitions.partition import LOST, PartitionReplica, ReplicaState
@@ -181,6 +182,7 @@ class ReplicaManager:
         publisher: NatsPublisher,
         cleaner: LogCleaner,
         eraser: LogEraser,
+        expirer: KeyExpirer,
         autopause: IdlePartitionPauser,
     ) -> None:
         self._config = config
@@ -196,6 +198,7 @@ class ReplicaManager:
         self.ack_latency = ingest.ack_latency
         self._cleaner = cleaner
         self._eraser = eraser
+        self._expirer = expirer
         self._space = storage.space
         self.answering = NatsAckSubjectLookup(state, config)
         self._services = ReplicaDependencies(
@@ -222,6 +225,7 @@ class ReplicaManager:
             self._services,
             cleaner,
             eraser,
+            expirer,
             autopause,
             self._wait_current,
             power_lost=storage.power_lost,
@@ -539,6 +543,7 @@ class ReplicaManager:
                 if model.purged != purged:
                     self._cleaner.hasten(partition)
                 self._eraser.add(partition)
+                self._expirer.add(partition)
                 if not was_paused and partition.state is ReplicaState.PAUSED:
                     pausing.append(partition)
                 self._adjust_paused(local, partition)

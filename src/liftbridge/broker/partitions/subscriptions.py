@@ -37,6 +37,7 @@ from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.frame_cache import EncodedMessageCache, Read
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.scans import FilteredScan, scan_of
+from liftbridge.core.metadata.deletions import may_have_missed
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
@@ -46,6 +47,7 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
+from liftbridge.protocol.reader_state import ReaderState
 from liftbridge.protocol.reasons import Reason
 
 # An empty message, as a gRPC frame. It tells the client that the subscription is active.
@@ -85,6 +87,8 @@ class SubscriptionRange:
         replica: whether a follower may serve it.
         due: the start offset that the client requested if it wants gap reports, and otherwise None.
         scan: the state of the filter, if there is one.
+        for_copy: whether it continues past `stop` as far as the log is compacted.
+        reader: what the subscriber has read before (`resumption.py`). None in reverse.
         sent: the delivery position, which is shown to operators.
     """
 
@@ -96,6 +100,8 @@ class SubscriptionRange:
     replica: bool = False
     due: int | None = None
     scan: FilteredScan | None = None
+    for_copy: bool = False
+    reader: ReaderState | None = None
     sent: DeliveryPosition = field(default_factory=DeliveryPosition, compare=False)
 
 
@@ -180,11 +186,15 @@ async def resolve(
         return SubscriptionRange(
             start, stop, reverse=False, ended=start > stop, readonly=True, replica=replica, due=due, scan=scan
         )
+    if stop is not None and request.forCopy:
+        stop = max(stop, partition.data.log.compacted_end - 1)
     if stop is not None and stop < start:
         raise rpc_error(
             Reason.EMPTY_RANGE, f"the subscription would stop at {stop}, before it starts at {start}"
         )
-    return SubscriptionRange(start, stop, reverse=False, replica=replica, due=due, scan=scan)
+    return SubscriptionRange(
+        start, stop, reverse=False, replica=replica, due=due, scan=scan, for_copy=request.forCopy
+    )
 
 
 async def wait_committed(partition: PartitionReplica, offset: int, *, replica: bool) -> None:
@@ -333,6 +343,8 @@ async def forward(
         wanted.sent.noted = offset
         if scan is not None and scan.deadline <= trio.current_time():
             yield EncodedGrpcMessages(scan.report())
+        if wanted.for_copy and wanted.stop is not None and partition.data.is_open:
+            wanted = replace(wanted, stop=max(wanted.stop, partition.data.log.compacted_end - 1))
         if wanted.stop is not None and offset > wanted.stop:
             return
         check_running(partition, wanted)
@@ -362,6 +374,7 @@ async def forward(
             data, following = await shared.read(partition.data.log_version, offset, limit, read)
         else:
             data, following = await read()
+        check_deletions(partition, wanted.reader, offset)
         if wanted.due is not None and offset < log.start_offset:
             # The log start moved during the read. Report a gap, but only up to the first message read.
             begin = min(log.start_offset, _first_read(data, following, scan))
@@ -572,6 +585,20 @@ def check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> Non
     """Raise the status that ends a running subscription if the partition may not be read here any more."""
     if not _may_be_read(partition, replica=wanted.replica):
         raise interrupted(partition)
+    if wanted.reader is not None and wanted.reader.unclean_epoch != partition.model.unclean_epoch:
+        raise rpc_error(Reason.UNAVAILABLE, f"{partition} has had an unclean election; subscribe again")
+    check_deletions(partition, wanted.reader, wanted.sent.following(wanted.start))
+
+
+def check_deletions(partition: PartitionReplica, reader: ReaderState | None, next_offset: int) -> None:
+    """Raise DELETIONS_MISSED if a subscriber may have a value whose deletion it can no longer get."""
+    if reader is not None and may_have_missed(partition.model.deletions, next_offset, reader.clean_at_start):
+        raise rpc_error(
+            Reason.DELETIONS_MISSED,
+            f"this subscriber is at offset {next_offset} of {partition}, and compaction has removed later "
+            "deletions; discard the values that it has, and read the stream again. "
+            "streams.compact.tombstone.retention limits how far a subscriber may fall behind",
+        )
 
 
 def _may_be_read(partition: PartitionReplica, *, replica: bool) -> bool:

@@ -58,8 +58,10 @@ class LogRepairRequestHandler:
             return internal_pb2.RangeAnswer(refusal="the range is invalid")
         try:
             log = replica.data.log
-            if await _may_have_erased_messages(replica):
-                return internal_pb2.RangeAnswer(refusal="its log may have messages that were erased")
+            if replica.data.may_have_missed_deletions or await _may_have_erased_messages(replica):
+                return internal_pb2.RangeAnswer(
+                    refusal="its log may have messages that were erased or deleted"
+                )
             end, replacements = _suppliable_end(replica, question), log.replacements
             if end <= question.first < question.next or end < question.first:
                 return self._lacking(replica, question)

@@ -30,7 +30,7 @@ import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.replication.hole_fetcher import HoleFetcher
-from liftbridge.broker.replication.replica import RepairableReplica
+from liftbridge.broker.replication.replica import KEPT_ASIDE, RepairableReplica
 from liftbridge.broker.requests import RequestRouter
 from liftbridge.core.metadata.features import MANIFEST_LEVEL
 from liftbridge.core.metadata.stream_operations import GiveUpOffsetsOperation
@@ -299,6 +299,8 @@ class DamagedLogRepairer:
         holes, fetched = _ranges(damage), HoleFetcher(self._requests, partition)
         given_up = overlap(holes, partition.model.erasures.given_up)
         await fetched.fetch(damage, given_up)
+        if fetched.copied and log.options.compact and await self._discard_old_files(case, finder):
+            return True
         if start := fetched.decided_start(holes):
             await self._in_thread(partition, partial(log.maintenance.shorten_first_hole, start))
             if log.start_offset > holes[0][0]:  # the rest is in another segment now
@@ -315,6 +317,18 @@ class DamagedLogRepairer:
         case.replace(offset, damage, left, fetched.unanswered, lost=lost)
         self._describe(case)
         return not left or bool(found_since) or _size(left) < _size(damage)
+
+    async def _discard_old_files(self, case: _PartitionRepairState, finder: str) -> bool:
+        """Have the segments copied again that a repair would leave with deleted values, if there are any."""
+        partition, log = case.partition, case.partition.data.log
+        await self._controller.wait_current()
+        discard = partial(log.maintenance.discard_uncompacted, partition.model.deletions.removed)
+        offsets, kept = await self._in_thread(partition, discard)
+        for offset in offsets:
+            case.findings.setdefault(offset, _SegmentDamage(finder))
+        if kept is not None:
+            logger.warning(KEPT_ASIDE, partition, "segments from before its last compaction", kept)
+        return bool(offsets)
 
     async def _fill(
         self,

@@ -48,6 +48,9 @@ class ReplicatedLog(Protocol):
     erasures_before: int
 
     @property
+    def may_have_missed_deletions(self) -> bool: ...
+
+    @property
     def log(self) -> Log: ...
 
     @property

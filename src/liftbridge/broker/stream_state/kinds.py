@@ -74,12 +74,13 @@ class ConsumerStateStoreSet(ConsumerStateSource, Protocol):
         partition: int,
         offsets: Sequence[int],
         ids: Sequence[bytes] = (),
+        keys: Sequence[bytes] = (),
         *,
         only_stored: bool = False,
     ) -> None:
         """Erase the messages at committed offsets, skipping offsets that were already erased.
 
-        `ids` are those of the messages. With `only_stored`, offsets that have no message are skipped too.
+        `ids` and `keys` are as in `ErasedOffsetList`. With `only_stored`, empty offsets are skipped too.
         """
 
 
@@ -241,7 +242,9 @@ class ErasureStateHandler(StreamStateHandler):
                 return StreamStateExportPage(items, b"%d" % partition.id)
             if (erased := partition.erasures).offsets:
                 ids = ids_at(erased.ids, (each for each in erased.offsets if each >= partition.purged))
-                erasures = backup_pb2.Erasures(offsets=erased.offsets, forgotten=erased.forgotten, ids=ids)
+                erasures = backup_pb2.Erasures(
+                    offsets=erased.offsets, forgotten=erased.forgotten, ids=ids, keys=erased.keys
+                )
                 items.append(State(partition=partition.id, erasures=erasures))
                 size += erasures.ByteSize()
         return StreamStateExportPage(items)
@@ -256,7 +259,9 @@ class ErasureStateHandler(StreamStateHandler):
         self, stores: ConsumerStateStoreSet, stream: StreamRecord, items: Sequence[State]
     ) -> None:
         for item in items:
-            await stores.erase(stream, item.partition, item.erasures.offsets, item.erasures.ids)
+            await stores.erase(
+                stream, item.partition, item.erasures.offsets, item.erasures.ids, item.erasures.keys
+            )
 
 
 KINDS: Mapping[str, StreamStateHandler] = {

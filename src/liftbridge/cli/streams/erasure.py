@@ -1,4 +1,4 @@
-"""`liftbridge stream delete-message`: erases individual messages on all replicas.
+"""`liftbridge stream delete-message` and `erase-key`: erase messages on all replicas.
 
 The exit status is 0 only if no file of any replica still contains the messages, so scripts can rely on it.
 """
@@ -13,6 +13,8 @@ from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.streams.contents import find_dead_letters
+from liftbridge.admin.streams.key_erasure import erase_key
+from liftbridge.admin.values import raw_bytes
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import integer
 from liftbridge.cli.common.session import add_connection, add_yes, run_confirmed
@@ -76,6 +78,42 @@ async def _erase(options: argparse.Namespace, client: lc.Client, output: Command
             "check",
             ExitStatus.UNHEALTHY,
         )
+
+
+def add_erase_key(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `erase-key` that follow the name of the stream."""
+    parser.epilog = (
+        "This includes superseded and expired messages, in every partition. If a replica may still have one, "
+        f"the exit status is {ExitStatus.UNHEALTHY.value}; repeat the command until it succeeds."
+    )
+    parser.add_argument("key", help="the key of the messages")
+    add_yes(parser)
+    parser.set_defaults(run=_ask_and_erase_key)
+    add_connection(parser)
+
+
+def _ask_and_erase_key(options: argparse.Namespace) -> int:
+    question = f"Erase all messages with the key {options.key!r} from stream {plain(options.name)} for good?"
+    return run_confirmed(options, _erase_key, question, "erased")
+
+
+async def _erase_key(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    if not options.key:
+        raise CommandError(
+            "the key is empty; `delete-message` erases messages without a key", ExitStatus.USAGE
+        )
+    report = await erase_key(client, options.name, raw_bytes(options.key))
+    if output.as_json:
+        output.document({**asdict(report), "complete": report.complete})
+    else:
+        if report.complete:
+            output.line(report.summary)
+        if report.has_dead_letters:
+            output.note(report.dead_letter_note)
+        output.note("subscribers are not told, and keep what they have read")
+        _note_remaining_copies(output, options.name, ())
+    if not report.complete:
+        raise CommandError(report.summary, ExitStatus.UNHEALTHY)
 
 
 def _note_remaining_copies(output: CommandOutput, name: str, letters: Sequence[int] | None) -> None:

@@ -37,7 +37,7 @@ from liftbridge.cli.common.session import (
 )
 from liftbridge.cli.streams.changes import add_edit, add_purge, edit, purge_command
 from liftbridge.cli.streams.copy import add_copy
-from liftbridge.cli.streams.erasure import add_delete_message
+from liftbridge.cli.streams.erasure import add_delete_message, add_erase_key
 from liftbridge.cli.streams.info import show
 from liftbridge.cli.streams.publish_again import add_publish_again
 from liftbridge.cli.streams.readers import show_readers
@@ -79,6 +79,10 @@ def parser() -> argparse.ArgumentParser:
     erase = actions.add_parser("delete-message", help="erase messages on all replicas")
     _add_name(erase)
     add_delete_message(erase)
+
+    erase_key = actions.add_parser("erase-key", help="erase all messages of a key on all replicas")
+    _add_name(erase_key)
+    add_erase_key(erase_key)
 
     add_copy(
         actions.add_parser("copy", help="copy a stream with its offsets, within a cluster or to another one")

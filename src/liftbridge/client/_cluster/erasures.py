@@ -1,17 +1,20 @@
-"""`Cluster.delete_message`, which erases messages from all replicas.
+"""`Cluster.delete_message` and `Cluster.erase_key`, which erase messages from all replicas.
 
-Invariant: a retried call erases nothing more than the first, and never touches a recreated stream.
+Invariant: waiting for the replicas erases nothing more, and never touches a recreated stream.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import anyio
 
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
+from liftbridge.client.errors import InvalidArgumentError, UnsupportedError
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.names import RESERVED_NAMES
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.quantities import INT64_MAX
 
 
@@ -27,10 +30,11 @@ class PendingErasure:
 
 @dataclass(frozen=True, slots=True)
 class Erasure:
-    """The result of `Cluster.delete_message`. Subscribers no longer receive the messages."""
+    """The result of an erasure in one partition. Subscribers no longer receive the messages."""
 
     partition: int
     offsets: tuple[int, ...]
+    """The erased offsets. Of a key, only the newest 1000 are listed."""
     empty: tuple[int, ...]
     """The requested offsets that already had no message."""
     erased_on: tuple[str, ...]
@@ -45,7 +49,7 @@ class Erasure:
 
 
 class ClusterErasureMixin(ClusterMixinBase):
-    """The erasure method of `Cluster`."""
+    """The erasure methods of `Cluster`."""
 
     async def delete_message(
         self,
@@ -59,7 +63,8 @@ class ClusterErasureMixin(ClusterMixinBase):
         """Erase a message from the files of all replicas, leaving its offset empty.
 
         Each replica rewrites the segment that contains the message. A replica that is down does so when it
-        returns. Call this method again to check whether it has.
+        returns. Call this method again to check whether it has. In a compacted stream, the newest message of
+        a key takes along the ones that it has superseded.
 
         Args:
             offset: The offset of the message, or up to 1000 offsets, which is faster than separate calls.
@@ -80,8 +85,60 @@ class ClusterErasureMixin(ClusterMixinBase):
             raise ValueError(f"offsets must be between 0 and {INT64_MAX - 1}")
         request = cluster_pb2.DeleteMessagesRequest(stream=stream, partition=partition, offsets=offsets)
         deadline = anyio.current_time() + wait
-        first = last = await self._call("DeleteMessages", request, timeout)
-        request.stream_id, request.partition = first.stream_id, first.partition
+        first = await self._call("DeleteMessages", request, timeout)
+        return await self._wait_erased(stream, offsets, first, deadline, timeout)
+
+    async def erase_key(
+        self, stream: str, key: bytes, *, wait: float = 60.0, timeout: float | None = None
+    ) -> list[Erasure]:
+        """Erase all messages that a key has had so far, including superseded and expired ones.
+
+        Returns a result for each partition that can have the key. Call this method again until all are
+        complete. Subscribers are not told, so publish a tombstone first if they keep the key's value.
+
+        Args:
+            wait: Seconds to wait for replicas that are still erasing.
+            timeout: Seconds for each of the underlying calls, which may have to search a whole partition.
+                The default is at least `wait`.
+
+        Raises:
+            ValueError: The key is empty.
+            NotFoundError: The stream does not exist.
+            UnsupportedError: The server is older than 0.6.0.
+            RpcError: With FAILED_PRECONDITION, if a leader is unreachable or the upgrade is not finished.
+        """
+        if not key:
+            raise ValueError("the key to erase must not be empty")
+        request = cluster_pb2.DeleteMessagesRequest(stream=stream, key=key)
+        timeout = timeout or max(wait, self._options.timeout)
+        deadline, responses = anyio.current_time() + wait, []
+        while True:
+            try:
+                responses.append(response := await self._call("DeleteMessages", request, timeout))
+            except InvalidArgumentError as error:
+                if stream in RESERVED_NAMES or not stream:
+                    raise
+                text = "this server cannot erase a key; upgrade the cluster to 0.6.0 or later"
+                raise UnsupportedError.of(Reason.UNIMPLEMENTED, text) from error
+            if not response.next_partition:
+                return [
+                    await self._wait_erased(stream, each.offsets, each, deadline, timeout)
+                    for each in responses
+                ]
+            request.stream_id, request.partition = response.stream_id, response.next_partition
+
+    async def _wait_erased(
+        self,
+        stream: str,
+        offsets: Sequence[int],
+        first: cluster_pb2.DeleteMessagesResponse,
+        deadline: float,
+        timeout: float | None,
+    ) -> Erasure:
+        request = cluster_pb2.DeleteMessagesRequest(
+            stream=stream, stream_id=first.stream_id, partition=first.partition, offsets=offsets
+        )
+        last = first
         # No delay is needed here, because the server waits for the replicas before it responds.
         while any(each.working for each in last.pending) and anyio.current_time() < deadline:
             last = await self._call("DeleteMessages", request, timeout)

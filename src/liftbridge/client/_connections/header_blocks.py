@@ -103,7 +103,7 @@ def status_error(
             may_have_run=http2.NOT_RUN not in trailers,
             reason=trailers.get(reasons.TRAILER, ""),
         )
-        if error.code is StatusCode.DATA_LOSS:
+        if error.code is StatusCode.DATA_LOSS or error.reason == Reason.OFFSETS_REUSED:
             first, _, last = trailers.get(reasons.DAMAGED_OFFSETS_TRAILER, "").partition("-")
             is_sent = first.isdecimal() and last.isdecimal()
             error.damaged_offsets = (int(first), int(last)) if is_sent else damaged_offsets_in_text(text)

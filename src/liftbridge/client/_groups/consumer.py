@@ -168,6 +168,8 @@ class Consumer:
         check_seconds("handover", handover)
         self.group = group
         self.id = consumer
+        self.deletions_removed = False
+        """Whether compaction had removed deletions after the position of the group in some partition."""
         self.missing = 0
         """The number of messages that retention or a purge removed before this member could read them."""
         self._router = router
@@ -577,6 +579,7 @@ class Consumer:
             async with self._opening:
                 messages = await stack.enter_async_context(subscription)
             await self._check_not_recreated(owned)
+            self.deletions_removed |= messages.deletions_removed
             faults = messages.faults
             if member.epoch:  # at epoch 0 this is the first member, so there is no previous owner
                 await anyio.sleep(self._handover)

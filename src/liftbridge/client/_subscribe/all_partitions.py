@@ -169,6 +169,7 @@ class AllPartitionsSubscription(Subscription):
         try:
             async with subscription:
                 self._reading[wanted.partition] = subscription
+                self.deletions_removed |= subscription.deletions_removed
                 self._changed.wake()
                 faults = 0
                 while (messages := await subscription._next_encoded()) is not None:

@@ -44,6 +44,7 @@ from liftbridge.client.errors import (
     ClientClosedError,
     ConsumerReplacedError,
     DeadlineExceededError,
+    DeletionsMissedError,
     LiftbridgeError,
     LogTruncatedError,
     NotFoundError,
@@ -76,6 +77,7 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import GAPS_HEADER
+from liftbridge.protocol.reader_state import DELETIONS_REMOVED_HEADER, STATE_HEADER
 
 if TYPE_CHECKING:
     from liftbridge.client._tracing.spans import SubscriberSpanTracker
@@ -122,6 +124,8 @@ class SubscriptionSpec:
     filter: SubscriptionFilter | None = None
     newest_only: bool = False
     keep_paused: bool = False
+    for_copy: bool = False
+    reader_state: str = ""
 
     def __post_init__(self) -> None:
         exact = (int, datetime, Timestamp)  # a float, as from time.time(), is neither an offset nor a time
@@ -176,6 +180,7 @@ class Subscription:
         PartitionPausedError: The partition was paused, and `resume` is False.
         PartitionReadonlyError: The partition is read-only and was read to its end.
         LogTruncatedError: The partition no longer contains messages that were already delivered.
+        DeletionsMissedError: Compaction has removed deletions before they were delivered.
         ConsumerReplacedError: Another member of the consumer group now reads the partition.
         RpcError: A failure is permanent or lasted longer than `Options.retry_timeout`. The code DATA_LOSS
             means that the log is damaged, and the message says at which offset it continues.
@@ -226,6 +231,9 @@ class Subscription:
         """The number of times that the subscription had to reconnect."""
         self.missing = 0
         """The number of messages that retention or a purge removed before they could be read."""
+        self.deletions_removed = False
+        """Whether compaction had removed deletions after the offset in `start`. A program that has kept
+        values from before that offset should then discard them, and read the stream again."""
         self.begin = -1
         """The offset at which the subscription started, or -1 if the server resolved the start position."""
 
@@ -235,6 +243,9 @@ class Subscription:
             self.begin = self._request.startOffset
         if not self._ended:
             await self._open_first()
+        if self.deletions_removed and self._wanted.is_endless:
+            text = "%s: compaction has removed deletions after offset %d; reload any values from before it"
+            logger.warning(text, self._name, self.begin)
         return self
 
     async def __aexit__(
@@ -248,7 +259,7 @@ class Subscription:
     def _rest(self) -> SubscriptionSpec:
         """The parameters of a forward subscription that continues where this one has ended."""
         if self._last is not None:
-            return replace(self._wanted, start=self._last + 1)
+            return replace(self._wanted, start=self._last + 1, reader_state=self._request.readerState)
         return self._wanted if self.begin < 0 else replace(self._wanted, start=self.begin)
 
     @property
@@ -478,6 +489,8 @@ class Subscription:
             reverse=wanted.reverse,
             newestOnly=wanted.newest_only,
             keepPaused=wanted.keep_paused,
+            forCopy=wanted.for_copy,
+            readerState=wanted.reader_state,
         )
         if wanted.member is not None:
             request.consumer.groupId = wanted.member.group
@@ -553,6 +566,8 @@ class Subscription:
                 refused += error.code is StatusCode.FAILED_PRECONDITION
                 retry = error.code is StatusCode.UNAVAILABLE or refused
                 if not retry or refused >= _MAX_LEADER_ATTEMPTS or not await retries.wait():
+                    if error.code is StatusCode.OUT_OF_RANGE:
+                        raise self._final_error(error) from None
                     raise
             else:
                 return
@@ -582,6 +597,8 @@ class Subscription:
         self._lost = None
         self._handshake = first[1:]
         self._confirmed = FILTER_CONFIRMED_HEADER in call.leading
+        self._request.readerState = call.leading.get(STATE_HEADER, self._request.readerState)
+        self.deletions_removed |= DELETIONS_REMOVED_HEADER in call.leading
         self._gap_follows = False
         self._check_truncation = True
         self._live_since = anyio.current_time()
@@ -641,8 +658,13 @@ class Subscription:
             # The log now begins after the stop time, so an unknown number of messages is missing.
             raise self._fail(end)
 
-    def _final_error(self, error: RpcError) -> RpcError:
+    def _final_error(self, error: RpcError) -> LiftbridgeError:
         """Return the exception for a failure after which an established subscription does not continue."""
+        if error.reason == Reason.DELETIONS_MISSED:
+            return error.reworded(DeletionsMissedError)
+        if error.reason == Reason.OFFSETS_REUSED and error.damaged_offsets is not None:
+            first, last = error.damaged_offsets
+            return LogTruncatedError(self._wanted.stream, self._wanted.partition, last + 1, first)
         if isinstance(error, NotFoundError):
             text = f"stream {self._wanted.stream!r} was deleted"
             return StreamDeletedError.of(Reason.STREAM_DELETED, text)
@@ -696,7 +718,8 @@ class Subscription:
         stop = self._request.stopOffset if self._request.stopPosition == api_pb2.STOP_OFFSET else None
         if self._wanted.reverse:
             return self._last <= (0 if stop is None else stop)
-        return stop is not None and self._last >= stop
+        # Only the server knows whether the range of a copy has grown.
+        return stop is not None and self._last >= stop and not self._wanted.for_copy
 
     def _continue_at_last(self) -> None:
         if self._last is not None:

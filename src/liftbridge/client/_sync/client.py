@@ -295,6 +295,11 @@ class Subscription(_SyncWrapper[subscription.Subscription]):
         """The number of messages that retention or a purge removed before they could be read."""
         return self._original.missing
 
+    @property
+    def deletions_removed(self) -> bool:
+        """Whether compaction had removed deletions after the offset at which reading began."""
+        return self._original.deletions_removed
+
 
 class Consumer(_SyncWrapper[groups.Consumer]):
     """An iterator over the messages assigned to a consumer group member, created by `Client.consumer`.
@@ -342,6 +347,11 @@ class Consumer(_SyncWrapper[groups.Consumer]):
         """The number of messages that retention or a purge removed before this member could read them."""
         return self._original.missing
 
+    @property
+    def deletions_removed(self) -> bool:
+        """Whether compaction had removed deletions after the offset at which reading began."""
+        return self._original.deletions_removed
+
 
 class Cluster(_SyncWrapper[cluster.Cluster]):
     """The operator API, `client.cluster`: the synchronous form of `liftbridge.client.Cluster`."""
@@ -381,6 +391,7 @@ class Cluster(_SyncWrapper[cluster.Cluster]):
     edit_stream = _blocking(cluster.Cluster.edit_stream)
     purge_stream = _blocking(cluster.Cluster.purge_stream)
     delete_message = _blocking(cluster.Cluster.delete_message)
+    erase_key = _blocking(cluster.Cluster.erase_key)
     explain = _blocking(cluster.Cluster.explain)
     streams = _blocking(cluster.Cluster.streams)
 

@@ -80,6 +80,15 @@ export function PurgeStream({ row, session, onClose, onDone }) {
   </${Change}>`;
 }
 
+export function EraseKey({ row, session, onClose, onDone }) {
+  const [key, setKey] = useState("");
+  return html`<${Change} title=${`Erase a key of ${row.name}`} action="erase-key" given=${{ name: row.name, key }} danger
+    ready=${key !== ""} button="Erase key" ...${{ session, onClose, onDone }}>
+    <p>All messages that the key has had so far are removed from the files of every replica and mirror. Older backups, copies and subscribers keep theirs.</p>
+    <${Field} label="Key"><${Input} value=${key} onValue=${setKey} /></${Field}>
+  </${Change}>`;
+}
+
 export function DeleteStream({ row, session, onClose, onDone }) {
   const [typed, setTyped] = useState("");
   return html`<${Change} title=${`Delete ${row.name}?`} action="delete-stream" given=${{ name: row.name }} danger

@@ -1,7 +1,7 @@
 // The stream page, with tabs for its messages, partitions, readers and settings, and its actions.
 import { path, useData } from "./api.js";
 import { Traffic } from "./chart.js";
-import { Ask, DeleteStream, EditStream, Publish, PurgeStream, SetNumber } from "./forms.js";
+import { Ask, DeleteStream, EditStream, EraseKey, Publish, PurgeStream, SetNumber } from "./forms.js";
 import { ago, bytes, plural, rate, short, whole } from "./format.js";
 import { html, useState } from "./lib.js";
 import { Messages } from "./messages.js";
@@ -104,12 +104,13 @@ function Menu({ row, onChoose }) {
     ["partitions", "Add partitions"],
     ["replicas", "Change replicas"],
     ["purge", "Purge messages"],
+    ["erase", "Erase a key"],
     ["delete", "Delete"],
   ];
   return html`<div class="menu" onFocusOut=${(event) => event.currentTarget.contains(event.relatedTarget) || setOpen(false)}
     onKeyDown=${(event) => event.key === "Escape" && setOpen(false)}>
     <button type="button" aria-expanded=${open} onClick=${() => setOpen(!open)}>Change</button>
-    ${open && html`<div>${entries.map(([key, text]) => html`<button key=${key} type="button" class=${key === "delete" || key === "purge" ? "danger" : ""}
+    ${open && html`<div>${entries.map(([key, text]) => html`<button key=${key} type="button" class=${["purge", "erase", "delete"].includes(key) ? "danger" : ""}
       onClick=${() => {
         setOpen(false);
         onChoose(key);
@@ -128,6 +129,8 @@ function Asked({ what, row, settings, session, onClose, onDone }) {
       return html`<${EditStream} name=${name} settings=${settings} ...${common} />`;
     case "purge":
       return html`<${PurgeStream} row=${row} ...${common} />`;
+    case "erase":
+      return html`<${EraseKey} row=${row} ...${common} />`;
     case "delete":
       return html`<${DeleteStream} row=${row} ...${common} onDone=${() => go("streams")} />`;
     case "pause":

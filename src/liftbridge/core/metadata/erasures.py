@@ -10,6 +10,9 @@ An erased message takes its id out of the log, so the metadata keeps hashes of t
 resends the message within the dedup window is then answered as for any duplicate, also after a restart or a
 restore.
 
+An erased offset can take all older messages of its key with it. Each replica compacts at its own pace, so
+no list of offsets would cover them. The metadata keeps hashes of the key instead, for as long as the offset.
+
 The metadata also lists the ranges of lost offsets that an operator has given up. A replica that lacks them
 stops waiting for a copy, and one that returns with them removes them, so that all replicas stay equal.
 
@@ -39,11 +42,22 @@ MAX_REMEMBERED = KEPT + MAX_AT_ONCE
 MAX_GIVEN_UP = 1000  # ranges; the lowest ones are forgotten
 # The id of an erased message, as `DeduplicationState.id_at` returns it: offset, timestamp and two hashes.
 ERASED_ID = struct.Struct("<qqQI")
+# An erased key: the offset of its last erased message, and the two numbers of `hashes_of_key`.
+ERASED_KEY = struct.Struct("<qQQ")
 
 
 def ids_at(ids: Iterable[bytes], offsets: Iterable[int]) -> tuple[bytes, ...]:
     """Return those of `ids` that belong to the offsets, at most one for each."""
-    by_offset = {ERASED_ID.unpack(each)[0]: each for each in ids if len(each) == ERASED_ID.size}
+    return _entries_at(ERASED_ID, ids, offsets)
+
+
+def keys_at(keys: Iterable[bytes], offsets: Iterable[int]) -> tuple[bytes, ...]:
+    """Return those of `keys` that belong to the offsets, at most one for each."""
+    return _entries_at(ERASED_KEY, keys, offsets)
+
+
+def _entries_at(layout: struct.Struct, entries: Iterable[bytes], offsets: Iterable[int]) -> tuple[bytes, ...]:
+    by_offset = {layout.unpack(each)[0]: each for each in entries if len(each) == layout.size}
     return tuple(by_offset[offset] for offset in offsets if offset in by_offset)
 
 
@@ -108,6 +122,5 @@ def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> Era
     confirmed = operation.confirmed if set(partition.replicas) <= set(operation.confirmed_by) else 0
     dropped = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
     kept, end = offsets[dropped:], max(before.end, max(offsets) + 1)
-    return ErasedOffsetList(
-        kept, before.forgotten + dropped, end, ids_at((*operation.ids, *before.ids), kept), before.given_up
-    )
+    ids, keys = ids_at((*operation.ids, *before.ids), kept), keys_at((*operation.keys, *before.keys), kept)
+    return ErasedOffsetList(kept, before.forgotten + dropped, end, ids, before.given_up, keys)

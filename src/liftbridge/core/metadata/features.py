@@ -29,6 +29,7 @@ from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.mirror_operations import (
     MirrorOperation,
     PromoteMirrorOperation,
+    RecordMirrorCheckOperation,
     SyncMirrorSettingsOperation,
 )
 from liftbridge.core.metadata.operations import (
@@ -46,6 +47,7 @@ from liftbridge.core.metadata.replica_operations import (
     RebalanceOperation,
 )
 from liftbridge.core.metadata.stream_operations import (
+    AgreeOnDeletionsOperation,
     EditStreamOperation,
     EraseMessagesOperation,
     GiveUpOffsetsOperation,
@@ -80,6 +82,8 @@ FOLLOWING_LEVEL = 5
 TOPOLOGY_LEVEL = 6
 # From this level on, every server keeps a manifest, and the cluster can give up lost offsets.
 MANIFEST_LEVEL = 7
+# From this level on, replicas agree on the removal of deletions, and whole keys can be erased.
+DELETIONS_LEVEL = 7
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0"}
@@ -90,6 +94,7 @@ _GUARANTEES = {
     COMPARISON_LEVEL: "comparison of the logs before a restarted replica leads",
     NUMBERS_LEVEL: "exactly-once publishing and the direct path",
     TOPOLOGY_LEVEL: "placement that avoids shared machines and full disks",
+    DELETIONS_LEVEL: "the agreed removal of tombstones and expired messages",
 }
 _FEATURES = {
     3: "editing and purging streams",
@@ -97,7 +102,7 @@ _FEATURES = {
     5: "pausing, moving and restoring queues, delayed jobs without a limit, mirrors that copy consumer "
     "state, settings and erasures",
     6: "keyed streams",
-    7: "giving up lost messages on all replicas",
+    7: "giving up lost messages on all replicas, erasing keys",
 }
 
 # The feature level that each operation type needs. Every version supports the types that are not listed.
@@ -109,6 +114,7 @@ _LEVELS: dict[type[object], int] = {
     PurgeStreamOperation: 3,
     EraseMessagesOperation: 4,
     GiveUpOffsetsOperation: MANIFEST_LEVEL,
+    AgreeOnDeletionsOperation: DELETIONS_LEVEL,
     ReassignPartitionsOperation: 1,  # 0.1.0 could decode this operation, but completed it differently
 }
 
@@ -121,6 +127,10 @@ def level_of(operation: Operation) -> int:
         return of_settings
     if isinstance(operation, FinishUpgradeOperation):
         return operation.level
+    if (isinstance(operation, EraseMessagesOperation) and operation.keys) or (
+        isinstance(operation, RecordMirrorCheckOperation) and operation.check.clean_at_start
+    ):
+        return DELETIONS_LEVEL
     if isinstance(operation, SyncMirrorSettingsOperation) or (
         isinstance(operation, PromoteMirrorOperation) and operation.state_ns
     ):

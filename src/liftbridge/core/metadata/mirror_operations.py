@@ -117,7 +117,10 @@ MirrorOperation: TypeAlias = (
 def _decode_check(body: bytes) -> RecordMirrorCheckOperation:
     message = internal_pb2.CheckMirror.FromString(body)
     check = MirrorDivergenceResult(
-        message.check.partition, message.check.unclean_epoch, message.check.divergence
+        message.check.partition,
+        message.check.unclean_epoch,
+        message.check.divergence,
+        message.check.clean_at_start,
     )
     return RecordMirrorCheckOperation(message.name, decode_stream_id(message.stream_id), check)
 

@@ -133,7 +133,10 @@ def edit_for(stream: StreamRecord, operation: SyncMirrorSettingsOperation) -> Ed
 def _checked(mirror: MirrorRecord, new: MirrorDivergenceResult) -> MirrorRecord:
     old = mirror.check_of(new.partition)
     both = MirrorDivergenceResult(
-        new.partition, max(old.unclean_epoch, new.unclean_epoch), old.divergence or new.divergence
+        new.partition,
+        max(old.unclean_epoch, new.unclean_epoch),
+        old.divergence or new.divergence,
+        max(old.clean_at_start, new.clean_at_start),
     )
     others = (each for each in mirror.checks if each.partition != new.partition)
     return replace(mirror, checks=tuple(sorted([*others, both])))

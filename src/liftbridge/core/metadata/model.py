@@ -70,6 +70,7 @@ class ErasedOffsetList:
             the cluster. A log that has lost messages continues there.
         ids: an `ERASED_ID` for each message in `offsets` whose id was known for deduplication.
         given_up: the ranges of lost offsets whose loss an operator has accepted.
+        keys: an `ERASED_KEY` for each message in `offsets` with which the older ones of its key are erased.
     """
 
     offsets: tuple[int, ...] = ()
@@ -77,6 +78,7 @@ class ErasedOffsetList:
     end: int = 0
     ids: tuple[bytes, ...] = ()
     given_up: OffsetRanges = ()
+    keys: tuple[bytes, ...] = ()
 
     @property
     def count(self) -> int:
@@ -86,6 +88,29 @@ class ErasedOffsetList:
 
 # One shared instance for all partitions without erased messages.
 NO_ERASURES = ErasedOffsetList()
+
+
+class DeletionAgreement(NamedTuple):
+    """Which tombstones and expired records of a partition compaction may remove (`deletions.py`).
+
+    Attributes:
+        clean: no replica has a record that a deletion below this offset hides.
+        since_ns: since when that is known, or 0 once those deletions may be removed.
+        removed: the tombstones below this offset may be removed.
+        expired_ns: so may the records below `removed` that had expired at this time.
+    """
+
+    clean: int = 0
+    since_ns: int = 0
+    removed: int = 0
+    expired_ns: int = 0
+
+
+NO_AGREEMENT = DeletionAgreement()
+
+
+def decode_agreement(message: internal_pb2.Deletions) -> DeletionAgreement:
+    return DeletionAgreement(message.clean, message.since_ns, message.removed, message.expired_ns)
 
 
 class PartitionRecord(NamedTuple):
@@ -119,6 +144,7 @@ class PartitionRecord(NamedTuple):
         compares_on_resume: whether a replica's broker has restarted while the partition was paused. That
             replica may lack messages, so the replicas' logs are compared when the partition is resumed.
         erasures: the messages that were erased by request. A log may still have them, but hides them.
+        deletions: which tombstones and expired records compaction may remove.
     """
 
     id: int
@@ -140,6 +166,7 @@ class PartitionRecord(NamedTuple):
     purged: int = 0
     compares_on_resume: bool = False
     erasures: ErasedOffsetList = NO_ERASURES
+    deletions: DeletionAgreement = NO_AGREEMENT
 
     @property
     def moving(self) -> bool:
@@ -173,11 +200,13 @@ class MirrorDivergenceResult(NamedTuple):
         partition: its id.
         unclean_epoch: the source's last unclean election that is known not to affect the mirror's messages.
         divergence: why the partition is no longer copied; empty while it is copied.
+        clean_at_start: the source's `DeletionAgreement.clean` when the mirror began.
     """
 
     partition: int
     unclean_epoch: int = 0
     divergence: str = ""
+    clean_at_start: int = 0
 
 
 # The entry in `MirrorSyncState.own` which means that the mirror overrides its source's subjects.
@@ -373,7 +402,8 @@ def decode_mirror(message: internal_pb2.Mirror) -> MirrorRecord | None:
     if not message.source:
         return None
     checks = tuple(
-        MirrorDivergenceResult(each.partition, each.unclean_epoch, each.divergence) for each in message.checks
+        MirrorDivergenceResult(each.partition, each.unclean_epoch, each.divergence, each.clean_at_start)
+        for each in message.checks
     )
     followed = decode_followed(message.followed) if message.HasField("followed") else None
     return MirrorRecord(

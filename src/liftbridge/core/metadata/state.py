@@ -50,11 +50,13 @@ from liftbridge.core.metadata.groups import ConsumerGroupRecord, ConsumerGroupTa
 from liftbridge.core.metadata.mirror_operations import MirrorOperation
 from liftbridge.core.metadata.model import (
     NEVER,
+    NO_AGREEMENT,
     NO_ERASURES,
     ErasedOffsetList,
     FirstAndLatestChangeTimes,
     PartitionRecord,
     StreamRecord,
+    decode_agreement,
     decode_guarantees,
     decode_mirror,
     decode_settings,
@@ -604,6 +606,8 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
                 erased_end=partition.erasures.end,
                 erased_ids=partition.erasures.ids,
                 given_up=[{"first": first, "next": end} for first, end in partition.erasures.given_up],
+                erased_keys=partition.erasures.keys,
+                deletions=partition.deletions._asdict() if partition.deletions != NO_AGREEMENT else None,
             )
             for partition in stream.partitions
         ],
@@ -647,6 +651,9 @@ def _decode_stream(message: internal_pb2.StreamState) -> StreamRecord:
                 purged=partition.purged,
                 compares_on_resume=partition.compares_on_resume,
                 erasures=_erasures(partition),
+                deletions=decode_agreement(partition.deletions)
+                if partition.HasField("deletions")
+                else NO_AGREEMENT,
             )
             for partition_id, partition in enumerate(message.partitions)
         ),
@@ -669,6 +676,7 @@ def _erasures(partition: internal_pb2.PartitionState) -> ErasedOffsetList:
         partition.erased_end,
         tuple(partition.erased_ids),
         tuple((each.first, each.next) for each in partition.given_up),
+        tuple(partition.erased_keys),
     )
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from liftbridge.core.metadata.deletions import with_agreement
 from liftbridge.core.metadata.elections import with_isr
 from liftbridge.core.metadata.erasures import check_give_up, check_room, with_erased, with_given_up
 from liftbridge.core.metadata.model import (
@@ -21,6 +22,7 @@ from liftbridge.core.metadata.model import (
 )
 from liftbridge.core.metadata.pausing import no_such_partition
 from liftbridge.core.metadata.stream_operations import (
+    AgreeOnDeletionsOperation,
     EditStreamOperation,
     EraseMessagesOperation,
     GiveUpOffsetsOperation,
@@ -41,16 +43,15 @@ def check_change(stream: StreamRecord, operation: StreamOperation) -> None:
             raise invalid(f"there is no setting {unknown[0]!r}")
         edited_subjects(stream, operation.add_subjects, operation.remove_subjects)
         return
+    if isinstance(operation, PurgeStreamOperation):
+        for purge in operation.partitions:
+            _check_offsets_hold(stream, purge.partition, purge.leader_epoch)
+        return
+    _check_offsets_hold(stream, operation.partition, operation.leader_epoch)
     if isinstance(operation, EraseMessagesOperation):
-        _check_offsets_hold(stream, operation.partition, operation.leader_epoch)
         check_room(stream, operation)
-        return
-    if isinstance(operation, GiveUpOffsetsOperation):
-        _check_offsets_hold(stream, operation.partition, operation.leader_epoch)
+    elif isinstance(operation, GiveUpOffsetsOperation):
         check_give_up(stream, operation)
-        return
-    for purge in operation.partitions:
-        _check_offsets_hold(stream, purge.partition, purge.leader_epoch)
 
 
 def _check_offsets_hold(stream: StreamRecord, partition: int, leader_epoch: int) -> None:
@@ -71,6 +72,8 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> Str
         return with_erased(stream, operation)
     if isinstance(operation, GiveUpOffsetsOperation):
         return with_given_up(stream, operation)
+    if isinstance(operation, AgreeOnDeletionsOperation):
+        return with_agreement(stream, operation)
     if isinstance(operation, PurgeStreamOperation):
         partitions = list(stream.partitions)
         for purge in operation.partitions:

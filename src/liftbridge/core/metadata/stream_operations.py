@@ -12,8 +12,10 @@ from typing import TypeAlias
 
 from liftbridge.core.metadata.model import (
     DEFAULT_GUARANTEES,
+    DeletionAgreement,
     DurabilitySettings,
     StreamSettings,
+    decode_agreement,
     decode_guarantees,
     decode_settings,
     encode_guarantees,
@@ -107,7 +109,7 @@ class EraseMessagesOperation:
     Attributes:
         leader_epoch: the epoch of the leader that verified that the offsets are committed.
         confirmed: the number of the partition's erasures that all brokers in `confirmed_by` have completed.
-        ids: the ids of the messages, as in `ErasedOffsetList`.
+        ids, keys: as in `ErasedOffsetList`.
     """
 
     name: str
@@ -118,6 +120,7 @@ class EraseMessagesOperation:
     confirmed: int = 0
     confirmed_by: tuple[str, ...] = ()
     ids: tuple[bytes, ...] = ()
+    keys: tuple[bytes, ...] = ()
 
     def encode(self) -> bytes:
         body = internal_pb2.EraseMessages(
@@ -129,6 +132,7 @@ class EraseMessagesOperation:
             confirmed=self.confirmed,
             confirmed_by=self.confirmed_by,
             ids=self.ids,
+            keys=self.keys,
         )
         return envelope(internal_pb2.ERASE_MESSAGES, body)
 
@@ -159,8 +163,33 @@ class GiveUpOffsetsOperation:
         return envelope(internal_pb2.GIVE_UP_OFFSETS, body)
 
 
+@dataclass(frozen=True, slots=True)
+class AgreeOnDeletionsOperation:
+    """The operation that records a step of `deletions.py`. It raises the errors of `PurgeStreamOperation`."""
+
+    name: str
+    stream_id: uuid.UUID
+    partition: int
+    leader_epoch: int
+    agreement: DeletionAgreement
+
+    def encode(self) -> bytes:
+        body = internal_pb2.AgreeOnDeletions(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            partition=self.partition,
+            leader_epoch=self.leader_epoch,
+            agreement=self.agreement._asdict(),
+        )
+        return envelope(internal_pb2.AGREE_ON_DELETIONS, body)
+
+
 StreamOperation: TypeAlias = (
-    EditStreamOperation | PurgeStreamOperation | EraseMessagesOperation | GiveUpOffsetsOperation
+    EditStreamOperation
+    | PurgeStreamOperation
+    | EraseMessagesOperation
+    | GiveUpOffsetsOperation
+    | AgreeOnDeletionsOperation
 )
 
 
@@ -199,6 +228,7 @@ def _decode_erase(body: bytes) -> EraseMessagesOperation:
         confirmed=message.confirmed,
         confirmed_by=tuple(message.confirmed_by),
         ids=tuple(message.ids),
+        keys=tuple(message.keys),
     )
 
 
@@ -214,7 +244,19 @@ def _decode_give_up(body: bytes) -> GiveUpOffsetsOperation:
     )
 
 
+def _decode_agree(body: bytes) -> AgreeOnDeletionsOperation:
+    message = internal_pb2.AgreeOnDeletions.FromString(body)
+    return AgreeOnDeletionsOperation(
+        name=message.name,
+        stream_id=decode_stream_id(message.stream_id),
+        partition=message.partition,
+        leader_epoch=message.leader_epoch,
+        agreement=decode_agreement(message.agreement),
+    )
+
+
 DECODERS: dict[int, Callable[[bytes], StreamOperation]] = {
+    internal_pb2.AGREE_ON_DELETIONS: _decode_agree,
     internal_pb2.GIVE_UP_OFFSETS: _decode_give_up,
     internal_pb2.EDIT_STREAM: _decode_edit,
     internal_pb2.PURGE_STREAM: _decode_purge,

@@ -18,40 +18,6 @@
 
 #include "segment.h"
 
-/* ---- SipHash-1-3 ---- */
-
-#define SIP_ROUND(a, b, c, d)                                                                                        \
-    do {                                                                                                             \
-        a += b, b = rotate_left(b, 13) ^ a, a = rotate_left(a, 32);                                                  \
-        c += d, d = rotate_left(d, 16) ^ c;                                                                          \
-        a += d, d = rotate_left(d, 21) ^ a;                                                                          \
-        c += b, b = rotate_left(b, 17) ^ c, c = rotate_left(c, 32);                                                  \
-    } while (0)
-
-static uint64_t siphash13(const uint64_t secret[2], const uint8_t *data, size_t length)
-{
-    uint64_t a = secret[0] ^ 0x736F6D6570736575ull, b = secret[1] ^ 0x646F72616E646F6Dull;
-    uint64_t c = secret[0] ^ 0x6C7967656E657261ull, d = secret[1] ^ 0x7465646279746573ull;
-    uint64_t word, last = (uint64_t)length << 56;
-    const uint8_t *end = data + length / 8 * 8;
-
-    for (; data < end; data += 8) {
-        word = load_u64(data);
-        d ^= word;
-        SIP_ROUND(a, b, c, d);
-        a ^= word;
-    }
-    for (size_t i = 0; i < length % 8; i++)
-        last |= (uint64_t)data[i] << (8 * i);
-    d ^= last;
-    SIP_ROUND(a, b, c, d);
-    a ^= last;
-    c ^= 0xFF;
-    for (int i = 0; i < 3; i++)
-        SIP_ROUND(a, b, c, d);
-    return a ^ b ^ c ^ d;
-}
-
 /* ---- the map ---- */
 
 typedef struct {
@@ -96,21 +62,6 @@ typedef struct {
 /* The map is much larger than a CPU cache. The slots for a group of this many records are
  * therefore prefetched together. */
 #define PREFETCH_GROUP 32
-
-/* Returns the record's key, which follows the timestamp and the subjects, or NULL if the key field is missing. */
-static inline const uint8_t *record_key(const record_ref *ref, const uint8_t *stop, uint32_t length)
-{
-    const uint8_t *at;
-    uint64_t timestamp;
-    if (ref->reply_len)
-        at = ref->payload + ref->reply_at + ref->reply_len;
-    else if (ref->subject_len)
-        at = ref->payload + ref->subject_at + ref->subject_len;
-    else if ((at = varint_read(ref->payload + 1, stop, &timestamp)) == NULL)
-        return NULL;
-    at = field_skip(at, stop, TAG_KEY, length);
-    return at == NULL ? NULL : at - length;
-}
 
 /* Checks the record at p. Returns its end, or NULL if it is invalid. */
 static inline const uint8_t *compact_record_check(const uint64_t secret[2], const uint8_t *p, const uint8_t *end,
@@ -227,21 +178,31 @@ static const char *keys_note(key_map *map, const uint8_t *records, const batch_i
 
 typedef struct {
     int64_t limit;            /* nothing at or above this offset is removed */
-    int64_t tombstones_below; /* tombstones below this offset are removed */
-    int64_t expired_below;    /* expired records below this offset are removed */
-    int64_t now;              /* ns since the epoch */
+    int tombstones;           /* whether a record without a value deletes its key */
+    int64_t deletions_below;  /* tombstones below this offset are removed, and so are records that ... */
+    int64_t expired_at;       /* ... had expired at this time, in ns since the epoch */
+    int64_t now;
     const clock_errors *clock;
-    int64_t counted_from;     /* tombstones from this offset up to the limit are counted */
     const int64_t *erased;    /* the offsets to erase, ascending; if there are any, no other rule applies */
     size_t erased_count;
 } compaction_rules;
 
 typedef struct {
     size_t length; /* bytes of records */
-    uint32_t count, tombstones;
+    uint32_t count;
+    int64_t deletions_end; /* the offset after the last tombstone or expired record below the limit, or 0 */
+    int64_t next_expiry;   /* when the first of the other records below the limit expires */
     int64_t first_timestamp, max_timestamp;
     uint16_t attributes;
 } survivors;
+
+/* The time from which a record is a deletion: 0 for a tombstone, and INT64_MAX for never. */
+static inline int64_t deletes_from(const compaction_rules *rules, const compact_record *record)
+{
+    if (rules->tombstones && record->keyed && !(record->flags & RECORD_HAS_VALUE))
+        return 0;
+    return record->expiry ? clock_expiry(rules->clock, record->timestamp, record->expiry, rules->now) : INT64_MAX;
+}
 
 static inline int record_survives(const key_map *map, const compaction_rules *rules, const compact_record *record)
 {
@@ -249,13 +210,10 @@ static inline int record_survives(const key_map *map, const compaction_rules *ru
         return !offsets_contain(rules->erased, rules->erased_count, record->offset);
     if (record->offset >= rules->limit)
         return 1;
-    if (record->expiry && record->offset < rules->expired_below &&
-        clock_expiry(rules->clock, record->timestamp, record->expiry, rules->now) <= rules->now)
+    if (record->offset < rules->deletions_below && deletes_from(rules, record) <= rules->expired_at)
         return 0;
     if (!record->keyed)
         return 1;
-    if (!(record->flags & RECORD_HAS_VALUE) && record->offset < rules->tombstones_below)
-        return 0;
     return key_find(map, record->secret_hash, record->stored_hash)->next_offset <= record->offset + 1;
 }
 
@@ -268,10 +226,15 @@ static inline void survivor_count(survivors *kept, const compaction_rules *rules
     kept->length += (size_t)(record->end - record->start);
     if (record->flags & RECORD_EXPIRES)
         kept->attributes |= BATCH_EXPIRY;
-    if ((record->flags & RECORD_HAS_KEY) && !(record->flags & RECORD_HAS_VALUE)) {
+    if ((record->flags & RECORD_HAS_KEY) && !(record->flags & RECORD_HAS_VALUE))
         kept->attributes |= BATCH_TOMBSTONES;
-        kept->tombstones += record->keyed && record->offset >= rules->counted_from && record->offset < rules->limit;
-    }
+    if (record->offset >= rules->limit)
+        return;
+    int64_t time = deletes_from(rules, record);
+    if (time <= rules->now)
+        kept->deletions_end = record->offset + 1;
+    else if (time < kept->next_expiry)
+        kept->next_expiry = time;
 }
 
 static inline uint8_t *run_copy(uint8_t *out, const uint8_t *run, const uint8_t *end)
@@ -293,7 +256,7 @@ static const char *survivors_copy(const key_map *map, const compaction_rules *ru
     const char *reason;
     record_group group;
 
-    memset(kept, 0, sizeof *kept);
+    *kept = (survivors){.next_expiry = INT64_MAX};
     group_begin(&group, records, info);
     while ((reason = group_read_for(&group, map, info)) == NULL && group.count)
         for (int i = 0; i < group.count; i++) {

@@ -17,18 +17,19 @@ cdef extern from "native/log/compact.h" nogil:
 
     ctypedef struct compaction_rules:
         int64_t limit
-        int64_t tombstones_below
-        int64_t expired_below
+        bint tombstones
+        int64_t deletions_below
+        int64_t expired_at
         int64_t now
         const clock_errors* clock
-        int64_t counted_from
         const int64_t* erased
         size_t erased_count
 
     ctypedef struct survivors:
         size_t length
         uint32_t count
-        uint32_t tombstones
+        int64_t deletions_end
+        int64_t next_expiry
         int64_t first_timestamp
         int64_t max_timestamp
         uint16_t attributes
@@ -93,26 +94,26 @@ cdef class CompactionKeyMap:
         return self.keys.used
 
     def decide(
-        self, *, int64_t limit, int64_t tombstones_below, int64_t expired_below, int64_t now,
-        ClockSkewPeriodTable clock not None, int64_t counted_from,
+        self, *, int64_t limit, bint tombstones, int64_t deletions_below, int64_t expired_at, int64_t now,
+        ClockSkewPeriodTable clock not None,
     ):
         """Set the rules that decide which records survive.
 
         Arguments:
             limit: nothing at or above this offset is removed.
-            tombstones_below: tombstones below this offset are removed.
-            expired_below: expired records below this offset are removed.
+            tombstones: whether a record without a value deletes its key.
+            deletions_below, expired_at: tombstones below this offset are removed, and so are the records there that
+                had expired at this time.
             now: the current time, ns since the epoch.
             clock: the errors of the clock, which correct the expiry times.
-            counted_from: remaining tombstones are counted from this offset up to the limit.
         """
         self.rules.limit = limit
-        self.rules.tombstones_below = min(tombstones_below, limit)
-        self.rules.expired_below = min(expired_below, limit)
+        self.rules.tombstones = tombstones
+        self.rules.deletions_below = deletions_below
+        self.rules.expired_at = min(expired_at, now)
         self.rules.now = now
         self.clock = clock
         self.rules.clock = &self.clock.known
-        self.rules.counted_from = counted_from
 
     def erase(self, offsets):
         """Remove only the records at `offsets`, ignoring all other rules. Call once, with at least one offset."""
@@ -224,7 +225,8 @@ cdef class CompactionPass:
 
     Attributes:
         next_offset: the offset after the batches that were read.
-        kept_bytes, kept_tombstones: the size of the surviving batches, and the number of tombstones in them.
+        kept_bytes: the size of the surviving batches.
+        deletions_end, next_expiry: as in `CompactionState`, for the surviving records.
         removed: how many records do not survive
         stopped: the first offset whose key `note` did not add, or -1.
 
@@ -238,7 +240,8 @@ cdef class CompactionPass:
     cdef uint64_t epoch
     cdef readonly int64_t next_offset
     cdef readonly int64_t stopped
-    cdef readonly uint64_t kept_bytes, kept_tombstones
+    cdef readonly uint64_t kept_bytes
+    cdef readonly int64_t deletions_end, next_expiry
     cdef readonly uint64_t removed
 
     def __cinit__(self, LogSegment segment not None, uint64_t epoch, int64_t start=-1):
@@ -251,6 +254,7 @@ cdef class CompactionPass:
             self.position = segment.index[segment._entry_at(max(start, segment.base_offset))].position
         self.next_offset = segment.base_offset
         self.stopped = -1
+        self.next_expiry = INT64_MAX
 
     def __dealloc__(self):
         free(self.w.data)
@@ -341,7 +345,8 @@ cdef class CompactionPass:
     cdef bint _count(self, const batch_info* info, const survivors* kept, bint gap) noexcept nogil:
         """Update the statistics for a batch, excluding its body size. Returns whether the output keeps the batch."""
         self.removed += info.count - kept.count
-        self.kept_tombstones += kept.tombstones
+        self.deletions_end = max(self.deletions_end, kept.deletions_end)
+        self.next_expiry = min(self.next_expiry, kept.next_expiry)
         if kept.count or gap or info.attributes & BATCH_CONTROL or info.epoch > self.epoch:
             self.kept_bytes += BATCH_HEADER
             return True

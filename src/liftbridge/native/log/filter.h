@@ -11,6 +11,7 @@
 #define LIFTBRIDGE_FILTER_H
 
 #include "../shared/filter_rules.h"
+#include "key_hashes.h"
 
 #define FILTER_WORK 4           /* a read ends after scanning this multiple of the requested bytes */
 #define FILTER_CODED_FACTOR 4   /* the relative cost of a compressed or encrypted byte */
@@ -21,6 +22,7 @@ typedef struct {
     int newest_only;             /* a read keeps only the last record that passes */
     int expired_deletes;         /* with newest_only: expired records are checked, too, and delete their keys */
     int tombstone_deletes;       /* with newest_only: records without a value delete their keys */
+    int placeholders;            /* an expired record with a key passes, without its value and its headers */
     const int64_t *offsets;      /* unless NULL, only records at these ascending offsets pass */
     size_t offset_count;
     /* What the current read has checked: */
@@ -117,10 +119,22 @@ static inline int64_t record_previous(const record_ref *ref)
     return previous < ref->offset ? previous : link_offset(LINK_UNKNOWN);
 }
 
+/* Turns an expired record into a placeholder, which still hides the older ones of its key. Returns 0 without a key. */
+static inline int make_placeholder(record_ref *ref)
+{
+    uint32_t length;
+    const uint8_t *key = checked_key(ref, &length);
+    if (key == NULL)
+        return 0;
+    ref->payload_len = (uint32_t)(key - ref->payload) + length;
+    ref->flags |= RECORD_PLACEHOLDER;
+    return 1;
+}
+
 /* Like batch_records, but adds only the records that pass the filter. */
 static const char *filter_records(record_filter *filter, const uint8_t *records, const batch_info *info, int64_t first,
                                   int64_t limit, int64_t now, const clock_errors *clock, int64_t bound,
-                                  record_list *list)
+                                  const erased_keys *erased, record_list *list)
 {
     const uint8_t *p = records, *end = records + info->raw_length;
     const char *wrong = NULL;
@@ -148,7 +162,9 @@ static const char *filter_records(record_filter *filter, const uint8_t *records,
         }
         ref.offset = offset;
         int expired = ref.expiry && clock_expiry(clock, timestamp, ref.expiry, bound) <= now;
-        if ((expired && !filter->expired_deletes) || !record_passes(filter->rules, p, &ref, prefiltered))
+        if (expired && !filter->expired_deletes && !(filter->placeholders && make_placeholder(&ref)))
+            continue;
+        if (!record_passes(filter->rules, p, &ref, prefiltered) || record_is_erased(erased, &ref))
             continue;
         if (record_list_reserve(list, 1) < 0) {
             wrong = RECORDS_OUT_OF_MEMORY;

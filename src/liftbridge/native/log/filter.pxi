@@ -26,6 +26,10 @@ cdef class RecordFilter(FilterRules):
         self.state.expired_deletes = expired_deletes
         self.state.tombstone_deletes = tombstone_deletes
 
+    def keep_placeholders(self):
+        """Return each expired record that has a key as a message without a value, whose Nats-TTL is 1 ns."""
+        self.state.placeholders = True
+
     def keep_offsets(self, const int64_t[::1] offsets):
         """Let only the records at these ascending offsets pass. None lifts that restriction."""
         self.offsets = offsets

@@ -3,7 +3,8 @@
  *
  * The table identifies a key by 72 bits. The low byte of its stored XXH64 selects one of 256 shards, and a SipHash
  * identifies it within the shard. Shards grow and are scanned one at a time, so no step stops a leader for long. A slot
- * has 16 bytes, and a shard is 64 to 80 % full, so a key takes 20 to 25 bytes.
+ * has 16 bytes, and a shard is 64 to 80 % full, so a key takes 20 to 25 bytes. A table that tracks expiry needs 8
+ * bytes more per slot, but only in the shards that have had a record with a time to live.
  *
  * Invariants:
  *
@@ -32,6 +33,8 @@ typedef struct {
 typedef struct {
     key_entry *slots;
     uint32_t capacity, used;
+    int64_t *expiries;   /* for each slot, or 0 if its record does not expire; NULL if none does */
+    int64_t next_expiry; /* with `expiries`: no record expires earlier */
 } key_shard;
 
 typedef struct {
@@ -43,6 +46,11 @@ typedef struct {
     int64_t purged;   /* the records below this offset, and those at the ascending offsets `erased`, do not count */
     const int64_t *erased;
     size_t erased_count;
+    erased_keys erased_keys;
+    int tracks_expiry;
+    int lacks_expiries;    /* some slots have no expiry although their records do, until they are merged again */
+    int64_t expiry_margin; /* how far this machine's clock may be ahead, in ns */
+    uint32_t part, parts;  /* unless `parts` is 0, the table has only the shards with this remainder */
     key_shard shards[KEY_SHARDS];
 } key_table;
 
@@ -86,34 +94,67 @@ static inline key_entry *shard_find(const key_table *table, const key_shard *sha
 }
 
 /* All shards grow at about the same time, so none can reuse what another one frees, and malloc would keep it. */
-static key_entry *slots_allocate(size_t count)
+static void *slots_allocate(size_t count, size_t size)
 {
     if (count < MAPPED_SLOTS)
-        return calloc(count, sizeof(key_entry));
-    void *slots = mmap(NULL, count * sizeof(key_entry), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
+        return calloc(count, size);
+    void *slots = mmap(NULL, count * size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
     return slots == MAP_FAILED ? NULL : slots;
+}
+
+static void slots_free(void *slots, size_t count, size_t size)
+{
+    if (count < MAPPED_SLOTS)
+        free(slots);
+    else if (slots != NULL)
+        munmap(slots, count * size);
 }
 
 static void shard_free(key_shard *shard)
 {
-    if (shard->capacity < MAPPED_SLOTS)
-        free(shard->slots);
-    else
-        munmap(shard->slots, shard->capacity * sizeof(key_entry));
+    slots_free(shard->slots, shard->capacity, sizeof(key_entry));
+    slots_free(shard->expiries, shard->capacity, sizeof(int64_t));
+}
+
+static inline int64_t slot_expiry(const key_shard *shard, const key_entry *slot)
+{
+    return shard->expiries == NULL ? 0 : shard->expiries[slot - shard->slots];
+}
+
+/* Returns -1 if out of memory. */
+static inline int slot_set_expiry(key_shard *shard, const key_entry *slot, int64_t expiry)
+{
+    if (shard->expiries == NULL) {
+        if (expiry == 0)
+            return 0;
+        if ((shard->expiries = slots_allocate(shard->capacity, sizeof(int64_t))) == NULL)
+            return -1;
+        shard->next_expiry = expiry;
+    }
+    shard->expiries[slot - shard->slots] = expiry;
+    if (expiry && expiry < shard->next_expiry)
+        shard->next_expiry = expiry;
+    return 0;
 }
 
 /* Resizes a shard for its keys and one more, and drops the keys that are gone. Returns -1 if out of memory. */
 static int shard_resize(const key_table *table, key_shard *shard)
 {
-    key_shard resized = {NULL, 0, 0};
+    key_shard resized = {0};
     for (uint32_t i = 0; i < shard->capacity; i++)
         resized.used += shard->slots[i].link > LINK_GONE;
     resized.capacity = (uint32_t)((uint64_t)resized.used * 25 / 16 + 4);
-    if ((resized.slots = slots_allocate(resized.capacity)) == NULL)
+    if ((resized.slots = slots_allocate(resized.capacity, sizeof(key_entry))) == NULL)
         return -1;
     for (uint32_t i = 0; i < shard->capacity; i++)
-        if (shard->slots[i].link > LINK_GONE)
-            *shard_find(table, &resized, shard->slots[i].hash) = shard->slots[i];
+        if (shard->slots[i].link > LINK_GONE) {
+            key_entry *slot = shard_find(table, &resized, shard->slots[i].hash);
+            *slot = shard->slots[i];
+            if (slot_set_expiry(&resized, slot, slot_expiry(shard, &shard->slots[i])) < 0) {
+                shard_free(&resized);
+                return -1;
+            }
+        }
     shard_free(shard);
     *shard = resized;
     return 0;
@@ -126,7 +167,7 @@ static inline void table_lose(key_table *table)
 }
 
 /* Records a link unless the key has a newer one. Returns the link that the key had. */
-static inline uint64_t shard_raise(key_table *table, key_shard *shard, uint64_t hash, uint64_t link)
+static inline uint64_t shard_raise(key_table *table, key_shard *shard, uint64_t hash, uint64_t link, int64_t expiry)
 {
     if (((uint64_t)shard->used + 1) * 5 > (uint64_t)shard->capacity * 4 && shard_resize(table, shard) < 0) {
         table_lose(table);
@@ -135,8 +176,10 @@ static inline uint64_t shard_raise(key_table *table, key_shard *shard, uint64_t 
     key_entry *slot = shard_find(table, shard, hash);
     uint64_t before = slot->link;
     shard->used += before == 0;
-    if (link > before)
+    if (link >= before) {
         *slot = (key_entry){hash, link};
+        table->lacks_expiries |= slot_set_expiry(shard, slot, table->tracks_expiry ? expiry : 0) < 0;
+    }
     return before;
 }
 
@@ -151,12 +194,21 @@ static inline uint64_t table_meaning(const key_table *table, uint64_t link)
 
 /* ---- single keys ---- */
 
-static uint64_t keys_newest(key_table *table, const uint8_t *key, size_t length)
+/* The link of a key, as table_meaning returns it. It is marked as a tombstone if it has surely expired at `now`. */
+static uint64_t keys_newest(key_table *table, const uint8_t *key, size_t length, int64_t now)
 {
-    const key_shard *shard = &table->shards[xxh64(key, length) % KEY_SHARDS];
-    uint64_t hash = siphash13(table->secret, key, length);
+    uint64_t stored_hash = xxh64(key, length), hash = siphash13(table->secret, key, length);
+    const key_shard *shard = &table->shards[stored_hash % KEY_SHARDS];
     pthread_mutex_lock(&table->lock);
-    uint64_t link = table_meaning(table, shard->capacity ? shard_find(table, shard, hash)->link : 0);
+    const key_entry *slot = shard->capacity ? shard_find(table, shard, hash) : NULL;
+    uint64_t link = table_meaning(table, slot == NULL ? 0 : slot->link);
+    if (link != 0 && link != LINK_UNKNOWN) {
+        int64_t expiry = slot_expiry(shard, slot);
+        if (key_is_erased(&table->erased_keys, stored_hash, key, length, link_offset(link)))
+            link = 0;
+        else if (expiry && now - expiry >= table->expiry_margin)
+            link |= LINK_TOMBSTONE;
+    }
     pthread_mutex_unlock(&table->lock);
     return link;
 }
@@ -191,8 +243,11 @@ static inline void table_step(key_table *table, const compact_record *record, ke
 {
     key_shard *shard = &table->shards[record->stored_hash % KEY_SHARDS];
     uint64_t link = link_to(record->offset, record->flags);
+    if ((table->parts && record->stored_hash % KEY_SHARDS % table->parts != table->part) ||
+        key_is_erased(&table->erased_keys, record->stored_hash, record->key, record->key_len, record->offset))
+        return;
     if (step != KEYS_UNDO) {
-        uint64_t before = shard_raise(table, shard, record->secret_hash, link);
+        uint64_t before = shard_raise(table, shard, record->secret_hash, link, record->expiry);
         if (step == KEYS_LINK && record->link != NULL)
             store_u64((uint8_t *)record->link, table_meaning(table, before));
         return;
@@ -205,6 +260,8 @@ static inline void table_step(key_table *table, const compact_record *record, ke
         table_lose(table);
     /* The previous record may have been erased since the link was written. */
     slot->link = before >= link || before == 0 || table_meaning(table, before) == 0 ? LINK_GONE : before;
+    slot_set_expiry(shard, slot, 0);
+    table->lacks_expiries |= table->tracks_expiry && slot->link != LINK_GONE;
 }
 
 /* Applies a step to the records of a checked batch. Returns NULL, or an error message if the batch is invalid. */
@@ -261,7 +318,8 @@ static size_t keys_count(key_table *table)
     return count;
 }
 
-/* Writes a table that no other thread uses: a u32 count for each shard, and then the entries of all shards. */
+/* Writes a table that no other thread uses: a u32 count for each shard, and then the entries of all shards. If
+ * the table tracks expiry, an i64 with that time follows each entry. */
 static void table_dump(const key_table *table, uint8_t *out)
 {
     uint8_t *p = out + KEY_COUNTS;
@@ -273,6 +331,10 @@ static void table_dump(const key_table *table, uint8_t *out)
                 store_u64(p, shard->slots[at].hash);
                 store_u64(p + 8, shard->slots[at].link);
                 p += sizeof(key_entry);
+                if (table->tracks_expiry) {
+                    store_u64(p, (uint64_t)slot_expiry(shard, &shard->slots[at]));
+                    p += sizeof(int64_t);
+                }
             }
     }
 }
@@ -284,7 +346,9 @@ static int keys_merge(key_table *table, const uint8_t *dump, size_t length, int6
     uint64_t count = 0;
     for (int i = 0; length >= KEY_COUNTS && i < KEY_SHARDS; i++)
         count += load_u32(dump + i * sizeof(uint32_t));
-    if (length != KEY_COUNTS + count * sizeof(key_entry))
+    int has_expiries = length != KEY_COUNTS + count * sizeof(key_entry);
+    size_t size = sizeof(key_entry) + (has_expiries ? sizeof(int64_t) : 0);
+    if (length != KEY_COUNTS + count * size)
         return -1;
     const uint8_t *p = dump + KEY_COUNTS;
     for (int i = 0; i < KEY_SHARDS; i++) {
@@ -296,8 +360,8 @@ static int keys_merge(key_table *table, const uint8_t *dump, size_t length, int6
             if (first <= offset && offset < limit)
                 shard->slots[at].link = LINK_GONE, has_gone = 1;
         }
-        for (uint32_t left = load_u32(dump + i * sizeof(uint32_t)); left; left--, p += sizeof(key_entry))
-            shard_raise(table, shard, load_u64(p), load_u64(p + 8));
+        for (uint32_t left = load_u32(dump + i * sizeof(uint32_t)); left; left--, p += size)
+            shard_raise(table, shard, load_u64(p), load_u64(p + 8), has_expiries ? (int64_t)load_u64(p + 16) : 0);
         if (has_gone)
             shard_resize(table, shard); /* without memory, the shard just stays as large as it is */
         pthread_mutex_unlock(&table->lock);
@@ -311,8 +375,9 @@ static int compare_offsets(const void *a, const void *b)
 }
 
 /* Writes at most `room` of the offsets in the table with first <= offset < limit to `out` in ascending order, and
- * returns how many. Tombstones are left out unless `tombstones` is set. */
-static size_t keys_offsets(key_table *table, int64_t first, int64_t limit, int tombstones, int64_t *out, size_t room)
+ * returns how many. Records that have expired at `now` are left out, and tombstones unless `tombstones` is set. */
+static size_t keys_offsets(key_table *table, int64_t first, int64_t limit, int tombstones, int64_t now, int64_t *out,
+                           size_t room)
 {
     size_t count = 0;
     for (int i = 0; i < KEY_SHARDS; i++) {
@@ -320,6 +385,9 @@ static size_t keys_offsets(key_table *table, int64_t first, int64_t limit, int t
         pthread_mutex_lock(&table->lock);
         for (uint32_t at = 0; at < shard->capacity && count < room; at++) {
             uint64_t link = shard->slots[at].link;
+            int64_t expiry = slot_expiry(shard, &shard->slots[at]);
+            if ((expiry && expiry <= now) || table_meaning(table, link) == 0)
+                continue;
             if (first <= link_offset(link) && link_offset(link) < limit && (tombstones || !(link & LINK_TOMBSTONE)))
                 out[count++] = link_offset(link);
         }
@@ -329,11 +397,47 @@ static size_t keys_offsets(key_table *table, int64_t first, int64_t limit, int t
     return count;
 }
 
-static void keys_hide(key_table *table, const int64_t *erased, size_t count)
+/* A time before which no key's newest record expires. */
+static int64_t keys_next_expiry(key_table *table)
+{
+    int64_t next = INT64_MAX;
+    pthread_mutex_lock(&table->lock);
+    for (const key_shard *shard = table->shards; shard < table->shards + KEY_SHARDS; shard++)
+        if (shard->expiries != NULL && shard->next_expiry < next)
+            next = shard->next_expiry;
+    pthread_mutex_unlock(&table->lock);
+    return next;
+}
+
+/* Like keys_offsets, for the records that have expired at `now`. Only the shards that may have any are scanned. */
+static size_t keys_expired(key_table *table, int64_t now, int64_t *out, size_t room)
+{
+    size_t count = 0;
+    for (key_shard *shard = table->shards; shard < table->shards + KEY_SHARDS; shard++) {
+        pthread_mutex_lock(&table->lock);
+        if (shard->expiries != NULL && shard->next_expiry <= now) {
+            shard->next_expiry = INT64_MAX;
+            for (uint32_t at = 0; at < shard->capacity; at++) {
+                int64_t expiry = shard->expiries[at];
+                uint64_t link = expiry && expiry <= now ? table_meaning(table, shard->slots[at].link) : LINK_UNKNOWN;
+                if (expiry && link != 0 && expiry < shard->next_expiry)
+                    shard->next_expiry = expiry;
+                if (link != 0 && link != LINK_UNKNOWN && count < room)
+                    out[count++] = link_offset(link);
+            }
+        }
+        pthread_mutex_unlock(&table->lock);
+    }
+    qsort(out, count, sizeof *out, compare_offsets);
+    return count;
+}
+
+static void keys_hide(key_table *table, const int64_t *erased, size_t count, erased_keys keys)
 {
     pthread_mutex_lock(&table->lock);
     table->erased = erased;
     table->erased_count = count;
+    table->erased_keys = keys;
     pthread_mutex_unlock(&table->lock);
 }
 

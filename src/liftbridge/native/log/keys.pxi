@@ -1,7 +1,5 @@
 # The Python interface of the key table (keys.h), and the scans of segments that fill and check it.
 
-from array import array
-
 cdef extern from "native/log/keys.h" nogil:
     const int KEY_SHARDS
     const size_t KEY_COUNTS
@@ -24,6 +22,11 @@ cdef extern from "native/log/keys.h" nogil:
         int64_t complete_from
         uint64_t losses
         int64_t purged
+        bint tracks_expiry
+        bint lacks_expiries
+        int64_t expiry_margin
+        uint32_t part
+        uint32_t parts
         key_shard* shards
 
     ctypedef enum key_step:
@@ -35,7 +38,7 @@ cdef extern from "native/log/keys.h" nogil:
     int pthread_mutex_destroy(pthread_mutex_t* lock)
     void crc32_init()
     uint32_t key_partition(const uint8_t* key, size_t length, uint32_t partitions)
-    uint64_t keys_newest(key_table* table, const uint8_t* key, size_t length)
+    uint64_t keys_newest(key_table* table, const uint8_t* key, size_t length, int64_t now)
     uint64_t pending_newest(const uint8_t* p, const uint8_t* end, int64_t base, const uint8_t* key, size_t length)
     const char* keys_step(key_table* table, const uint8_t* records, const batch_info* info, key_step step)
     const char* find_misplaced(
@@ -44,8 +47,11 @@ cdef extern from "native/log/keys.h" nogil:
     size_t keys_count(key_table* table)
     void table_dump(const key_table* table, uint8_t* out)
     int keys_merge(key_table* table, const uint8_t* dump, size_t length, int64_t first, int64_t limit)
-    size_t keys_offsets(key_table* table, int64_t first, int64_t limit, bint tombstones, int64_t* out, size_t room)
-    void keys_hide(key_table* table, const int64_t* erased, size_t count)
+    size_t keys_offsets(
+        key_table* table, int64_t first, int64_t limit, bint tombstones, int64_t now, int64_t* out, size_t room)
+    int64_t keys_next_expiry(key_table* table)
+    size_t keys_expired(key_table* table, int64_t now, int64_t* out, size_t room)
+    void keys_hide(key_table* table, const int64_t* erased, size_t count, erased_keys keys)
 
 crc32_init()
 
@@ -61,10 +67,10 @@ cdef class KeyTable:
     """The offset of the newest record of each key in a log. Any thread may use it.
 
     `secret` has 16 bytes. Only tables with the same secret can be merged. A new table knows nothing: every key is
-    unknown until `complete_from` is set.
+    unknown until `complete_from` is set. With `parts`, the table takes only one of that many shares of the keys.
     """
 
-    def __cinit__(self, bytes secret not None):
+    def __cinit__(self, bytes secret not None, uint32_t part=0, uint32_t parts=0):
         cdef key_table* table = <key_table*> calloc(1, sizeof(key_table))
         assert len(secret) == 16, len(secret)
         if table == NULL:
@@ -73,7 +79,8 @@ cdef class KeyTable:
         pthread_mutex_init(&table.lock, NULL)
         memcpy(table.secret, PyBytes_AS_STRING(secret), 16)
         table.scatter = int.from_bytes(os.urandom(8), "little") | 1
-        table.complete_from = INT64_MAX
+        table.complete_from = table.expiry_margin = INT64_MAX
+        table.part, table.parts = part, parts
 
     def __dealloc__(self):
         cdef key_table* table = <key_table*> self.table
@@ -105,12 +112,44 @@ cdef class KeyTable:
         """How often the table has lost track of a key, and has therefore raised `complete_from`."""
         return (<key_table*> self.table).losses
 
-    def hide(self, int64_t purged, erased):
-        """Treat the records below `purged`, and those at the ascending offsets `erased`, as missing."""
+    @property
+    def tracks_expiry(self):
+        """Whether the table notes when the records that are added from now on expire."""
+        return (<key_table*> self.table).tracks_expiry
+
+    @tracks_expiry.setter
+    def tracks_expiry(self, bint value):
+        (<key_table*> self.table).tracks_expiry = value
+
+    @property
+    def lacks_expiries(self):
+        """Whether all records have to be added again, because the table may not know when some expire."""
+        return (<key_table*> self.table).lacks_expiries
+
+    @lacks_expiries.setter
+    def lacks_expiries(self, bint value):
+        (<key_table*> self.table).lacks_expiries = value
+
+    @property
+    def expiry_margin(self):
+        """How many ns after its expiry a record counts as deleted for the condition of an append."""
+        return (<key_table*> self.table).expiry_margin
+
+    @expiry_margin.setter
+    def expiry_margin(self, int64_t value):
+        (<key_table*> self.table).expiry_margin = value
+
+    @property
+    def next_expiry(self) -> int:
+        """A time before which no key's newest record expires."""
+        return keys_next_expiry(<key_table*> self.table)
+
+    def hide(self, int64_t purged, erased, ErasedKeys keys not None=ErasedKeys()):
+        """Treat the records below `purged`, at the ascending offsets `erased`, and of the erased keys as missing."""
         cdef const int64_t[::1] offsets = array("q", erased)
         (<key_table*> self.table).purged = purged
-        keys_hide(<key_table*> self.table, &offsets[0] if offsets.shape[0] else NULL, offsets.shape[0])
-        self.erased = offsets
+        keys_hide(<key_table*> self.table, &offsets[0] if offsets.shape[0] else NULL, offsets.shape[0], keys.known)
+        self.erased = offsets, keys
 
     def newest(self, bytes key not None, bint tombstones=True) -> int:
         """Return the offset of a key's newest record, -1 if it has none, or UNKNOWN_OFFSET.
@@ -118,35 +157,45 @@ cdef class KeyTable:
         Unless `tombstones` is true, a key whose newest record is a tombstone has none.
         """
         cdef bint is_tombstone = False
-        cdef int64_t offset = self.find(key, len(key), None, 0, &is_tombstone)
+        cdef int64_t offset = self.find(key, len(key), None, 0, 0, &is_tombstone)
         return -1 if is_tombstone and not tombstones else offset
 
     cdef int64_t find(
-        self, const uint8_t* key, size_t length, BatchBuilder pending, int64_t base, bint* is_tombstone,
+        self, const uint8_t* key, size_t length, BatchBuilder pending, int64_t base, int64_t now, bint* is_deleted,
     ) noexcept nogil:
         cdef uint64_t link = 0
         if pending is not None and pending.count:
             link = pending_newest(pending.buf + BATCH_HEADER, pending.buf + pending.length, base, key, length)
         if link == 0:
-            link = keys_newest(<key_table*> self.table, key, length)
-        is_tombstone[0] = link != LINK_UNKNOWN and link & LINK_TOMBSTONE
+            link = keys_newest(<key_table*> self.table, key, length, now)
+        is_deleted[0] = link != LINK_UNKNOWN and link & LINK_TOMBSTONE
         return link_offset(link)
 
-    def offsets(self, int64_t first, int64_t limit, *, bint tombstones):
+    def offsets(self, int64_t first, int64_t limit, *, bint tombstones, int64_t now=0):
         """Return the ascending offsets of the keys' newest records in a range that ends within the log.
 
-        A key that gets a new record meanwhile may be left out. Blocks.
+        Those that have expired at `now` are left out. A key that gets a new record meanwhile may be, too. Blocks.
         """
         cdef size_t count = len(self)
         cdef bytes found = PyBytes_FromStringAndSize(NULL, count * sizeof(int64_t))
         cdef int64_t* out = <int64_t*> PyBytes_AS_STRING(found)
         with nogil:
-            count = keys_offsets(<key_table*> self.table, first, limit, tombstones, out, count)
+            count = keys_offsets(<key_table*> self.table, first, limit, tombstones, now, out, count)
+        return memoryview(found).cast("q")[:count]
+
+    def expired(self, int64_t now):
+        """Return the ascending offsets of the keys' newest records that have expired at `now`. Blocks."""
+        cdef size_t count = len(self)
+        cdef bytes found = PyBytes_FromStringAndSize(NULL, count * sizeof(int64_t))
+        cdef int64_t* out = <int64_t*> PyBytes_AS_STRING(found)
+        with nogil:
+            count = keys_expired(<key_table*> self.table, now, out, count)
         return memoryview(found).cast("q")[:count]
 
     def dump(self) -> bytes:
         """Return the content for `merge`. No other thread may use the table meanwhile."""
-        cdef bytes content = PyBytes_FromStringAndSize(NULL, KEY_COUNTS + len(self) * sizeof(key_entry))
+        cdef size_t size = sizeof(key_entry) + (sizeof(int64_t) if self.tracks_expiry else 0)
+        cdef bytes content = PyBytes_FromStringAndSize(NULL, KEY_COUNTS + len(self) * size)
         cdef uint8_t* out = <uint8_t*> PyBytes_AS_STRING(content)
         with nogil:
             table_dump(<key_table*> self.table, out)
@@ -166,19 +215,19 @@ cdef class KeyTable:
         """Forget the keys whose newest record is in a range of offsets."""
         self.merge(bytes(KEY_COUNTS), first, limit)
 
-    def add(self, LogSegment segment not None):
-        """Add the records of a segment. Blocks. Raises CorruptBatchError, OSError."""
-        self._scan(segment, segment.base_offset, KEYS_NOTE)
+    def add(self, LogSegment segment not None, int64_t limit=INT64_MAX):
+        """Add the batches of a segment that begin below `limit`. Blocks. Raises CorruptBatchError, OSError."""
+        self._scan(segment, segment.base_offset, limit, KEYS_NOTE)
 
     def undo(self, LogSegment segment not None, int64_t offset):
         """Return to the state before the batch with `offset`, which a truncation removes with all later ones.
 
         Call it for each affected segment, the oldest first. Blocks. Raises CorruptBatchError, OSError.
         """
-        self._scan(segment, offset, KEYS_UNDO)
+        self._scan(segment, offset, INT64_MAX, KEYS_UNDO)
 
-    cdef int _scan(self, segment, int64_t offset, int step) except -1:
-        cdef _BatchScan scan = _BatchScan(segment, offset)
+    cdef int _scan(self, segment, int64_t offset, int64_t limit, int step) except -1:
+        cdef _BatchScan scan = _BatchScan(segment, offset, limit)
         cdef const char* reason
         while scan.advance():
             with nogil:
@@ -200,18 +249,18 @@ cdef class KeyTable:
 
 
 cdef class _BatchScan:
-    """A scan of a segment's batches, from the one with an offset up to the present end. Damage raises an error."""
+    """A scan of a segment's batches, from the one with an offset up to `limit` or the end. Damage raises an error."""
 
     cdef LogSegment segment
     cdef _SegmentReadContext bodies
     cdef window w
     cdef uint64_t position
-    cdef int64_t first
+    cdef int64_t first, limit
     cdef batch_info info
     cdef const uint8_t* records
 
-    def __cinit__(self, LogSegment segment not None, int64_t offset):
-        self.segment, self.first = segment, max(offset, segment.base_offset)
+    def __cinit__(self, LogSegment segment not None, int64_t offset, int64_t limit=INT64_MAX):
+        self.segment, self.first, self.limit = segment, max(offset, segment.base_offset), limit
         self.bodies = _SegmentReadContext(segment.codec)
         segment._readable_until(segment._readable_until(self.first, INT64_MAX), INT64_MAX)  # raises for any hole
         segment._open_window(&self.w, segment.end, WINDOW_AHEAD, False, self.bodies)
@@ -239,6 +288,9 @@ cdef class _BatchScan:
         while self.position < self.w.end and self.w.reason == NULL and not self.w.error:
             batch = window_batch(&self.w, self.position, &self.info)
             if batch == NULL or not window_follows(&self.w, self.position, &self.info):
+                break
+            if self.info.base_offset >= self.limit:
+                self.position = self.w.end
                 break
             self.w.bad_at = self.position
             self.position += self.info.length
@@ -269,3 +321,31 @@ def first_misplaced(LogSegment segment not None, int64_t offset, uint32_t partit
                 reason = find_misplaced(scan.records, &scan.info, offset, partition, partitions, &found)
         scan.check(reason)
     return found
+
+
+def offsets_of_erased(LogSegment segment not None, ErasedKeys erased not None):
+    """Return the offsets of a segment's records that belong to erased keys. Blocks. Raises like `first_misplaced`."""
+    cdef _BatchScan scan = _BatchScan(segment, segment.base_offset)
+    cdef record_list found
+    cdef const char* reason
+    cdef size_t i
+    cdef list offsets = []
+    memset(&found, 0, sizeof(found))
+    try:
+        while scan.advance():
+            with nogil:
+                while True:
+                    found.count = 0
+                    reason = batch_records(
+                        scan.records, &scan.info, 0, INT64_MAX, INT64_MIN, scan.w.clock, scan.w.bound, &found,
+                    )
+                    for i in range(found.count):
+                        if record_is_erased(&erased.known, &found.refs[i]):
+                            with gil:
+                                offsets.append(found.refs[i].offset)
+                    if reason != NULL or not scan.advance_in_memory():
+                        break
+            scan.check(reason)
+        return offsets
+    finally:
+        free(found.refs)

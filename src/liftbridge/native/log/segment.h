@@ -51,6 +51,7 @@ typedef struct window {
     void *context;      /* for `opener` */
     int64_t expected;   /* base offset of the next batch, -1 if unknown */
     int sparse;         /* the next batch may also be after `expected` */
+    erased_keys erased;    /* their records are not collected */
     record_filter *filter; /* chooses the records to collect; NULL for all */
 } window;
 
@@ -258,9 +259,12 @@ static int window_collect(window *w, uint64_t position, int64_t first, int64_t l
     if (records == NULL)
         return 0;
     int64_t now = window_now(w, info), bound = now < w->bound ? now : w->bound;
-    const char *reason = w->filter == NULL
-                             ? batch_records(records, info, first, limit, now, w->clock, bound, list)
-                             : filter_records(w->filter, records, info, first, limit, now, w->clock, bound, list);
+    size_t before = list->count;
+    const char *reason =
+        w->filter == NULL ? batch_records(records, info, first, limit, now, w->clock, bound, list)
+                          : filter_records(w->filter, records, info, first, limit, now, w->clock, bound, &w->erased, list);
+    if (w->filter == NULL && w->erased.count)
+        records_drop_erased(&w->erased, list, before);
     if (reason == NULL)
         w->bad_first = w->bad_next = -1;
     else if (strcmp(reason, RECORDS_OUT_OF_MEMORY) == 0)

@@ -104,6 +104,8 @@
 #define RECORD_LINKED 16
 #define RECORD_FLAGS (RECORD_HAS_KEY | RECORD_HAS_VALUE | RECORD_EXPIRES | RECORD_NUMBERED | RECORD_LINKED)
 
+#define RECORD_PLACEHOLDER 0x8000 /* only in a record_ref: an expired record, cut off after its key (filter.h) */
+
 #define LINK_TOMBSTONE 1
 #define LINK_UNKNOWN UINT64_MAX
 
@@ -138,6 +140,9 @@ static inline uint32_t record_header_size(uint16_t flags)
 /* The start of a header entry: tag 1, length, name, and the tag of the value. */
 #define SUBJECT_ENTRY "\x0A\x07subject\x12"
 #define REPLY_ENTRY "\x0A\x05reply\x12"
+/* The whole field with the header of a placeholder. */
+#define PLACEHOLDER_HEADER "\x4A\x0F\x0A\x08Nats-TTL\x12\x03" "1ns"
+#define PLACEHOLDER_HEADER_LENGTH (sizeof(PLACEHOLDER_HEADER) - 1)
 #define SUBJECT_ENTRY_LENGTH (sizeof(SUBJECT_ENTRY) - 1)
 #define REPLY_ENTRY_LENGTH (sizeof(REPLY_ENTRY) - 1)
 
@@ -488,9 +493,9 @@ static int64_t batch_first_since(const uint8_t *records, const batch_info *info,
 }
 
 /* The latest expiry time of a batch's records: INT64_MAX if any never expires, -1 if any is invalid. `bound` is a time
- * before which all records were stored. */
+ * before which all records were stored. With `keys_stay`, a record with a key counts as one that never expires. */
 static int64_t batch_last_expiry(const uint8_t *records, const batch_info *info, const clock_errors *clock,
-                                 int64_t bound)
+                                 int64_t bound, int keys_stay)
 {
     const uint8_t *p = records, *end = records + info->raw_length;
     int64_t timestamp, latest = 0;
@@ -501,7 +506,7 @@ static int64_t batch_last_expiry(const uint8_t *records, const batch_info *info,
         p = record_check(p, end, &delta, &timestamp, &ref);
         if (p == NULL)
             return -1;
-        if (ref.expiry == 0)
+        if (ref.expiry == 0 || (keys_stay && ref.flags & RECORD_HAS_KEY))
             return INT64_MAX;
         int64_t expiry = clock_expiry(clock, timestamp, ref.expiry, bound);
         if (expiry > latest)
@@ -518,6 +523,8 @@ static inline size_t frame_measure(record_ref *ref, size_t prefix_len)
     size_t reply = REPLY_ENTRY_LENGTH + varint_size(ref->reply_len) + ref->reply_len;
     size_t body = (ref->offset ? 1 + varint_size((uint64_t)ref->offset) : 0) + prefix_len + ref->payload_len +
                   field_size(subject) + field_size(reply);
+    if (ref->flags & RECORD_PLACEHOLDER)
+        body += PLACEHOLDER_HEADER_LENGTH;
     ref->body_len = (uint32_t)body;
     return GRPC_PREFIX + body;
 }
@@ -546,6 +553,10 @@ static inline uint8_t *frame_write(uint8_t *out, const record_ref *ref, const ui
     out += prefix_len;
     memcpy(out, ref->payload, ref->payload_len);
     out += ref->payload_len;
+    if (ref->flags & RECORD_PLACEHOLDER) {
+        memcpy(out, PLACEHOLDER_HEADER, PLACEHOLDER_HEADER_LENGTH);
+        out += PLACEHOLDER_HEADER_LENGTH;
+    }
     out = entry_write(out, SUBJECT_ENTRY, SUBJECT_ENTRY_LENGTH, ref->payload + ref->subject_at, ref->subject_len);
     return entry_write(out, REPLY_ENTRY, REPLY_ENTRY_LENGTH, ref->payload + ref->reply_at, ref->reply_len);
 }

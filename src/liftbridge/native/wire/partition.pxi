@@ -686,7 +686,7 @@ cdef class PartitionSink(SubscriptionSink):
         The ack waits until that message is committed, after which no attempt of the publisher can succeed on any
         leader. The producer number stays unused, so that a retry gets the same answer.
         """
-        cdef bint is_tombstone = False
+        cdef bint is_deleted = False
         cdef int64_t newest = OFFSET_UNKNOWN
         cdef int status
         cdef Refusal conflict = refusal_for(
@@ -694,9 +694,11 @@ cdef class PartitionSink(SubscriptionSink):
             <int> WRONG_SUBJECT_SEQUENCE if envelope.json else <int> ACK_UNKNOWN,
         )
         if self.keys is not None:
-            newest = self.keys.find(envelope.key, envelope.key_length, self.builder, self.batch_offset, &is_tombstone)
+            newest = self.keys.find(
+                envelope.key, envelope.key_length, self.builder, self.batch_offset, now, &is_deleted,
+            )
         if newest != OFFSET_UNKNOWN and (
-            envelope.append.after == newest or (envelope.append.after == -1 and is_tombstone and self.tombstones)
+            envelope.append.after == newest or (envelope.append.after == -1 and is_deleted and self.tombstones)
         ):
             return True
         self.counts.refused(1)

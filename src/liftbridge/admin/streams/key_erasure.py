@@ -1,0 +1,50 @@
+"""Erases a key for the command line and the console, and describes what remains of it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.formatting import plain
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
+
+
+@dataclass(frozen=True)
+class KeyErasureReport:
+    """The results of all partitions, and whether the stream has dead letters, which may copy the key."""
+
+    stream: str
+    partitions: list[lc.Erasure]
+    has_dead_letters: bool
+
+    @property
+    def complete(self) -> bool:
+        return all(each.complete for each in self.partitions)
+
+    @property
+    def summary(self) -> str:
+        pending = {each.broker: each.reason for done in self.partitions for each in done.pending}
+        if pending:
+            left = "; ".join(f"{broker} ({reason})" for broker, reason in pending.items())
+            return (
+                f"these servers may still have the key on disk: {left}. Repeat the erasure until it succeeds"
+            )
+        if not any(each.offsets for each in self.partitions):
+            return f"no replica of stream {plain(self.stream)} has a message with this key"
+        servers = sorted({broker for each in self.partitions for broker in each.erased_on})
+        return f"stream {plain(self.stream)}: the key is erased on {plain(', '.join(servers))}"
+
+    @property
+    def dead_letter_note(self) -> str:
+        dead = plain(self.stream + DEAD_LETTER_SUFFIX)
+        return f"dead letters may have copies: erase the key in stream {dead} too" * self.has_dead_letters
+
+
+async def erase_key(client: lc.Client, stream: str, key: bytes, *, wait: float = 60.0) -> KeyErasureReport:
+    """Erase a key, and wait up to `wait` seconds for the replicas. Raises LiftbridgeError."""
+    done, dead = await client.cluster.erase_key(stream, key, wait=wait), stream + DEAD_LETTER_SUFFIX
+    try:
+        has_dead_letters = dead in (await client.metadata([dead])).streams
+    except lc.LiftbridgeError:
+        has_dead_letters = True  # the erasure itself has still succeeded
+    return KeyErasureReport(stream, done, has_dead_letters)

@@ -1,0 +1,42 @@
+"""The records of an erased key are hidden at once, and removed from the files later."""
+
+import pytest
+from compaction_helpers import UNTHROTTLED, keyed, open_compacted, stored
+from log_helpers import read_all, read_all_reverse
+
+from liftbridge._log import hashes_of_key
+
+
+@pytest.fixture
+def log(tmp_path):
+    log = open_compacted(tmp_path, segment_max_bytes=1, keyed=True)
+    for _ in range(3):
+        keyed(log, (b"ann", b"secret"), (b"bob", b"public"))
+    yield log
+    log.close()
+
+
+@pytest.mark.parametrize(("last", "left", "newest"), [(2, [1, 3, 4, 5], 4), (4, [1, 3, 5], -1)])
+def test_key_is_erased_up_to_an_offset(log, last, left, newest):
+    log.hide((), keys=[(last, *hashes_of_key(b"ann"))])
+    assert [each.offset for each in read_all(log)] == left
+    assert [each.offset for each in read_all_reverse(log, 5)] == left[::-1]
+    assert log.keys.newest(b"ann") == newest
+    log.maintenance.erase([last], UNTHROTTLED)
+    assert list(stored(log.directory)) == left
+    log.hide(())
+    assert log.keys.newest(b"ann") == newest
+
+
+def test_key_with_the_same_stored_hash_is_kept(log):
+    log.hide((), keys=[(5, hashes_of_key(b"ann")[0], 1)])
+    assert not log.maintenance.erase([], UNTHROTTLED).removed
+    assert len(read_all(log)) == 6
+
+
+def test_log_is_searched_again_when_it_gets_the_records_anew(log):
+    log.hide((), keys=[(4, *hashes_of_key(b"ann"))])
+    assert log.maintenance.erase([], UNTHROTTLED).removed == [0, 2, 4]
+    log.maintenance.truncate(4)
+    keyed(log, (b"ann", b"secret"))
+    assert log.maintenance.erase([], UNTHROTTLED).removed == [4]
