@@ -28,7 +28,7 @@ from virtual_cluster.servers import (
 )
 from virtual_cluster.steps import STREAM, wait_healthy
 from virtual_cluster.workers import QUEUE, wait_figures, worker_at
-from virtual_cluster.workload import SERVER_SETTINGS, Workload
+from virtual_cluster.workload import Workload, server_settings
 
 from liftbridge.client import StatusCode
 from liftbridge.proto import api_pb2
@@ -156,7 +156,7 @@ async def test_start_of_a_group_never_replaces_a_position(cluster):
 @scenario
 async def test_any_server_may_die_after_rolling_restarts(cluster):
     """Busy, idle and paused streams, cursors and groups go on each time."""
-    await cluster.form(SERVER_SETTINGS | CURSORS | {"cursors.stream.auto.pause.time": "1s"})
+    await cluster.form(server_settings() | CURSORS | {"cursors.stream.auto.pause.time": "1s"})
     workload = Workload(cluster)
     await workload.prepare()
     await workload.start()

@@ -14,7 +14,7 @@ from virtual_cluster.faults import FAULTS, MIRROR_FAULTS, copy_disks, end_with_l
 from virtual_cluster.probes import GROUP
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import FREQUENT_SNAPSHOTS, STREAM, controller_of, leaderships, take_snapshot
-from virtual_cluster.workload import SERVER_SETTINGS, Workload
+from virtual_cluster.workload import Workload, server_settings
 from virtual_cluster.world import world
 
 # The controller and the coordinator of the group are also followers. The forwarder is a fourth server, which
@@ -29,7 +29,7 @@ async def start(cluster, *cases, snapshots=None):
     """Form a cluster under load. Return the workload, and the fault and the server of each case."""
     faults, roles = zip(*(case.split("@") for case in cases), strict=True)
     snapshots = snapshots or {"clustering.raft.snapshot.threshold": world.choices.choice((1, 1, 5, 20, 8192))}
-    await cluster.form(SERVER_SETTINGS | snapshots, size=4 if "forwarder" in roles else 3)
+    await cluster.form(server_settings() | snapshots, size=4 if "forwarder" in roles else 3)
     workload = Workload(cluster)
     leader = await workload.prepare("controller" if "leading-controller" in roles else "other")
     async with cluster.client() as client:

@@ -12,7 +12,7 @@ from virtual_cluster.moments import OTHER, Moments, sleep_briefly
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import SEED
 from virtual_cluster.steps import STREAM, controller_of, leader_of, wait_line
-from virtual_cluster.workload import SERVER_SETTINGS, Workload
+from virtual_cluster.workload import Workload, server_settings
 from virtual_cluster.world import world
 
 SETTINGS = {
@@ -126,7 +126,7 @@ async def test_random_faults(cluster):
         moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=5)
     elif world.choices.random() < 0.3:
         settings |= SEED
-    await cluster.form(SERVER_SETTINGS | settings, size=size)
+    await cluster.form(server_settings() | settings, size=size)
     workload = Workload(cluster)
     async with cluster.client() as client:
         await client.create_stream(OTHER, replication_factor=3, min_isr=2)

@@ -14,7 +14,7 @@ Rounds alternate between overlapping random faults (`faults.py`) and timed fault
 
 Two more streams have publishers that resend their messages, and a work queue whose workers are killed and
 frozen too (`queues.py`). `--no-queue` leaves the queue out. Writers compete for the keys of a keyed stream
-(`competing_writers.py`).
+(`competing_writers.py`), and those of another are deleted, expire and are erased (`changing_values.py`).
 
 It ends at the first round with findings, and leaves the data, the logs of servers and clients, `timeline.log`
 and `findings.txt`. SIGTERM or Ctrl-C end it after a last check. The summary says what was done, what was
@@ -49,6 +49,7 @@ import harness
 from harness import Server, run_command
 from servers import described, metadata, until
 
+from chaos.changing_values import ChangingValues
 from chaos.clients import (
     ATTEMPT_SECONDS,
     PRODUCERS_AND_READERS,
@@ -169,17 +170,24 @@ class Chaos:
         for scene in scenes:
             until(lambda scene=scene: self.create(scene.stream))
         workers, writers = Workers(scenes[-1]), self._create_writers(f"keyed{number}")
+        values = ChangingValues(f"values{number}", random.Random(f"{self._seed} values {number}"))
         with workers.running() if self._queue else nullcontext():
             with ExitStack() as stack:
                 for scene, its_clients in zip(scenes, clients.values(), strict=True):
                     stack.enter_context(at_work(scene, its_clients))
                 finish_writers = stack.enter_context(writers.running_in_thread())
+                finish_values = stack.enter_context(
+                    values.running_in_thread(self._network.connect_async, 0.5)
+                )
                 self._wait_for_clients(scenes)
                 healed = (self._run_timed_faults if timed else self._run_random_faults)(scenes, seconds)
                 self._report(finish_writers() if healed else writers.chains.findings)
+                if healed:
+                    with self._network.clocks_ahead(0):
+                        self._report(finish_values([each.data_dir for each in self._network.all], "own"))
             if healed and self._queue:
                 self._drain_queue(scenes[-1], workers)
-        self.counts += workers.counts + writers.chains.counts
+        self.counts += workers.counts + writers.chains.counts + values.counts
         for scene in scenes:
             if healed:
                 self._compare(scene)

@@ -19,11 +19,13 @@ from typing import Any
 import grpc
 import trustme
 from harness import Api, Nats, Server
+from mirroring import write_sources
 from ports import free_port
 from servers import Servers
 
 from liftbridge.client import Client, connect, sync, tls_context
 
+from .changing_values import SHORT_RETENTION
 from .competing_writers import MASTER_KEY
 from .machine import Machine, build
 from .proxy import Address, Proxies
@@ -145,6 +147,10 @@ class Network(Servers):
             self._ports[server.server_id] = self.proxies.listen(server.server_id, where, CLIENT)
             server.grpc_port = free_port()
             server.config |= {"host": "127.0.0.1", "port": port, "clustering.port": port}
+        own = {"servers": self.addresses, **({"tls.ca": self.ca_file} if self.ca_file else {})}
+        sources = write_sources(self.directory / "own.yaml", own=own)
+        for server in self.all:
+            server.config = SHORT_RETENTION | sources | server.config
         # The last one to come makes the stream of the cursors, so that it has replicas.
         self.all[-1].config |= CURSORS
         super().__enter__()  # if it fails it exits, proxies included

@@ -136,6 +136,7 @@ class StreamMachine(RuleBasedStateMachine):
     purge = step("purge", message=numbers)
     retention = step("retention", keep=st.integers(1, 3))
     compact = step("compact")
+    change_values = step("change_values", seed=numbers)
 
     backup = step("backup", s3=flags, everything=flags)
     restore = step("restore", backup=st.none() | numbers, s3=flags, elsewhere=flags, rename=flags)

@@ -19,7 +19,7 @@ import pytest
 from s3_server import BUCKET
 
 from liftbridge.client import sync
-from model import comparisons, consumers
+from model import comparisons, consumers, deleted_values
 from model.comparisons import CURSOR, eventually, same, same_messages
 from model.consumers import message_of, place_of
 from model.stream_model import Message, Place, State, Stream
@@ -407,6 +407,9 @@ class Scenario:
         if self.mirror:
             self.await_mirror()
         edit(reset=["segment_max_bytes", "compact_enabled"])
+
+    def change_values(self, seed=0):
+        deleted_values.change_values(self.site, f"values{next(_numbers)}", seed)
 
     def _check_messages(self, client, expected):
         found = consumers.read_messages(client, self.stream.name, self.stream.partitions)

@@ -33,6 +33,7 @@ STORIES = {
         ("work", {"outcomes": ["retry"]}),
         ("retention", {"keep": 2}),
     ],
+    "deleted values": [("change_values", {})],
     "erasing a dropped job": [
         ("publish", {"messages": [{}, {}]}),
         ("drop_job", {"job": -1}),

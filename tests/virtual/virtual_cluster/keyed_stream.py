@@ -1,10 +1,11 @@
-"""The keyed stream of the workload, with the competing writers of the chaos test.
+"""The keyed streams of the workload, with the competing writers and the changing values of the chaos test.
 
-Invariant: it begins with the replicas and the leader of the main stream, so a fault hits both alike.
+Invariant: they begin with the replicas and the leader of the main stream, so a fault hits all alike.
 """
 
 from __future__ import annotations
 
+from chaos.changing_values import ChangingValues
 from chaos.competing_writers import CompetingWriters, random_settings
 
 from liftbridge.client import Client, Move
@@ -12,7 +13,7 @@ from virtual_cluster.cluster import Cluster
 from virtual_cluster.steps import STREAM, elect, until, within
 from virtual_cluster.world import world
 
-KEYED = "keyed"
+KEYED, VALUES = "keyed", "values"
 PAUSE = 2.0  # between two appends of a writer
 
 
@@ -25,13 +26,14 @@ class KeyedStream:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._writers = CompetingWriters(KEYED, cluster.client, world.choices, writers=4, pause=PAUSE)
+        self._values = ChangingValues(VALUES, world.choices)
         self._exists = False
         self._mirror: Cluster | None = None
         self.findings = self._writers.chains.findings
 
     async def create(self, client: Client, leader: str) -> None:
         async def has_moved() -> bool:
-            partition = await client.partition(KEYED)
+            partition = await client.partition(stream)
             return set(partition.replicas) == set(partition.isr) == set(replicas)
 
         if not (await client.cluster.status()).upgrade.finished:
@@ -40,21 +42,25 @@ class KeyedStream:
         world.log(f"{KEYED} has the settings {settings}")
         await client.create_stream(KEYED, **settings)
         replicas = (await client.partition(STREAM)).replicas
-        if not await has_moved():
-            await client.cluster.reassign([Move(KEYED, 0, replicas)])
-            with within(20, f"{KEYED} has moved"):
-                await until(has_moved)
-        await elect(client, leader, KEYED)
+        await self._values.create(client)
+        for stream in KEYED, VALUES:
+            if not await has_moved():
+                await client.cluster.reassign([Move(stream, 0, replicas)])
+                with within(20, f"{stream} has moved"):
+                    await until(has_moved)
+            await elect(client, leader, stream)
         self._exists = True
 
     async def start(self, mirror: Cluster | None) -> None:
         if not self._exists:
             return
         self._cluster.tasks.start_soon(self._writers.run)
+        self._cluster.tasks.start_soon(self._values.run, self._cluster.client, PAUSE / 2)
         if mirror is not None:
             self._mirror = mirror
             async with mirror.client() as client:
-                await client.cluster.create_mirror(KEYED, source="source", replication_factor=1)
+                for stream in KEYED, VALUES:
+                    await client.cluster.create_mirror(stream, source="source", replication_factor=1)
             self._cluster.tasks.start_soon(self._writers.watch_mirror, mirror.client)
 
     async def finish(self) -> list[str]:
@@ -62,4 +68,10 @@ class KeyedStream:
             return []
         findings = await self._writers.finish(self._mirror and self._mirror.client)
         world.log(f"{KEYED}: {dict(self._writers.chains.counts)}")
-        return findings
+        async with self._cluster.client() as client:
+            await self._values.finish(client, self._cluster.directories.values(), "own")
+        if self._mirror is not None:
+            async with self._mirror.client() as client:
+                await self._values.check_mirror(client, VALUES)
+        world.log(f"{VALUES}: {dict(self._values.counts)}")
+        return findings + self._values.findings

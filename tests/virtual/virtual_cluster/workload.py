@@ -10,9 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import timedelta
+from pathlib import Path
 
 import trio
 from chaos import programs
+from chaos.changing_values import SHORT_RETENTION
 from chaos.history import Held, History
 from chaos.jobs import check_jobs
 from chaos.progress import ACKS, CLIENT_SECONDS, Progress, check_outages
@@ -22,6 +24,7 @@ from liftbridge.client import Client
 from virtual_cluster import side_streams
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.keyed_stream import KeyedStream
+from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.probes import FAILURES, TIMEOUT, Probes
 from virtual_cluster.stale_steps import StaleStepWatch
 from virtual_cluster.steps import (
@@ -40,9 +43,14 @@ from virtual_cluster.world import world
 
 PAUSE = 2.0  # between two calls of a program
 DEAD_LETTERS = f"{STREAM}.dead"
-SERVER_SETTINGS = side_streams.AGING_SERVERS
 # Longer than a run plus the largest difference between two clocks.
 DEDUP_WINDOW = timedelta(hours=2)
+
+
+def server_settings() -> dict[str, object]:
+    """Return what the workload needs of the servers. The cluster is its own source of mirrors."""
+    Path("own.yaml").write_text(f"own:\n  servers: [{HOST}:{PORTS['s1']}]\n")
+    return side_streams.AGING_SERVERS | SHORT_RETENTION | {"mirrors.sources.file": "own.yaml"}
 
 
 def _expect_none(findings: Sequence[str]) -> None:
@@ -52,7 +60,7 @@ def _expect_none(findings: Sequence[str]) -> None:
 class Workload:
     """Call `prepare` and `start`, cause faults and end them, and call `finish`.
 
-    The cluster needs `SERVER_SETTINGS`.
+    The cluster needs `server_settings`.
     """
 
     def __init__(self, cluster: Cluster) -> None:
