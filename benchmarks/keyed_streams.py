@@ -3,10 +3,10 @@
 `scale` compares a partition of many keys with one of 100,000: the rates of `latest` and `append`, and the
 memory per key. It compares the restart after `kill -9` with that of an ordinary stream of the same messages,
 and `failover` does so for three servers. `publish` compares pipelined publishing with an ordinary stream, and
-`ingest` plain NATS messages into eight partitions with one. Requests are encoded beforehand, so that the
-servers are the limit. No server waits for the disk.
+`ingest` plain NATS messages into eight partitions with one. `expiry` lets a million keys expire at once.
+Requests are encoded beforehand, so that the servers are the limit. No server waits for the disk.
 
-    python benchmarks/keyed_streams.py [scale] [failover] [publish] [ingest] [--keys 10000000] [--repeat 3]
+    python benchmarks/keyed_streams.py [scale] [failover] [publish] [ingest] [expiry] [--keys N] [--repeat 3]
 """
 
 from __future__ import annotations
@@ -49,9 +49,11 @@ def key_of(number: int) -> bytes:
     return b"%09d" % number
 
 
-def requests(stream: str, count: int) -> Iterator[bytes]:
+def requests(stream: str, count: int, **fields: object) -> Iterator[bytes]:
     """Yield chunks of framed requests, each message with a key of its own."""
-    request = api_pb2.PublishRequest(stream=stream, key=key_of(0), value=VALUE, ackPolicy=api_pb2.ALL)
+    request = api_pb2.PublishRequest(
+        stream=stream, key=key_of(0), value=VALUE, ackPolicy=api_pb2.ALL, **fields
+    )
     head, tail = message_frame(request.SerializeToString()).split(key_of(0))
     for first in range(0, count, CHUNK):
         yield head + (tail + head).join(map(key_of, range(first, first + CHUNK))) + tail
@@ -235,8 +237,45 @@ async def ingest(directory: Path, options: argparse.Namespace) -> None:
         await compare("ingest", server, {"one": run, "eight": run}, options.repeat)
 
 
+async def expiry(directory: Path, options: argparse.Namespace) -> None:
+    settings, ttl = {"keyed": True, "compact_enabled": True, "compact_tombstones": True}, 30
+
+    async def ack_times(client: lc.Client, is_over: Callable[[list[float]], Awaitable[bool]]) -> str:
+        times: list[float] = []
+        while not await is_over(times):
+            for _ in range(20):
+                began = time.perf_counter()
+                await client.publish("other", VALUE, ack_policy=lc.AckPolicy.ALL)
+                times.append((time.perf_counter() - began) * 1000)
+        return f"{len(times)} acks, median {statistics.median(times):.1f} ms, longest {max(times):.1f} ms"
+
+    async def are_enough(times: list[float]) -> bool:
+        return len(times) >= 2000
+
+    async def are_deleted(_: list[float]) -> bool:
+        return await stored(client, "expiring", 1) == 2 * MESSAGES
+
+    with Server(directory, CONFIG) as server:
+        await fill(server, "other", MESSAGES)
+        async with lc.connect(server.address) as client:
+            for stream, header in ("lasting", b"never"), ("expiring", b"%d" % ttl):
+                await client.create_stream(stream, **settings)
+                before = resident_bytes(server)
+                await publish(
+                    server, stream, requests(stream, MESSAGES, headers={"Nats-TTL": header}), MESSAGES
+                )
+                print(f"{stream}: {(resident_bytes(server) - before) / MESSAGES:.0f} bytes per key")
+            await client.set_readonly("expiring")  # so that all keys are due at once
+            await anyio.sleep(ttl)
+            print(f"another stream before: {await ack_times(client, are_enough)}")
+            began = time.perf_counter()
+            await client.set_readonly("expiring", readonly=False)
+            print(f"during the expiry: {await ack_times(client, are_deleted)}")
+            print(f"all tombstones after {time.perf_counter() - began:.1f} s")
+
+
 def main() -> None:
-    parts = {"scale": scale, "failover": failover, "publish": pipelined, "ingest": ingest}
+    parts = {"scale": scale, "failover": failover, "publish": pipelined, "ingest": ingest, "expiry": expiry}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("parts", nargs="*", help=", ".join(parts))
     parser.add_argument("--keys", type=int, default=10_000_000)
