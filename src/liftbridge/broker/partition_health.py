@@ -46,7 +46,7 @@ class PartitionProblemCause(enum.Enum):
     MIRROR_UNREACHABLE = "mirror_unreachable"  # the source of a mirror does not answer, or cannot be read
     MIRROR_REFUSED = "mirror_refused"  # credentials for the source are missing or rejected
     MIRROR_SOURCE_GONE = "mirror_source_gone"  # the stream was deleted in the source
-    MIRROR_DIVERGED = "mirror_diverged"  # the source has lost messages that the mirror has
+    MIRROR_DIVERGED = "mirror_diverged"  # the source has lost or deleted messages that the mirror has
     MIRROR_STOPPED = "mirror_stopped"  # a promotion is unfinished, or the mirror cannot store messages
     MIRROR_STATE_STALE = "mirror_state_stale"  # messages are copied, but consumer state or settings are not
 

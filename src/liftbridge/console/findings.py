@@ -30,7 +30,7 @@ _PARTITION_PROBLEMS = {
     "mirror_unreachable": "a source that cannot be read",
     "mirror_refused": "no login at the source",
     "mirror_source_gone": "a source that was deleted",
-    "mirror_diverged": "messages that the source has lost",
+    "mirror_diverged": "messages that the source has lost or deleted",
     "mirror_stopped": "stopped copying the source",
     "mirror_state_stale": "consumer state that is not copied",
 }

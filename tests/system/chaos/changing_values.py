@@ -162,7 +162,7 @@ class ChangingValues:
         await self.check(client, copy)
         mirror = f"{self.stream}-mirror"
         await client.cluster.create_mirror(
-            mirror, source=source, source_stream=self.stream, replication_factor=1
+            mirror, source=source, source_stream=self.stream, subject=f"{mirror}.*", replication_factor=1
         )
         await self.check_mirror(client, mirror)
         return self.findings

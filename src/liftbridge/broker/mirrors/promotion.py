@@ -280,8 +280,8 @@ def _hindrance(stream: StreamRecord, ends: Mapping[int, PartitionEnd], goals: Ma
             return f"partition {model.id} has too few replicas in sync; start them, or lower --min-isr"
         if mirror_of(stream).stopped and end.committed < end.next_offset:
             return f"partition {model.id} has not committed all its messages"
-        if goals and mirror_of(stream).check_of(model.id).divergence:
-            return f"partition {model.id} cannot catch up, because its source has lost messages"
+        if goals and (divergence := mirror_of(stream).check_of(model.id).divergence):
+            return f"partition {model.id} cannot catch up, because its source {divergence}"
         if end.committed < goals.get(model.id, 0):
             return (
                 f"partition {model.id} is still {goals[model.id] - end.committed} offsets behind its source"
