@@ -153,6 +153,22 @@ def test_header_that_nats_cannot_carry_is_refused(servers, client, nats, headers
     assert stored(servers, nats, s) == []
 
 
+@pytest.mark.parametrize("call", ["publish", "publish_to_subject"])
+def test_headers_that_instruct_nats_are_stored_but_not_sent_to_it(servers, client, nats, call):
+    s, other = fresh(), fresh()
+    client.create_stream(s, nats_plain=True)
+    client.create_stream(other)
+    arrived = nats.subscribe(s)
+    passed = {"Nats-Msg-Id": b"1", "Nats-TTL": b"1h", "Note": b"x"}
+    headers = passed | {"Nats-Trace-Dest": other.encode(), "nats-rollup": b"all"}
+    getattr(client, call)(s, b"order", headers=headers)
+    [copy] = received(arrived, 1)
+    assert set(copy.headers) == {*passed, "Liftbridge-Copy-Of"}
+    [message] = stored(servers, nats, s)
+    assert headers.items() <= dict(message.headers).items()
+    assert stored(servers, nats, other) == []
+
+
 def test_setting_changes_without_losing_messages(servers, client, nats):
     s = fresh()
     client.create_stream(s)

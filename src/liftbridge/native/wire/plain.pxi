@@ -14,7 +14,9 @@
 #
 # The checksum is for release 0.4.0, whose leaders recognize copies by it, and whose copies end after it.
 #
-# Uses: bytes, nats_headers
+# A copy is published with this server's NATS login, so it leaves out the headers that could make NATS act for a client.
+#
+# Uses: bytes, nats_headers, ttl
 
 cdef extern from "string.h" nogil:
     void* memmem(const void* data, size_t length, const void* wanted, size_t wanted_length)
@@ -50,6 +52,17 @@ cdef class PlainNatsRoute:
         put_byte(b, c".")
 
 
+cdef bint instructs_nats(const uint8_t* name, size_t length) noexcept nogil:
+    """Return whether a header has the prefix that NATS reserves, and is not one that only describes its message.
+
+    `Nats-Trace-Dest` publishes to any subject, `Nats-Rollup` purges a JetStream stream, and new releases add more.
+    """
+    return (
+        length >= 5 and is_header(name, 5, b"nats-", 5)
+        and not is_ttl_header(name, length) and not is_header(name, length, b"nats-msg-id", 11)
+    )
+
+
 cdef const uint8_t* next_plain_header(const PlainMessage* message, const uint8_t* p, NatsHeader* header) noexcept nogil:
     """Find the next header at or after `p` that belongs in a plain copy. Returns its end, or NULL if there is none."""
     cdef ProtoField entry, field
@@ -70,6 +83,7 @@ cdef const uint8_t* next_plain_header(const PlainMessage* message, const uint8_t
             bytes_equal(header.name, header.name_length, b"subject", 7)
             or bytes_equal(header.name, header.name_length, b"reply", 5)
             or bytes_equal(header.name, header.name_length, b"Liftbridge-Copy-Of", 18)
+            or instructs_nats(header.name, header.name_length)
         ):
             return p
     return NULL
