@@ -17,9 +17,9 @@ import time
 from collections.abc import Sequence
 
 from liftbridge.broker.stream_state.messages import expiry_of
+from liftbridge.core.placeholders import placeholder_for
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.names import DEAD_LETTER_HEADER
-from liftbridge.protocol.placeholders import placeholder_for
 
 
 class RestoreMessageFilter:

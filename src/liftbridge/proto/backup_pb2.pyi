@@ -204,7 +204,7 @@ class Summary(_message.Message):
     def __init__(self, number: _Optional[int] = ..., created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., run: _Optional[str] = ..., parent_run: _Optional[str] = ..., complete: bool = ..., streams: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., new_bytes: _Optional[int] = ...) -> None: ...
 
 class StoredPartition(_message.Message):
-    __slots__ = ("stream", "partition", "first_offset", "next_offset", "truncations", "compacted", "objects", "erasures", "knows_expiry")
+    __slots__ = ("stream", "partition", "first_offset", "next_offset", "truncations", "compacted", "objects", "erasures", "knows_expiry", "missed_deletions")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -214,6 +214,7 @@ class StoredPartition(_message.Message):
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     KNOWS_EXPIRY_FIELD_NUMBER: _ClassVar[int]
+    MISSED_DELETIONS_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     first_offset: int
@@ -223,7 +224,8 @@ class StoredPartition(_message.Message):
     objects: _containers.RepeatedCompositeFieldContainer[StoredObject]
     erasures: int
     knows_expiry: bool
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ..., next_offset: _Optional[int] = ..., truncations: _Optional[int] = ..., compacted: bool = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., erasures: _Optional[int] = ..., knows_expiry: bool = ...) -> None: ...
+    missed_deletions: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ..., next_offset: _Optional[int] = ..., truncations: _Optional[int] = ..., compacted: bool = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., erasures: _Optional[int] = ..., knows_expiry: bool = ..., missed_deletions: _Optional[int] = ...) -> None: ...
 
 class StoredObject(_message.Message):
     __slots__ = ("name", "bytes", "messages", "first_offset", "last_offset", "first_time", "newest_time", "checksum", "last_checksum", "expires")

@@ -227,7 +227,12 @@ class IncrementalBackup(StreamExporter):
         self, name: str, number: int, first: int, old: backup_pb2.StoredPartition
     ) -> backup_pb2.StoredPartition:
         new = backup_pb2.StoredPartition(
-            stream=name, partition=number, first_offset=first, next_offset=-1, truncations=old.truncations
+            stream=name,
+            partition=number,
+            first_offset=first,
+            next_offset=-1,
+            truncations=old.truncations,
+            missed_deletions=old.missed_deletions,
         )
         self.manifest.partitions.setdefault(name, {})[number] = new
         return new
@@ -240,6 +245,11 @@ class IncrementalBackup(StreamExporter):
         usable = list(filter(self._is_usable, objects))
         try:
             truncated = bool(objects) and not await self._continues(name, number, found, objects[-1])
+            missed = (
+                bool(objects)
+                and self._compacted.get(name, True)
+                and await self._lacks_deletions(name, number, objects[-1])
+            )
         except lc.NotFoundError:
             raise
         except lc.LiftbridgeError as error:
@@ -252,6 +262,7 @@ class IncrementalBackup(StreamExporter):
             )
         new = self._new_partition(name, number, found.first_offset, old)
         new.truncations += truncated
+        new.missed_deletions += missed
         new.compacted = self._compacted.get(name, True)
         new.erasures = found.erasures or 0
         changed = truncated or new.compacted or old.compacted or new.erasures != old.erasures
@@ -268,6 +279,13 @@ class IncrementalBackup(StreamExporter):
         await super()._write_partition(name, number, found, advance)
         await self._cutter.cut()
         new.next_offset = max([found.high_watermark, *(each.last_offset for each in new.objects[-1:])]) + 1
+
+    async def _lacks_deletions(self, name: str, number: int, last: backup_pb2.StoredObject) -> bool:
+        """Return whether compaction has removed deletions that came after the previous backup."""
+        async with self._client.subscribe(
+            name, number, start=last.last_offset + 1, stop="latest", resume=True, keep_paused=True
+        ) as messages:
+            return messages.deletions_removed
 
     async def _continues(
         self, name: str, number: int, found: lc.PartitionContents, last: backup_pb2.StoredObject

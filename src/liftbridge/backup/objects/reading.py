@@ -282,6 +282,14 @@ def _extend(joined: BackupManifest, name: str, after: BackupManifest) -> None:
         if old is None or not old.objects or old.truncations != new.truncations:
             partitions[new.partition] = new
             continue
+        if new.missed_deletions != old.missed_deletions:
+            partitions[new.partition] = new
+            reason = (
+                "compaction has removed deletions between two backups, so only the later one is used; restore "
+                "the earlier one by its number for the values that were deleted or replaced since"
+            )
+            joined.gaps.append(backup_pb2.Gap(stream=name, partitions=[new.partition], reason=reason))
+            continue
         if new.first_offset > old.next_offset:
             reason = f"offsets {old.next_offset} to {new.first_offset - 1} were removed between two backups"
             joined.gaps.append(backup_pb2.Gap(stream=name, partitions=[new.partition], reason=reason))

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from liftbridge.core.placeholders import is_placeholder
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.placeholders import is_placeholder
 
 
 class SourceDivergedError(Exception):

@@ -12,10 +12,10 @@ from collections.abc import Collection, Iterator
 from liftbridge._log import RecordFilter, hashes_of_key
 from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.core.metadata.erasures import ERASED_KEY
+from liftbridge.core.placeholders import is_placeholder
 from liftbridge.log import Log
 from liftbridge.log.search import FilteredLogReader
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.placeholders import is_placeholder
 
 
 def erased_key(key: bytes, last_offset: int) -> bytes:

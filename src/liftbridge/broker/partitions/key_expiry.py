@@ -30,12 +30,12 @@ from liftbridge.broker.partitions.scans import FilteredScan
 from liftbridge.broker.partitions.subscriptions import read_batch
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.time_slices import in_slices
+from liftbridge.core.placeholders import is_placeholder
 from liftbridge.log import BatchBuilder, LogError
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.names import EXPIRED_HEADER
-from liftbridge.protocol.placeholders import is_placeholder
 from liftbridge.util.quantities import INT64_MAX
 
 POLL_INTERVAL = 0.5
