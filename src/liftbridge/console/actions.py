@@ -202,7 +202,7 @@ async def _erase_key(client: lc.Client, given: ActionArguments) -> Document:
     report = await erase_key(client, given.text("name"), given.text("key").encode(), wait=5)
     if not report.complete:
         raise ApiError(409, report.summary)
-    return {"done": "; ".join(filter(None, (report.summary, report.dead_letter_note)))}
+    return {"done": "; ".join([report.summary, *report.notes])}
 
 
 # -- messages ------------------------------------------------------------------------------------------

@@ -266,6 +266,10 @@ class LogMaintenance:
             self._removed += (first,)
             self._delete_removed()
 
+    def existing_copies(self) -> list[Path]:
+        """Return the directories with messages that were set aside. An operator may have deleted some."""
+        return [path for name in self._set_aside if (path := self._state.directory / name).exists()]
+
     def has_expired_copies(self, now_ns: int, purged: int) -> bool:
         """Return whether `drop_expired_copies` has something to do. Does not block."""
         removed_below = max(purged, self._state.segments.start)

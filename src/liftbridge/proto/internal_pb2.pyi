@@ -1336,12 +1336,14 @@ class ErasureQuestion(_message.Message):
     def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., applied: _Optional[int] = ..., wait: _Optional[float] = ..., key: _Optional[bytes] = ..., skips_keys: bool = ...) -> None: ...
 
 class KeyOffsets(_message.Message):
-    __slots__ = ("offsets", "hindrance")
+    __slots__ = ("offsets", "hindrance", "set_aside")
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     HINDRANCE_FIELD_NUMBER: _ClassVar[int]
+    SET_ASIDE_FIELD_NUMBER: _ClassVar[int]
     offsets: _containers.RepeatedScalarFieldContainer[int]
     hindrance: str
-    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., hindrance: _Optional[str] = ...) -> None: ...
+    set_aside: str
+    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., hindrance: _Optional[str] = ..., set_aside: _Optional[str] = ...) -> None: ...
 
 class ErasureAnswer(_message.Message):
     __slots__ = ("erased", "hindrance", "confirmed")

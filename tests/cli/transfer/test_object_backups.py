@@ -449,6 +449,23 @@ def test_missing_and_damaged_objects_are_named_and_replaced(shared, stubs, s3, u
     assert values(name, url) == [b"a", b"b"]
 
 
+def test_value_whose_tombstone_is_in_no_backup_is_not_restored(url, tmp_path):
+    config = {"streams.compact.tombstone.retention": "1s", "streams.compact.min.dirty.percent": 0}
+    with Server(tmp_path, config) as server:
+        stubs, quick = server.api(), {"segmentMaxBytes": nullable(1), "cleanerInterval": nullable(100)}
+        name = create(stubs, compactEnabled=nullable(True), **quick)
+        publish(stubs, name, b"admin", key=b"ann")
+        back_up(server, url, name)
+        publish(stubs, name, b"", key=b"ann")
+        publish(stubs, name, b"guest", key=b"bob")
+        until(lambda: len(read_all(stubs, name)) == 1)
+        moment = time.time_ns()
+        back_up(server, url, name)
+        done = cli(server, "restore", url, "--as", "copy", "--until", at(moment))
+        assert "removed deletions between two backups" in done.err
+        assert [each.key for each in read_all(stubs, "copy")] == [b"bob"]
+
+
 def test_restore_and_tables_end_at_a_time(shared, stubs, url, tmp_path):
     name, later, file = create(stubs, partitions=2), fresh(), str(tmp_path / "file")
     publish_many(stubs, name, [b"0", b"1"])

@@ -35,9 +35,14 @@ class KeyErasureReport:
         return f"stream {plain(self.stream)}: the key is erased on {plain(', '.join(servers))}"
 
     @property
-    def dead_letter_note(self) -> str:
-        dead = plain(self.stream + DEAD_LETTER_SUFFIX)
-        return f"dead letters may have copies: erase the key in stream {dead} too" * self.has_dead_letters
+    def notes(self) -> list[str]:
+        """The other streams in which the key may have to be erased."""
+        notes, dead = [], plain(self.stream + DEAD_LETTER_SUFFIX)
+        if self.has_dead_letters:
+            notes.append(f"dead letters may have copies: erase the key in stream {dead} too")
+        if not all(each.offsets for each in self.partitions):
+            notes.append("if a mirror keeps messages longer than this stream, erase the key there too")
+        return notes
 
 
 async def erase_key(client: lc.Client, stream: str, key: bytes, *, wait: float = 60.0) -> KeyErasureReport:

@@ -285,8 +285,8 @@ def _extend(joined: BackupManifest, name: str, after: BackupManifest) -> None:
         if new.missed_deletions != old.missed_deletions:
             partitions[new.partition] = new
             reason = (
-                "compaction has removed deletions between two backups, so only the later one is used; restore "
-                "the earlier one by its number for the values that were deleted or replaced since"
+                "compaction has removed deletions between two backups, so only the later one is used; "
+                "restore the earlier one by its number for the values that were deleted or replaced since"
             )
             joined.gaps.append(backup_pb2.Gap(stream=name, partitions=[new.partition], reason=reason))
             continue

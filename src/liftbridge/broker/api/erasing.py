@@ -114,7 +114,9 @@ class EraseHandler:
                 response.erased_on.append(broker)
             else:
                 reason = answer.hindrance or "it is still rewriting the segment"
-                response.pending.add(broker=broker, reason=reason, working=not answer.hindrance)
+                # A client waits by asking for the offsets, which would leave out the unsearched replicas.
+                working = not (answer.hindrance or unsearched)
+                response.pending.add(broker=broker, reason=reason, working=working)
         return response
 
     async def _commit(
@@ -169,7 +171,7 @@ class EraseHandler:
             text = f"nothing was erased: {model.leader} cannot search for the key, because {hindrance}"
             raise MetadataError(Reason.FAILED_PRECONDITION, f"{text}; see `liftbridge cluster status`")
         if not answers[model.leader].offsets:
-            answers = await search([each for each in model.replicas if each != model.leader])
+            answers |= await search([each for each in model.replicas if each != model.leader])
         if self._resolve(request)[1].leader_epoch != model.leader_epoch:
             raise MetadataError(Reason.UNAVAILABLE, "nothing was erased: the leader has changed; try again")
         found = sorted({offset for each in answers.values() for offset in each.offsets})[-MAX_AT_ONCE:]
@@ -178,7 +180,11 @@ class EraseHandler:
             found
             or sorted(each for each in model.erasures.offsets if erased_key(request.key, each) in listed)[-1:]
         )
-        return found, {broker: each.hindrance for broker, each in answers.items() if each.hindrance}
+        unsearched = {broker: each.hindrance for broker, each in answers.items() if each.hindrance}
+        for broker, each in answers.items():
+            if each.set_aside and not found:  # an erasure would have deleted them
+                unsearched[broker] = f"the messages in {each.set_aside} are not searched, so delete them"
+        return found, unsearched
 
     async def copy_erasures(
         self,
@@ -351,6 +357,7 @@ class EraseHandler:
         last = partition.data.high_watermark if partition.leader_role is None else log.next_offset - 1
         try:
             offsets = await trio.to_thread.run_sync(_newest_offsets, log, question.key, last)
+            copies = await trio.to_thread.run_sync(log.maintenance.existing_copies)
         except (OSError, LogError) as error:
             return internal_pb2.KeyOffsets(hindrance=f"its log cannot be read: {error}")
         with trio.move_on_after(ERASE_TIMEOUT):  # the newest message may have been acked before its commit
@@ -358,7 +365,7 @@ class EraseHandler:
                 await partition.waiters.wait()
         if offsets and partition.data.high_watermark < offsets[0]:
             return internal_pb2.KeyOffsets(hindrance="the key's newest message is not committed yet")
-        return internal_pb2.KeyOffsets(offsets=offsets)
+        return internal_pb2.KeyOffsets(offsets=offsets, set_aside=", ".join(map(str, copies)))
 
     async def _answer_state(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasureAnswer:
         """Report the erasure progress of the local replica."""

@@ -108,8 +108,8 @@ async def _erase_key(options: argparse.Namespace, client: lc.Client, output: Com
     else:
         if report.complete:
             output.line(report.summary)
-        if report.has_dead_letters:
-            output.note(report.dead_letter_note)
+        for note in report.notes:
+            output.note(note)
         output.note("subscribers are not told, and keep what they have read")
         _note_remaining_copies(output, options.name, ())
     if not report.complete:
