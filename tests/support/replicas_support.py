@@ -32,6 +32,7 @@ class Replica:
     matches_leader: bool = True
     leader_start: int = 0
     erasures_before: int = 0
+    may_have_missed_deletions: bool = False
     stream: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(stream_id=STREAM))
     text: str = ""
 

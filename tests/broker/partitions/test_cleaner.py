@@ -13,6 +13,7 @@ from waiting import spin_until
 
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.partition import ReplicaState
+from liftbridge.core.metadata.model import NO_AGREEMENT
 from liftbridge.log import BatchBuilder, DiskBandwidthThrottle, Log, LogOptions
 from liftbridge.proto import api_pb2
 
@@ -35,7 +36,7 @@ class Cleaned:
         self.state = ReplicaState.OFFLINE if log is None else ReplicaState.LEADING
         self.leader_start = 0
         self.leader_role = None
-        self.model = SimpleNamespace(purged=0)
+        self.model = SimpleNamespace(purged=0, deletions=NO_AGREEMENT)
         self.turns = 0
         self.failures = []
         self.changes = 0

@@ -2,6 +2,7 @@
 
 import time
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -9,8 +10,10 @@ from log_helpers import numbered, open_log
 from replicas_support import LIMITS, RECORDS, Cluster
 
 from liftbridge.broker.partitions.partition import ReplicaState
+from liftbridge.broker.partitions.problems import PartitionProblems
 from liftbridge.broker.partitions.scrubber import LogScrubber
 from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator
+from liftbridge.broker.replication.value_comparison import CurrentValueComparator
 from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle
 
 
@@ -29,7 +32,10 @@ class Compared(Cluster):
             )
             for name in self.replicas
         }
+        self.values = CurrentValueComparator(self.routers["s0"], lambda key: self.replicas["s0"])
         for name, replica in self.replicas.items():
+            replica.leader_role, replica.settings = None, SimpleNamespace(log=replica.log.options)
+            replica.problems = PartitionProblems(None, None, None, lambda: None)
             replica.state = ReplicaState.LEADING if name == "s0" else ReplicaState.FOLLOWING
             replica.report_damage = lambda offset, finder: self.damaged.append((offset, finder))
             replica.differences_changed = partial(setattr, replica, "differences")
@@ -95,7 +101,12 @@ async def test_each_segment_is_checked_once_per_interval(cluster):
     replica, clock = cluster.replicas["s0"], partial(float, later())
     cluster.replace_log("s2", 3)
     scrubber = LogScrubber(
-        [replica], cluster.comparisons["s0"], DiskBandwidthThrottle(), interval=100.0, clock=clock
+        [replica],
+        cluster.comparisons["s0"],
+        cluster.values,
+        DiskBandwidthThrottle(),
+        interval=100.0,
+        clock=clock,
     )
     await scrub(scrubber)
     assert scrubber.checked_bytes == sum(each.size for each in replica.log.segments.sealed)
@@ -104,7 +115,12 @@ async def test_each_segment_is_checked_once_per_interval(cluster):
     assert scrubber.differing_offsets == 3
     await scrub(
         LogScrubber(
-            [replica], cluster.comparisons["s0"], DiskBandwidthThrottle(), interval=100.0, clock=clock
+            [replica],
+            cluster.comparisons["s0"],
+            cluster.values,
+            DiskBandwidthThrottle(),
+            interval=100.0,
+            clock=clock,
         )
     )
     read = scrubber.checked_bytes
@@ -116,7 +132,12 @@ async def test_damage_is_reported(cluster):
     replica = cluster.replicas["s1"]
     cluster.lose("s1", 6)
     scrubber = LogScrubber(
-        [replica], cluster.comparisons["s1"], DiskBandwidthThrottle(), interval=100.0, clock=later
+        [replica],
+        cluster.comparisons["s1"],
+        cluster.values,
+        DiskBandwidthThrottle(),
+        interval=100.0,
+        clock=later,
     )
     await scrub(scrubber)
     assert cluster.damaged == [(0, "scrub")]
@@ -126,7 +147,12 @@ async def test_damage_is_reported(cluster):
 async def test_stop_ends_a_slow_check(cluster, nursery):
     throttle = DiskBandwidthThrottle(1)
     scrubber = LogScrubber(
-        [cluster.replicas["s0"]], cluster.comparisons["s0"], throttle, interval=100.0, clock=later
+        [cluster.replicas["s0"]],
+        cluster.comparisons["s0"],
+        cluster.values,
+        throttle,
+        interval=100.0,
+        clock=later,
     )
     nursery.start_soon(scrubber.run)
     while not scrubber.checked_bytes:
