@@ -6,6 +6,8 @@ same, so both runs must be equal in the exceptions, in every attempt of the clie
 """
 
 import re
+import uuid
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -18,6 +20,7 @@ from virtual_cluster.world import world
 
 from liftbridge.client import AckPolicy, Move, Reason, RpcError
 from liftbridge.protocol.error_texts import reason_in_text
+from liftbridge.protocol.reader_state import ReaderState
 
 # A word inside a sentence. The first and last words stay, because the bytes beside them may be letters too.
 WORD = rb"(?<=[!-~]{2} )(?!true|false|null)[A-Za-z_.]{2,}(?=[,;:]? [!-~]{2})"  # spares JSON
@@ -208,6 +211,22 @@ async def survive_faults(expect, cluster, client, leader, other):
     await expect("NO_CONTROLLER", client.delete_stream("t0", timeout=20))
 
 
+async def resume_late(expect, client, server):
+    quick = {"segment_max_bytes": 1, "cleaner_interval": timedelta(seconds=1)}
+    await client.create_stream("values0", compact_enabled=True, **quick)
+    for value in b"v", b"":
+        await client.publish("values0", value, key=b"k")
+    await client.publish("values0", b"v")
+    await trio.sleep(5)
+    stream_id = uuid.UUID((await client.cluster.contents(["values0"]))["values0", 0].stream_id).int
+    for reason, offset, unclean_epoch in ("DELETIONS_MISSED", 1, 0), ("OFFSETS_REUSED", 3, 1):
+        state = ReaderState(0, stream_id, unclean_epoch).encode()
+        await expect(
+            reason,
+            read_raw(server, stream="values0", startPosition="OFFSET", startOffset=offset, readerState=state),
+        )
+
+
 @scenario
 async def provoke_errors(cluster, texts):
     observer = Observer(garble=texts == "nonsense")
@@ -232,8 +251,12 @@ async def provoke_errors(cluster, texts):
         await join_group(expect, cluster, other)
         await survive_faults(expect, cluster, client, leader, other)
     without_cursors = cluster.another()
-    await without_cursors.form({"cursors.stream.partitions": 0}, size=1)
+    await without_cursors.form(
+        {"cursors.stream.partitions": 0, "streams.compact.tombstone.retention": "1s"}, size=1
+    )
     await expect("CURSORS_DISABLED", call("m1", "FetchCursor", stream="t0", cursorId="c0"))
+    async with without_cursors.client() as client:
+        await resume_late(expect, client, "m1")
     assert not SERVER_REASONS - observer.covered, f"not provoked: {SERVER_REASONS - observer.covered}"
 
 
