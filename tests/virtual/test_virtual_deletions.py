@@ -313,6 +313,18 @@ async def test_expired_value_hides_the_older_one_in_copies(cluster):
 
 
 @scenario
+async def test_later_messages_from_a_slow_clock_expire_no_value_in_a_mirror(cluster):
+    async with compacted_stream(cluster, 1) as client:
+        mirror = await start_mirror(cluster)
+        await put(client, b"live", ttl=b"25m")
+        await trio.sleep(1)
+        cluster.machines["s1"].set_clock(-1800)
+        await fill_and_wait(client, 1)
+    async with mirror.client() as client:
+        assert await current_values(client, STREAM) == FILLED | {KEY: b"live"}
+
+
+@scenario
 async def test_copy_gets_the_message_that_has_replaced_one_within_its_range(cluster):
     async with compacted_stream(cluster, 1) as client:
         await put(client, b"new")

@@ -496,7 +496,7 @@ class LeaderRole(ReplicaRole):
         if offset > log.next_offset:
             log.writer.append_gap(offset)
         if count:
-            log.writer.append(builder, replica.model.leader_epoch)
+            log.writer.append_copies(builder, replica.model.leader_epoch)
             builder.reset()
         replica.services.replicator.other_appends += 1
         self._committer.note_appended(count, size)
