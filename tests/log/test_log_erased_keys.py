@@ -40,3 +40,10 @@ def test_log_is_searched_again_when_it_gets_the_records_anew(log):
     log.maintenance.truncate(4)
     keyed(log, (b"ann", b"secret"))
     assert log.maintenance.erase([], UNTHROTTLED).removed == [4]
+
+
+def test_truncated_record_of_an_erased_key_does_not_make_the_next_one_at_its_offset_current(log):
+    log.hide((), keys=[(9, *hashes_of_key(b"ann"))])
+    log.maintenance.truncate(4)
+    keyed(log, (b"eve", b"deleted"), (b"eve", None))
+    assert 4 not in log.keys.offsets(0, 6, tombstones=False)

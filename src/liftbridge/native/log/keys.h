@@ -243,10 +243,12 @@ static inline void table_step(key_table *table, const compact_record *record, ke
 {
     key_shard *shard = &table->shards[record->stored_hash % KEY_SHARDS];
     uint64_t link = link_to(record->offset, record->flags);
-    if ((table->parts && record->stored_hash % KEY_SHARDS % table->parts != table->part) ||
-        key_is_erased(&table->erased_keys, record->stored_hash, record->key, record->key_len, record->offset))
+    if (table->parts && record->stored_hash % KEY_SHARDS % table->parts != table->part)
         return;
     if (step != KEYS_UNDO) {
+        /* This does not apply to an undo, because the key may have been erased since the record was added. */
+        if (key_is_erased(&table->erased_keys, record->stored_hash, record->key, record->key_len, record->offset))
+            return;
         uint64_t before = shard_raise(table, shard, record->secret_hash, link, record->expiry);
         if (step == KEYS_LINK && record->link != NULL)
             store_u64((uint8_t *)record->link, table_meaning(table, before));
