@@ -57,6 +57,9 @@ class APIServicer(purerpc.Servicer):
     async def FetchKey(self, input_message):
         raise NotImplementedError()
 
+    async def PublishBatches(self, input_messages):
+        raise NotImplementedError()
+
     @property
     def service(self) -> purerpc.Service:
         service_obj = purerpc.Service(
@@ -224,6 +227,15 @@ class APIServicer(purerpc.Servicer):
                 liftbridge_dot_proto_dot_api__pb2.FetchKeyResponse,
             )
         )
+        service_obj.add_method(
+            "PublishBatches",
+            self.PublishBatches,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.STREAM_STREAM,
+                liftbridge_dot_proto_dot_api__pb2.PublishBatchRequest,
+                liftbridge_dot_proto_dot_api__pb2.PublishBatchResponse,
+            )
+        )
         return service_obj
 
 
@@ -375,5 +387,13 @@ class APIStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_api__pb2.FetchKeyRequest,
                 liftbridge_dot_proto_dot_api__pb2.FetchKeyResponse,
+            )
+        )
+        self.PublishBatches = self._client.get_method_stub(
+            "PublishBatches",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.STREAM_STREAM,
+                liftbridge_dot_proto_dot_api__pb2.PublishBatchRequest,
+                liftbridge_dot_proto_dot_api__pb2.PublishBatchResponse,
             )
         )

@@ -482,6 +482,81 @@ class PublishDelay(_message.Message):
     correlationId: str
     def __init__(self, reason: _Optional[str] = ..., correlationId: _Optional[str] = ...) -> None: ...
 
+class PublishBatchRequest(_message.Message):
+    __slots__ = ("stream", "partition", "correlationId", "ackPolicy", "messages", "producer", "number", "unacked", "age")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    CORRELATIONID_FIELD_NUMBER: _ClassVar[int]
+    ACKPOLICY_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    UNACKED_FIELD_NUMBER: _ClassVar[int]
+    AGE_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    correlationId: str
+    ackPolicy: AckPolicy
+    messages: _containers.RepeatedCompositeFieldContainer[BatchMessage]
+    producer: int
+    number: int
+    unacked: int
+    age: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., correlationId: _Optional[str] = ..., ackPolicy: _Optional[_Union[AckPolicy, str]] = ..., messages: _Optional[_Iterable[_Union[BatchMessage, _Mapping]]] = ..., producer: _Optional[int] = ..., number: _Optional[int] = ..., unacked: _Optional[int] = ..., age: _Optional[int] = ...) -> None: ...
+
+class BatchMessage(_message.Message):
+    __slots__ = ("key", "value", "headers", "correlationId", "expectedOffset")
+    class HeadersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    CORRELATIONID_FIELD_NUMBER: _ClassVar[int]
+    EXPECTEDOFFSET_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    value: bytes
+    headers: _containers.ScalarMap[str, bytes]
+    correlationId: str
+    expectedOffset: int
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., correlationId: _Optional[str] = ..., expectedOffset: _Optional[int] = ...) -> None: ...
+
+class PublishBatchResponse(_message.Message):
+    __slots__ = ("ack", "error", "correlationId", "offsets", "partitions", "timestampDeltas", "duplicates", "refusals", "delay")
+    ACK_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    CORRELATIONID_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMPDELTAS_FIELD_NUMBER: _ClassVar[int]
+    DUPLICATES_FIELD_NUMBER: _ClassVar[int]
+    REFUSALS_FIELD_NUMBER: _ClassVar[int]
+    DELAY_FIELD_NUMBER: _ClassVar[int]
+    ack: Ack
+    error: PublishAsyncError
+    correlationId: str
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    timestampDeltas: _containers.RepeatedScalarFieldContainer[int]
+    duplicates: _containers.RepeatedScalarFieldContainer[int]
+    refusals: _containers.RepeatedCompositeFieldContainer[BatchRefusal]
+    delay: PublishDelay
+    def __init__(self, ack: _Optional[_Union[Ack, _Mapping]] = ..., error: _Optional[_Union[PublishAsyncError, _Mapping]] = ..., correlationId: _Optional[str] = ..., offsets: _Optional[_Iterable[int]] = ..., partitions: _Optional[_Iterable[int]] = ..., timestampDeltas: _Optional[_Iterable[int]] = ..., duplicates: _Optional[_Iterable[int]] = ..., refusals: _Optional[_Iterable[_Union[BatchRefusal, _Mapping]]] = ..., delay: _Optional[_Union[PublishDelay, _Mapping]] = ...) -> None: ...
+
+class BatchRefusal(_message.Message):
+    __slots__ = ("index", "count", "error")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    count: int
+    error: PublishAsyncError
+    def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ..., error: _Optional[_Union[PublishAsyncError, _Mapping]] = ...) -> None: ...
+
 class AppendRequest(_message.Message):
     __slots__ = ("key", "stream", "ackPolicy", "producer", "number", "unacked", "age", "events", "after")
     KEY_FIELD_NUMBER: _ClassVar[int]

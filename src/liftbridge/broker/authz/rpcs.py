@@ -128,6 +128,9 @@ API_RPCS = {
     "PublishAsync": RpcAuthorizationRule(
         (RequiredPermission(PUBLISH, field="stream"),), per_message=True, repeatable=False
     ),
+    "PublishBatches": RpcAuthorizationRule(
+        (RequiredPermission(PUBLISH, field="stream"),), per_message=True, repeatable=False
+    ),
     "Append": RpcAuthorizationRule(
         (RequiredPermission(PUBLISH, field="stream"),), per_message=True, repeatable=False
     ),
