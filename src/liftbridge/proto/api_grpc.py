@@ -60,6 +60,9 @@ class APIServicer(purerpc.Servicer):
     async def PublishBatches(self, input_messages):
         raise NotImplementedError()
 
+    async def SubscribeBatches(self, input_message):
+        raise NotImplementedError()
+
     @property
     def service(self) -> purerpc.Service:
         service_obj = purerpc.Service(
@@ -236,6 +239,15 @@ class APIServicer(purerpc.Servicer):
                 liftbridge_dot_proto_dot_api__pb2.PublishBatchResponse,
             )
         )
+        service_obj.add_method(
+            "SubscribeBatches",
+            self.SubscribeBatches,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_STREAM,
+                liftbridge_dot_proto_dot_api__pb2.SubscribeRequest,
+                liftbridge_dot_proto_dot_api__pb2.RecordBatch,
+            )
+        )
         return service_obj
 
 
@@ -395,5 +407,13 @@ class APIStub:
                 purerpc.Cardinality.STREAM_STREAM,
                 liftbridge_dot_proto_dot_api__pb2.PublishBatchRequest,
                 liftbridge_dot_proto_dot_api__pb2.PublishBatchResponse,
+            )
+        )
+        self.SubscribeBatches = self._client.get_method_stub(
+            "SubscribeBatches",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_STREAM,
+                liftbridge_dot_proto_dot_api__pb2.SubscribeRequest,
+                liftbridge_dot_proto_dot_api__pb2.RecordBatch,
             )
         )

@@ -700,6 +700,47 @@ class Message(_message.Message):
     caughtUp: bool
     def __init__(self, offset: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., subject: _Optional[str] = ..., replySubject: _Optional[str] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., ackInbox: _Optional[str] = ..., correlationId: _Optional[str] = ..., ackPolicy: _Optional[_Union[AckPolicy, str]] = ..., producer: _Optional[int] = ..., number: _Optional[int] = ..., unacked: _Optional[int] = ..., age: _Optional[int] = ..., skipped: _Optional[int] = ..., copyOf: _Optional[bytes] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., after: _Optional[int] = ..., continued: bool = ..., caughtUp: bool = ...) -> None: ...
 
+class RecordBatch(_message.Message):
+    __slots__ = ("records", "offset", "timestamp", "skipped", "caughtUp")
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    CAUGHTUP_FIELD_NUMBER: _ClassVar[int]
+    records: _containers.RepeatedCompositeFieldContainer[Record]
+    offset: int
+    timestamp: int
+    skipped: int
+    caughtUp: bool
+    def __init__(self, records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., offset: _Optional[int] = ..., timestamp: _Optional[int] = ..., skipped: _Optional[int] = ..., caughtUp: bool = ...) -> None: ...
+
+class Record(_message.Message):
+    __slots__ = ("offset", "key", "value", "timestamp", "subject", "replySubject", "headers", "continued")
+    class HeadersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    REPLYSUBJECT_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    CONTINUED_FIELD_NUMBER: _ClassVar[int]
+    offset: int
+    key: bytes
+    value: bytes
+    timestamp: int
+    subject: str
+    replySubject: str
+    headers: _containers.ScalarMap[str, bytes]
+    continued: bool
+    def __init__(self, offset: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., subject: _Optional[str] = ..., replySubject: _Optional[str] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., continued: bool = ...) -> None: ...
+
 class Ack(_message.Message):
     __slots__ = ("stream", "partitionSubject", "msgSubject", "offset", "ackInbox", "correlationId", "ackPolicy", "receptionTimestamp", "commitTimestamp", "ackError", "reason", "duplicate", "reasonCode")
     class Error(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):

@@ -14,6 +14,8 @@ QUEUE_SERVICE = "/liftbridge.queue.Queue/"
 PYTHON_CLIENT = "liftbridge-python"
 # The request headers with which a subscriber asks to be told of messages that it has missed, and a
 # `PublishAsync` client of delays by quotas.
+SUBSCRIBE_METHODS = ("Subscribe", "SubscribeBatches")
+"""The calls that read a partition. They differ only in how messages are encoded."""
 GAPS_HEADER = "liftbridge-gaps"
 DELAYS_HEADER = "liftbridge-delays"
 # The request header of `SetCursor` with the creation time, in ns, of the stream that the client was reading.

@@ -53,7 +53,7 @@ from liftbridge.net.rpc import (
     rpc_error,
 )
 from liftbridge.protocol.credentials import HEADER
-from liftbridge.protocol.names import API_SERVICE
+from liftbridge.protocol.names import API_SERVICE, SUBSCRIBE_METHODS
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.token_file import NEVER, TokenFileError
 
@@ -263,7 +263,7 @@ class RpcAuthorizer:
                 self.audit.unchecked(client, check.action, resource, peer)
             else:
                 self.audit.allowed(client, check.action, resource, peer)
-        if method != "Subscribe" and not rpc.first_message:
+        if method not in SUBSCRIBE_METHODS and not rpc.first_message:
             return None
         running = _AuthorizedCall(client, needs, context, end)
         self._running.add(running)

@@ -20,7 +20,7 @@ from operator import attrgetter
 from typing import Any
 
 from liftbridge.core.metadata.validation import MAX_SUBJECTS
-from liftbridge.protocol.names import API_SERVICE, CLUSTER_SERVICE, QUEUE_SERVICE
+from liftbridge.protocol.names import API_SERVICE, CLUSTER_SERVICE, QUEUE_SERVICE, SUBSCRIBE_METHODS
 
 # Cache the `attrgetter` of each request field, since every call reads such a field.
 _reader = lru_cache(attrgetter)
@@ -112,11 +112,14 @@ API_RPCS = {
     "PauseStream": RpcAuthorizationRule((RequiredPermission("PauseStream", field="name"),)),
     "SetStreamReadonly": RpcAuthorizationRule((RequiredPermission("SetStreamReadonly", field="name"),)),
     # A group subscription also needs the group's permission, since it can end another member's subscription.
-    "Subscribe": RpcAuthorizationRule(
-        (
-            RequiredPermission("Subscribe", field="stream"),
-            _group("JoinConsumerGroup", "consumer.groupId", if_given=True),
-        )
+    **dict.fromkeys(
+        SUBSCRIBE_METHODS,
+        RpcAuthorizationRule(
+            (
+                RequiredPermission("Subscribe", field="stream"),
+                _group("JoinConsumerGroup", "consumer.groupId", if_given=True),
+            )
+        ),
     ),
     "FetchMetadata": RpcAuthorizationRule((RequiredPermission("FetchMetadata", resource="*"),)),
     "FetchPartitionMetadata": RpcAuthorizationRule(

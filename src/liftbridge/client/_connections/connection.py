@@ -72,7 +72,7 @@ from liftbridge.protocol.credentials import HEADER, is_loopback
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER, heartbeat_header, heartbeat_interval
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
-from liftbridge.protocol.names import QUEUE_SERVICE
+from liftbridge.protocol.names import QUEUE_SERVICE, SUBSCRIBE_METHODS
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
@@ -83,7 +83,7 @@ _CONNECTION_WINDOW = http2.MAX_WINDOW
 _MAX_HEADER_BLOCK = 64 * 1024
 _MAX_CALL_ID = http2.MAX_STREAM_ID - 2
 # Long-lived calls, which stay open until the client ends them.
-_LONG_LIVED_METHODS = ("Subscribe", "PublishAsync", QUEUE_SERVICE + "Work")
+_LONG_LIVED_METHODS = (*SUBSCRIBE_METHODS, "PublishAsync", "PublishBatches", QUEUE_SERVICE + "Work")
 _SEND_CHUNK_BYTES = 256 * 1024  # bytes that one call writes at a time, so that calls share the connection
 _RECEIVE_BATCH_BYTES = 64 * 1024  # bytes of messages that `GrpcClientCall.receive` returns at a time
 # If more than this is buffered, the messages are left for `receive` instead of passed to `on_messages`.
@@ -285,7 +285,7 @@ class GrpcClientCall:
             messages, size, needed = self._whole_messages()
             if messages:
                 self._consume(size)
-                if self.method == "Subscribe" and HEARTBEAT in messages:
+                if self.method in SUBSCRIBE_METHODS and HEARTBEAT in messages:
                     messages = [each for each in messages if each != HEARTBEAT]
                     if not messages:
                         continue
@@ -666,7 +666,7 @@ class GrpcClientConnection:
         block = self._head + method_headers(method, timeout) + self._metadata  # pseudo-headers come first
         if token:
             block += http2.literal(HEADER, f"Bearer {token}")
-        if self.maybe_proxied and method == "Subscribe":
+        if self.maybe_proxied and method in SUBSCRIBE_METHODS:
             metadata = {HEARTBEAT_HEADER: heartbeat_header(self.options.keepalive_interval), **metadata}
         for name, value in metadata.items():
             block += http2.literal(name, value)
@@ -753,7 +753,7 @@ class GrpcClientConnection:
     def abandon(self, call: GrpcClientCall) -> None:
         """Reset a call that the client gives up, and retire the connection if the call found it silent."""
         self.reset(call)
-        is_subscribed = call.method == "Subscribe" and bool(call.leading)  # so it awaits no response
+        is_subscribed = call.method in SUBSCRIBE_METHODS and bool(call.leading)  # so it awaits no response
         if not is_subscribed and self._now() >= self._unanswered_since + MIN_UNANSWERED:
             self.retire()
             self.on_failure()
@@ -839,7 +839,7 @@ class GrpcClientConnection:
             self._end(call, headers)
         else:
             call.leading = headers
-            if self.maybe_proxied and call.method == "Subscribe":
+            if self.maybe_proxied and call.method in SUBSCRIBE_METHODS:
                 # Without a promise of heartbeats, a quiet partition is indistinguishable from a dead server.
                 interval = heartbeat_interval(headers.get(HEARTBEAT_HEADER)) or math.inf
                 call.max_silence = interval + self.options.keepalive_timeout
