@@ -595,24 +595,34 @@ class Event(_message.Message):
     def __init__(self, value: _Optional[bytes] = ..., headers: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class FetchKeyRequest(_message.Message):
-    __slots__ = ("stream", "key", "newestOnly", "before")
+    __slots__ = ("stream", "key", "newestOnly", "before", "startOffset", "limit", "oldestFirst")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     NEWESTONLY_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
+    STARTOFFSET_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    OLDESTFIRST_FIELD_NUMBER: _ClassVar[int]
     stream: str
     key: bytes
     newestOnly: bool
     before: int
-    def __init__(self, stream: _Optional[str] = ..., key: _Optional[bytes] = ..., newestOnly: bool = ..., before: _Optional[int] = ...) -> None: ...
+    startOffset: int
+    limit: int
+    oldestFirst: bool
+    def __init__(self, stream: _Optional[str] = ..., key: _Optional[bytes] = ..., newestOnly: bool = ..., before: _Optional[int] = ..., startOffset: _Optional[int] = ..., limit: _Optional[int] = ..., oldestFirst: bool = ...) -> None: ...
 
 class FetchKeyResponse(_message.Message):
-    __slots__ = ("messages", "before")
+    __slots__ = ("messages", "before", "next", "truncated")
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    TRUNCATED_FIELD_NUMBER: _ClassVar[int]
     messages: _containers.RepeatedCompositeFieldContainer[Message]
     before: int
-    def __init__(self, messages: _Optional[_Iterable[_Union[Message, _Mapping]]] = ..., before: _Optional[int] = ...) -> None: ...
+    next: NullableInt64
+    truncated: NullableBool
+    def __init__(self, messages: _Optional[_Iterable[_Union[Message, _Mapping]]] = ..., before: _Optional[int] = ..., next: _Optional[_Union[NullableInt64, _Mapping]] = ..., truncated: _Optional[_Union[NullableBool, _Mapping]] = ...) -> None: ...
 
 class PublishToSubjectRequest(_message.Message):
     __slots__ = ("key", "value", "subject", "headers", "ackInbox", "correlationId", "ackPolicy")
