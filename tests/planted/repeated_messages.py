@@ -71,9 +71,8 @@ REPEATED_MESSAGES = (
                 "native/wire/partition.pxi",
                 "        self.counts.duplicate()\n",
                 "        self.counts.duplicate()\n"
-                "        if PLANTED and envelope.inbox_length:\n"
-                "            self.push_ack(self.leader_acks, envelope, subject, subject_length, first, now,"
-                " by_id)\n"
+                "        if PLANTED:\n"
+                "            self.push_ack(self.leader_acks, message, first, by_id, NULL)\n"
                 "            return 0\n",
             )
         ],

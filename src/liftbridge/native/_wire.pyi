@@ -117,7 +117,6 @@ class PartitionSink(SubscriptionSink):
     builder: BatchBuilder
     leader_acks: AckQueue
     commit_acks: AckQueue
-    max_ack_bytes: int
     check_offsets: bool
     readonly: bool
     refusal: tuple[Reason, str]

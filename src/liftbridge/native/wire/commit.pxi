@@ -92,7 +92,7 @@ cdef class BatchCommitter:
             self.send_refusals()
 
     cdef inline int send_refusals(self) except -1:
-        if self.sink.refused.length:
+        if self.sink.acks.refused.length:
             (<object> self.replica).send_refusals(self.sink)
         return 0
 

@@ -19,6 +19,7 @@ cdef enum:
 
 cdef enum:
     REASON_FIELD = 1001  # of Ack
+    DUPLICATE_FIELD = 1002
     REASON_CODE_FIELD = 1085
     REASON_CODE_TAG_BYTES = 2
 

@@ -1,0 +1,18 @@
+cdef class ReceiveCounters:
+    cdef readonly uint64_t messages_received
+    cdef readonly uint64_t bytes_received
+    cdef readonly uint64_t bytes_from_nats  # the part of `bytes_received` published directly to NATS
+    cdef readonly uint64_t messages_refused  # too large, wrong offset, readonly, not UTF-8 ...
+    cdef readonly uint64_t headers_dropped  # messages stored without their NATS headers
+    cdef readonly uint64_t duplicates  # resent messages that were not stored a second time
+    cdef readonly uint64_t copies_dropped  # copies of messages that a leader had stored directly
+    cdef readonly ReceiveCounters total
+    cdef readonly JobDelayTracker delays
+    cdef readonly bint has_delays  # whether any counted partition has stored a delayed message
+
+    cdef void delayed(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil
+    cdef void received(self, size_t length, size_t from_nats) noexcept nogil
+    cdef void refused(self, uint64_t count) noexcept nogil
+    cdef void duplicate(self) noexcept nogil
+    cdef void dropped_copy(self) noexcept nogil
+    cdef void dropped_headers(self) noexcept nogil

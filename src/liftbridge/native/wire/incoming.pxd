@@ -1,0 +1,24 @@
+# A message on its way into a partition's log. Its headers are in a separate buffer.
+cdef struct IncomingMessage:
+    const uint8_t* subject
+    size_t subject_length
+    const uint8_t* reply
+    size_t reply_length
+    size_t size  # of the NATS payload, without the mark of a copy
+    int64_t timestamp
+    bint enveloped
+    Envelope envelope  # a plain message gets one too
+    bint has_conditions
+    PublishConditions conditions  # of a JetStream publisher
+    # The results of the steps of `PartitionSink.store`:
+    bint is_misplaced  # whether its key belongs to another partition
+    bint has_new_id
+    int64_t offset  # where it would be stored
+    Refusal refusal  # the error is ACK_OK while nothing is wrong
+
+# Decode the payload of a message whose subjects are set. With `json`, a plain message expects a JetStream-style ack.
+cdef int decode_incoming(
+    IncomingMessage* message, const uint8_t* payload, size_t length, bint json, ByteBuffer* headers,
+) except -1 nogil
+# Give a message without a key the first tokens of its subject as the key.
+cdef void take_key_from_subject(IncomingMessage* message, uint32_t tokens) noexcept nogil

@@ -1,0 +1,37 @@
+# Decodes what NATS delivers to a partition, so that the later steps treat envelopes and plain messages alike.
+#
+# Uses: bytes, ttl, appends, envelope, reasons, jetstream, direct
+
+cdef inline int decode_incoming(
+    IncomingMessage* message, const uint8_t* payload, size_t length, bint json, ByteBuffer* headers,
+) except -1 nogil:
+    cdef Envelope* envelope = &message.envelope
+    cdef const uint8_t* encoded = envelope_payload(payload, length, TYPE_PUBLISH)
+    cdef int status = -1
+    if encoded != NULL:
+        status = decode_message(encoded, length - (encoded - payload), envelope, headers)
+        if status == -2:
+            return out_of_memory()
+    message.size, message.enveloped, message.has_conditions = length, status == 0, False
+    if message.enveloped:
+        if envelope.mark != NULL:
+            message.size -= MARK_BYTES
+        return 0
+    memset(envelope, 0, sizeof(Envelope))
+    envelope.key_length, envelope.ttl = -1, TTL_NONE
+    envelope.value, envelope.value_length = payload, length
+    headers.length = 0
+    if json:
+        envelope.inbox = envelope.correlation = message.reply
+        envelope.inbox_length = message.reply_length
+        envelope.json, envelope.policy, envelope.expected_offset = True, POLICY_ALL, -1
+    return 0
+
+
+cdef inline void take_key_from_subject(IncomingMessage* message, uint32_t tokens) noexcept nogil:
+    cdef Envelope* envelope = &message.envelope
+    if tokens and envelope.key_length < 0:
+        envelope.key = message.subject
+        envelope.key_length = tokens_length(message.subject, message.subject_length, tokens)
+        if not envelope.value_length:
+            envelope.value = NULL  # a tombstone, like any message with a key and an empty value
