@@ -50,6 +50,7 @@ from liftbridge.core.metadata.stream_operations import (
     AgreeOnDeletionsOperation,
     EditStreamOperation,
     EraseMessagesOperation,
+    FenceKeysOperation,
     GiveUpOffsetsOperation,
     PartitionPurgePoint,
     PurgeStreamOperation,
@@ -163,6 +164,9 @@ agreements = st.builds(
     leader_epoch=st.integers(0, 9),
     agreement=st.builds(DeletionAgreement, *[st.integers(0, 9)] * 4),
 )
+key_fences = st.builds(
+    FenceKeysOperation, name=st.sampled_from(NAMES), stream_id=stream_ids, lifts=st.integers(0, 3)
+)
 given_up = st.builds(
     GiveUpOffsetsOperation,
     name=st.sampled_from(NAMES),
@@ -183,9 +187,9 @@ erasures = st.builds(
     confirmed_by=st.lists(st.sampled_from(["a", "b"]), max_size=2).map(tuple),
 )
 # They mean the stream that has the name when their turn comes.
-of_partitions_by_name = (of_partitions | additions | edits | purges | erasures | given_up | agreements).map(
-    lambda operation: ("by name", operation)
-)
+of_partitions_by_name = (
+    of_partitions | additions | edits | purges | erasures | given_up | agreements | key_fences
+).map(lambda operation: ("by name", operation))
 
 brokers = st.sampled_from(BROKERS)
 epochs = st.integers(0, 2**64 - 1)
@@ -287,6 +291,7 @@ histories = st.lists(
     | purges
     | erasures
     | given_up
+    | key_fences
     | agreements
     | of_partitions
     | of_partitions_by_name

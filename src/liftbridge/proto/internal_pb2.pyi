@@ -41,6 +41,7 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BALANCE: _ClassVar[OperationKind]
     ADMIT_BROKER: _ClassVar[OperationKind]
     FINISH_UPGRADE: _ClassVar[OperationKind]
+    FENCE_KEYS: _ClassVar[OperationKind]
 OPERATION_UNSPECIFIED: OperationKind
 CREATE_STREAM: OperationKind
 DELETE_STREAM: OperationKind
@@ -73,6 +74,7 @@ MARK_BROKER: OperationKind
 BALANCE: OperationKind
 ADMIT_BROKER: OperationKind
 FINISH_UPGRADE: OperationKind
+FENCE_KEYS: OperationKind
 
 class ServerState(_message.Message):
     __slots__ = ("server_id", "cluster_id", "crc")
@@ -209,7 +211,7 @@ class DeleteStream(_message.Message):
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., request: _Optional[int] = ..., noted: bool = ...) -> None: ...
 
 class EditStream(_message.Message):
-    __slots__ = ("name", "stream_id", "settings", "reset", "guarantees", "add_subjects", "remove_subjects")
+    __slots__ = ("name", "stream_id", "settings", "reset", "guarantees", "add_subjects", "remove_subjects", "key_fence")
     NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
@@ -217,6 +219,7 @@ class EditStream(_message.Message):
     GUARANTEES_FIELD_NUMBER: _ClassVar[int]
     ADD_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     REMOVE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FENCE_FIELD_NUMBER: _ClassVar[int]
     name: str
     stream_id: bytes
     settings: StreamSettings
@@ -224,7 +227,18 @@ class EditStream(_message.Message):
     guarantees: Guarantees
     add_subjects: _containers.RepeatedScalarFieldContainer[str]
     remove_subjects: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., add_subjects: _Optional[_Iterable[str]] = ..., remove_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
+    key_fence: int
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., add_subjects: _Optional[_Iterable[str]] = ..., remove_subjects: _Optional[_Iterable[str]] = ..., key_fence: _Optional[int] = ...) -> None: ...
+
+class FenceKeys(_message.Message):
+    __slots__ = ("name", "stream_id", "lifts")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    LIFTS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    lifts: int
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., lifts: _Optional[int] = ...) -> None: ...
 
 class Purge(_message.Message):
     __slots__ = ("partition", "before", "leader_epoch")
@@ -699,7 +713,7 @@ class PartitionState(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ...) -> None: ...
 
 class StreamState(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas", "key_fence")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -715,6 +729,7 @@ class StreamState(_message.Message):
     AFTER_DELETION_FIELD_NUMBER: _ClassVar[int]
     MORE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     WANTED_REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FENCE_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     group: str
@@ -730,7 +745,8 @@ class StreamState(_message.Message):
     after_deletion: int
     more_subjects: _containers.RepeatedScalarFieldContainer[str]
     wanted_replicas: int
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ..., wanted_replicas: _Optional[int] = ...) -> None: ...
+    key_fence: int
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ..., wanted_replicas: _Optional[int] = ..., key_fence: _Optional[int] = ...) -> None: ...
 
 class Mirror(_message.Message):
     __slots__ = ("source", "stream", "creation_ns", "stopped", "checks", "followed")

@@ -38,6 +38,7 @@ from liftbridge.core.metadata.replica_operations import RebalanceOperation
 from liftbridge.core.metadata.stream_operations import (
     EditStreamOperation,
     EraseMessagesOperation,
+    FenceKeysOperation,
     PurgeStreamOperation,
 )
 from liftbridge.core.raft import NodeId
@@ -67,6 +68,7 @@ _REPEATABLE = (
     ResumeStreamOperation,
     SetStreamReadonlyOperation,
     EditStreamOperation,
+    FenceKeysOperation,
     PurgeStreamOperation,
     RecordMirrorCheckOperation,
     StopMirrorOperation,

@@ -535,9 +535,11 @@ class ReplicaManager:
                 was_paused = partition.state is ReplicaState.PAUSED
                 before, purged = partition.stream, partition.model.purged
                 partition.apply_metadata(stream, model, self._leads(model) or partition.leads_alone(model))
-                if stream.settings != before.settings or stream.partition_subjects(
-                    0
-                ) != before.partition_subjects(0):
+                if (
+                    stream.settings != before.settings
+                    or stream.key_fence != before.key_fence
+                    or stream.partition_subjects(0) != before.partition_subjects(0)
+                ):
                     partition.apply_settings(settings)
                     self._cleaner.hasten(partition)
                 if model.purged != purged:

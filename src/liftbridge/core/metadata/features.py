@@ -50,6 +50,7 @@ from liftbridge.core.metadata.stream_operations import (
     AgreeOnDeletionsOperation,
     EditStreamOperation,
     EraseMessagesOperation,
+    FenceKeysOperation,
     GiveUpOffsetsOperation,
     PurgeStreamOperation,
 )
@@ -84,6 +85,8 @@ TOPOLOGY_LEVEL = 6
 MANIFEST_LEVEL = 7
 # From this level on, replicas agree on the removal of deletions, and whole keys can be erased.
 DELETIONS_LEVEL = 7
+# From this level on, a stream can refuse misplaced keys before it becomes keyed.
+KEY_FENCE_LEVEL = 7
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0"}
@@ -113,6 +116,7 @@ _LEVELS: dict[type[object], int] = {
     AdmitBrokerOperation: COMPARISON_LEVEL,
     PurgeStreamOperation: 3,
     EraseMessagesOperation: 4,
+    FenceKeysOperation: KEY_FENCE_LEVEL,
     GiveUpOffsetsOperation: MANIFEST_LEVEL,
     AgreeOnDeletionsOperation: DELETIONS_LEVEL,
     ReassignPartitionsOperation: 1,  # 0.1.0 could decode this operation, but completed it differently
@@ -121,6 +125,8 @@ _LEVELS: dict[type[object], int] = {
 
 def level_of(operation: Operation) -> int:
     """Return the feature level that a broker needs to apply an operation."""
+    if isinstance(operation, EditStreamOperation) and operation.key_fence:
+        return max(KEY_FENCE_LEVEL, _level_of_settings(operation))
     # Settings up to level 5 do not count in every operation, and released levels cannot be corrected.
     of_settings = _level_of_settings(operation)
     if of_settings > FOLLOWING_LEVEL:

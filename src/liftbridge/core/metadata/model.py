@@ -281,6 +281,7 @@ class StreamRecord:
         more_subjects: further recorded subjects, which get the same partition suffixes.
         wanted_replicas: after a recovery of the cluster, the replica count to which it grows back as servers
             join; otherwise 0. It only guides the controller, so older releases may ignore it.
+        key_fence: while it is about to become keyed, the index of the `FenceKeysOperation`; otherwise 0.
     """
 
     name: str
@@ -298,6 +299,12 @@ class StreamRecord:
     promoted_at: tuple[int, ...] = ()
     promoted_state_ns: int = 0
     wanted_replicas: int = 0
+    key_fence: int = 0
+
+    @property
+    def refuses_misplaced_keys(self) -> bool:
+        """Whether a partition refuses a message whose key belongs to another one."""
+        return self.settings.is_keyed or self.key_fence > 0
 
     @property
     def replication_factor(self) -> int:

@@ -431,8 +431,8 @@ class ClusterState:
         if stream.settings.is_keyed:
             raise MetadataError(
                 Reason.FAILED_PRECONDITION,
-                f"stream {stream.name!r} is keyed, and more partitions would move its keys; create a keyed "
-                "stream with more partitions, and publish the messages to it",
+                f"stream {stream.name!r} is keyed, and more partitions would move its keys; `liftbridge "
+                f"stream copy {stream.name} NEW --partitions {count + len(operation.partitions)}` copies it",
             )
         check_subjects(stream.subjects, count + len(operation.partitions), stream.settings)
         self._check_placed(operation, count)
@@ -515,7 +515,7 @@ class ClusterState:
         if all(partition.readonly for partition in stream.partitions):
             times = stream.partitions[0].readonly_times
             new = tuple(partition._replace(readonly=True, readonly_times=times) for partition in new)
-        return replace(stream, partitions=stream.partitions + new)
+        return replace(stream, partitions=stream.partitions + new, key_fence=0)  # the keys have moved
 
     def _hosts(self, broker: str) -> bool:
         """Whether a broker has a replica of any partition, including paused ones."""
@@ -618,6 +618,7 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
         guarantees=encode_guarantees(stream.guarantees),
         after_deletion=stream.after_deletion,
         wanted_replicas=stream.wanted_replicas,
+        key_fence=stream.key_fence,
     )
 
 
@@ -664,6 +665,7 @@ def _decode_stream(message: internal_pb2.StreamState) -> StreamRecord:
         guarantees=decode_guarantees(message.guarantees),
         after_deletion=message.after_deletion,
         wanted_replicas=message.wanted_replicas,
+        key_fence=message.key_fence,
     )
 
 

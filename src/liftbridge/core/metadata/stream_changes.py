@@ -25,6 +25,7 @@ from liftbridge.core.metadata.stream_operations import (
     AgreeOnDeletionsOperation,
     EditStreamOperation,
     EraseMessagesOperation,
+    FenceKeysOperation,
     GiveUpOffsetsOperation,
     PurgeStreamOperation,
     StreamOperation,
@@ -42,6 +43,14 @@ def check_change(stream: StreamRecord, operation: StreamOperation) -> None:
         if unknown:
             raise invalid(f"there is no setting {unknown[0]!r}")
         edited_subjects(stream, operation.add_subjects, operation.remove_subjects)
+        if operation.key_fence not in (0, stream.key_fence) and not stream.settings.is_keyed:
+            raise MetadataError(
+                Reason.FAILED_PRECONDITION,
+                f"stream {stream.name!r} was not changed, because the check of its keys took too long or "
+                "another change came between; repeat the edit",
+            )
+        return
+    if isinstance(operation, FenceKeysOperation):
         return
     if isinstance(operation, PurgeStreamOperation):
         for purge in operation.partitions:
@@ -81,6 +90,10 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> Str
             if purge.before > partition.purged:
                 partitions[purge.partition] = partition._replace(purged=purge.before)
         return replace(stream, partitions=tuple(partitions))
+    if isinstance(operation, FenceKeysOperation):
+        if not operation.lifts:
+            return replace(stream, key_fence=stream.key_fence or index)
+        return replace(stream, key_fence=0) if stream.key_fence == operation.lifts else stream
     guarantees = _guarantees(stream.guarantees, operation)
     return replace(
         stream,
@@ -89,6 +102,7 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> Str
         guarantees=guarantees,
         partitions=tuple(_with_guarantees(index, each, guarantees) for each in stream.partitions),
         mirror=_with_own_settings(stream.mirror, operation),
+        key_fence=0 if operation.key_fence else stream.key_fence,
     )
 
 

@@ -36,6 +36,7 @@ class EditStreamOperation:
         settings: the new values. None leaves a setting as it is.
         reset: the names of settings that return to the server's default.
         guarantees: the resulting guarantees. Only those that depend on a changed setting are used.
+        key_fence: unless 0, the fence behind which the stream's keys were checked. It must still stand.
     """
 
     name: str
@@ -45,6 +46,7 @@ class EditStreamOperation:
     guarantees: DurabilitySettings = DEFAULT_GUARANTEES
     add_subjects: tuple[str, ...] = ()
     remove_subjects: tuple[str, ...] = ()
+    key_fence: int = 0
 
     def encode(self) -> bytes:
         body = internal_pb2.EditStream(
@@ -55,8 +57,26 @@ class EditStreamOperation:
             add_subjects=self.add_subjects,
             remove_subjects=self.remove_subjects,
             guarantees=encode_guarantees(self.guarantees),
+            key_fence=self.key_fence,
         )
         return envelope(internal_pb2.EDIT_STREAM, body)
+
+
+@dataclass(frozen=True, slots=True)
+class FenceKeysOperation:
+    """The operation that makes a stream refuse misplaced keys before it becomes keyed, or that ends this.
+
+    Attributes:
+        lifts: the `StreamRecord.key_fence` to lift, if it still stands. 0 raises a fence unless there is one.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    lifts: int = 0
+
+    def encode(self) -> bytes:
+        body = internal_pb2.FenceKeys(name=self.name, stream_id=self.stream_id.bytes, lifts=self.lifts)
+        return envelope(internal_pb2.FENCE_KEYS, body)
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,6 +206,7 @@ class AgreeOnDeletionsOperation:
 
 StreamOperation: TypeAlias = (
     EditStreamOperation
+    | FenceKeysOperation
     | PurgeStreamOperation
     | EraseMessagesOperation
     | GiveUpOffsetsOperation
@@ -203,7 +224,13 @@ def _decode_edit(body: bytes) -> EditStreamOperation:
         add_subjects=tuple(message.add_subjects),
         remove_subjects=tuple(message.remove_subjects),
         guarantees=decode_guarantees(message.guarantees),
+        key_fence=message.key_fence,
     )
+
+
+def _decode_fence(body: bytes) -> FenceKeysOperation:
+    message = internal_pb2.FenceKeys.FromString(body)
+    return FenceKeysOperation(message.name, decode_stream_id(message.stream_id), message.lifts)
 
 
 def _decode_purge(body: bytes) -> PurgeStreamOperation:
@@ -259,6 +286,7 @@ DECODERS: dict[int, Callable[[bytes], StreamOperation]] = {
     internal_pb2.AGREE_ON_DELETIONS: _decode_agree,
     internal_pb2.GIVE_UP_OFFSETS: _decode_give_up,
     internal_pb2.EDIT_STREAM: _decode_edit,
+    internal_pb2.FENCE_KEYS: _decode_fence,
     internal_pb2.PURGE_STREAM: _decode_purge,
     internal_pb2.ERASE_MESSAGES: _decode_erase,
 }
