@@ -261,6 +261,9 @@ async def _publish_pipelined(
     )
     sent, settled = anyio.create_memory_object_stream["SentBatch"](_MAX_PENDING_BATCHES)
     noted, default = partitioner is not None, None
+    # These formats name the partitions that the messages had in the stream that they come from.
+    has_partitions = options.input in ("json", "csv") and options.partition is None
+    by_key = has_partitions and await _is_keyed(client, options.name)
     publishing = client.publisher(
         options.name,
         ack_policy=_policy(options),
@@ -276,19 +279,28 @@ async def _publish_pipelined(
                         noted = True
                         default = await _default_partition(client, options.name, output)
                     futures = await publisher.send_batch(
-                        [_with_partition(entry.message, default) for entry in batch]
+                        [_with_partition(entry.message, default, by_key=by_key) for entry in batch]
                     )
                     await sent.send((batch, futures))
     tally.maybe_lost = publisher.maybe_lost
     tally.end()
 
 
-def _with_partition(message: lc.Outgoing, default: int | None) -> lc.Outgoing:
+def _with_partition(message: lc.Outgoing, default: int | None, *, by_key: bool = False) -> lc.Outgoing:
     """Give a message that has a key but no partition the default one explicitly.
 
-    The client would otherwise log a warning that refers to Python arguments rather than to flags.
+    The client would otherwise log a warning that refers to Python arguments rather than to flags. With
+    `by_key`, the key decides even if the message names a partition.
     """
-    return message._replace(partition=default) if message.key and message.partition is None else message
+    if message.key and (by_key or message.partition is None):
+        return message._replace(partition=default)
+    return message
+
+
+async def _is_keyed(client: lc.Client, name: str) -> bool:
+    with contextlib.suppress(lc.RpcError):  # the publish itself will report the error
+        return (await client.stream(name)).keyed
+    return False
 
 
 async def _default_partition(client: lc.Client, name: str, output: CommandOutput) -> int | None:
