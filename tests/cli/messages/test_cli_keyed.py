@@ -1,8 +1,9 @@
-"""The commands for keyed streams, and the warning about compacted streams that are not keyed."""
+"""The commands for keyed streams, and the warnings about streams that remove more than expected."""
 
 import pytest
 from calls import fresh
 from cli_support import advised, cli, line_of, started
+from harness import Server
 
 from liftbridge.client import partition_of_key
 
@@ -82,3 +83,22 @@ def test_compaction_with_retention_is_a_warning(shared):
         "--retention-max-bytes 0" in cli(shared, "stream", "edit", name, "--retention-max-bytes", "1GB").err
     )
     assert not cli(shared, "stream", "create", fresh(), "--compact-enabled", "--keyed").err
+
+
+def test_limits_that_a_keyed_stream_inherits_are_a_warning(tmp_path):
+    limits = {"retention.max.bytes": 2000, "retention.max.messages": 10, "compact.enabled": True}
+    with Server(tmp_path, {f"streams.{key}": value for key, value in limits.items()}) as server:
+        warning = cli(server, "stream", "create", "new", "--keyed").err
+        assert "limit of 2,000 bytes and limit of 10 messages and compaction" in warning
+        assert not cli(server, *advised(warning, "stream edit")).err
+        cli(server, "stream", "create", "old", "--retention-max-bytes", "1GB", "--compact-enabled")
+        assert "server's limit of 10 messages, so" in cli(server, "stream", "edit", "old", "--keyed").err
+
+
+def test_pipe_copies_to_a_keyed_stream_with_other_partitions(shared, name):
+    lines = "".join(f"k{number % 10}={number}\n" for number in range(30))
+    cli(shared, "publish", "--stream", name, "--key-separator", "=", stdin=lines.encode())
+    cli(shared, "stream", "create", copy := fresh(), "--keyed", "--partitions", "7")
+    dump = cli(shared, "subscribe", name, "-a", "--until-end", "--json").out
+    cli(shared, "publish", "--stream", copy, "--input", "json", stdin=dump.encode())
+    assert cli(shared, "history", copy, "k3", "--raw").out.split() == ["3", "13", "23"]

@@ -36,10 +36,12 @@ from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.dead_letters import extend_retention
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import level_of
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import chosen_partitions
+from liftbridge.core.metadata.placement_risks import is_unreplicated_store
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_changes import edited
 from liftbridge.core.metadata.stream_operations import (
@@ -48,7 +50,7 @@ from liftbridge.core.metadata.stream_operations import (
     PurgeStreamOperation,
 )
 from liftbridge.core.metadata.validation import check_edit_stream, check_more_subjects, check_purge_stream
-from liftbridge.log import LogClosedError, LogError
+from liftbridge.log import LogClosedError, LogError, LogOptions
 from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
@@ -73,21 +75,51 @@ def warn_about_overlap(streams: ReplicaManager, stream: StreamRecord) -> list[st
 
 
 def warn_about_retention(config: ServerConfig, stream: StreamRecord) -> list[str]:
-    """Return a warning if retention deletes keys that a compacted stream might be expected to keep."""
+    """Return a warning if a keyed or compacted stream removes messages that it might be expected to keep."""
     log = partition_settings(config, stream).log
+    if stream.settings.is_keyed:
+        return _warn_about_inherited_limits(stream, log)
     limits = {
         "age": log.retention_max_age_ns,
         "bytes": log.retention_max_bytes,
         "messages": log.retention_max_messages,
     }
     flags = " ".join(f"--retention-max-{name} 0" for name, limit in limits.items() if limit)
-    if not log.compact or not flags or stream.settings.is_keyed:
+    if not log.compact or not flags:
         return []
     age = timedelta(microseconds=log.retention_max_age_ns // 1000)
     when = f"{duration_text(age)} after it was written" if age else "when the stream reaches its limit"
     return [
         f"stream {stream.name!r} is compacted, but retention still deletes the only value of a key {when}; "
         f"`liftbridge stream edit {stream.name} {flags}` keeps every key"
+    ]
+
+
+def _warn_about_inherited_limits(stream: StreamRecord, log: LogOptions) -> list[str]:
+    own, remedies = stream.settings, {}
+    if log.retention_max_bytes and own.retention_max_bytes is None:
+        remedies[f"limit of {log.retention_max_bytes:,} bytes"] = "--retention-max-bytes 0"
+    if log.retention_max_messages and own.retention_max_messages is None:
+        remedies[f"limit of {log.retention_max_messages:,} messages"] = "--retention-max-messages 0"
+    if log.compact and own.compact_enabled is None:
+        remedies["compaction"] = "--no-compact-enabled"
+    if not remedies:
+        return []
+    return [
+        f"keyed stream {stream.name!r} inherits the server's {' and '.join(remedies)}, so its keys will lose "
+        f"their oldest messages; `liftbridge stream edit {stream.name} {' '.join(remedies.values())}` keeps "
+        "them"
+    ]
+
+
+def warn_about_replicas(state: ClusterState, stream: StreamRecord) -> list[str]:
+    """Return a warning if a keyed stream has one replica, although the cluster has several servers."""
+    servers = sum(each.state is not BrokerState.REMOVED for each in state.brokers.values())
+    if servers < 2 or not is_unreplicated_store(stream):
+        return []
+    return [
+        f"keyed stream {stream.name!r} has one replica, and will not survive the loss of a server; "
+        f"`liftbridge cluster replicas {stream.name} {min(servers, 3)}` adds more"
     ]
 
 
@@ -160,7 +192,12 @@ class StreamAdmin:
         may_overlap = added or settings.nats_acks or settings.nats_zero_suffix or "nats_acks" in reset
         if may_overlap:
             warnings += warn_about_overlap(self._streams, stream)
-        if any(name.startswith(("retention_", "compact_enabled")) for name in (*settings.given(), *reset)):
+        if settings.keyed:
+            warnings += warn_about_replicas(self._controller.state, stream)
+        if any(
+            name.startswith(("retention_", "compact_enabled", "keyed"))
+            for name in (*settings.given(), *reset)
+        ):
             warnings += warn_about_retention(self._config, stream)
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
 

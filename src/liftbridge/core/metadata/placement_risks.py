@@ -6,6 +6,9 @@ survives if a majority of the Raft voters remains. Replicas that are moving coun
 A cluster with fewer than two zones is checked for the loss of a machine instead. Only what is lost because
 brokers share a machine is reported then, and nothing if all of them share one.
 
+A keyed stream with one replica is reported in any cluster with several brokers, because it is usually the
+only record of its entities.
+
 Tests: tests/core/metadata/test_topology.py.
 """
 
@@ -32,9 +35,16 @@ class PlacementRisk:
 
 
 def placement_risks(
-    streams: Iterable[StreamRecord], members: Collection[RegisteredBroker], voters: Collection[str]
+    streams: Collection[StreamRecord], members: Collection[RegisteredBroker], voters: Collection[str]
 ) -> Iterator[PlacementRisk]:
     """Yield the risks of a cluster, given its current brokers and the ids of those that vote."""
+    if len(members) > 1 and (lone := [each for each in streams if is_unreplicated_store(each)]):
+        yield PlacementRisk(
+            "one_replica",
+            f"{counted(len(lone), 'keyed stream')} with one replica would not survive the loss of a server",
+            f"run `liftbridge cluster replicas STREAM {min(len(members), 3)}`",
+            [(each.name, partition.id) for each in lone for partition in each.partitions],
+        )
     topology, zones = Topology(members), {each.zone for each in members}
     if "" in zones and len(zones) > 1:
         names = ", ".join(sorted(each.id for each in members if not each.zone))
@@ -57,6 +67,11 @@ def placement_risks(
     for cause, partitions in sorted(_exposed(streams, kind, domains, least).items(), reverse=True):
         reason = f"{counted(len(partitions), 'partition')} would not survive the loss of one {kind}"
         yield PlacementRisk(cause, reason, remedies[cause], partitions)
+
+
+def is_unreplicated_store(stream: StreamRecord) -> bool:
+    """Return whether a stream is keyed, and only one server has each of its messages."""
+    return stream.settings.is_keyed and stream.mirror is None and stream.replication_factor == 1
 
 
 def _exposed(
