@@ -12,10 +12,10 @@ QUEUE_SERVICE = "/liftbridge.queue.Queue/"
 
 # The user agent of the Python client. Since 0.4.0, a space and the version follow.
 PYTHON_CLIENT = "liftbridge-python"
+# The calls that read a partition. They differ only in how messages are encoded.
+SUBSCRIBE_METHODS = ("Subscribe", "SubscribeBatches")
 # The request headers with which a subscriber asks to be told of messages that it has missed, and a
 # `PublishAsync` client of delays by quotas.
-SUBSCRIBE_METHODS = ("Subscribe", "SubscribeBatches")
-"""The calls that read a partition. They differ only in how messages are encoded."""
 GAPS_HEADER = "liftbridge-gaps"
 DELAYS_HEADER = "liftbridge-delays"
 # The request header of `SetCursor` with the creation time, in ns, of the stream that the client was reading.

@@ -11,6 +11,7 @@ Tests: tests/system/server/test_server_streams.py, tests/system/conformance/test
 from __future__ import annotations
 
 import logging
+from collections.abc import AsyncGenerator
 from contextlib import aclosing, nullcontext, suppress
 from functools import partial
 
@@ -38,6 +39,7 @@ from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaStat
 from liftbridge.broker.partitions.resumption import response_headers, with_reader_state
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import (
+    SubscriptionRange,
     confirm_leader,
     deliver,
     ended,
@@ -259,60 +261,83 @@ class ApiServicer(PublishServicer):
             if input_message.resume and not reads_paused:
                 await self._resume_to_read(input_message.stream, input_message.partition)
             partition = self._find(input_message.stream, input_message.partition)
-            if partition.state is ReplicaState.OPENING:
-                await partition.wait_if_starting_as_leader()
-            if (
-                partition.state is ReplicaState.LEADING
-                and input_message.startPosition == api_pb2.OFFSET
-                and input_message.startOffset > partition.data.log.next_offset
-            ):
-                # The client may have published without waiting for acks. Let those messages arrive before
-                # checking the offset.
-                await self._streams.wait_received()
-            await confirm_leader(partition, established=input_message.reverse)
+            await self._wait_until_current(partition, input_message)
             if partition.state is ReplicaState.PAUSED and not (keeps_paused and partition.serves_as_leader):
                 async for frames in refuse_paused(partition):
                     await request.send(frames)
-            if not (partition.readable if input_message.readISRReplica else partition.serves_as_leader):
-                raise ended(partition)
-            if consumer.groupId and partition.state is not ReplicaState.LEADING:
+            self._check_reader(partition, input_message)
+            wanted = await _resolve_range(partition, input_message, request)
+            await self._send_range(partition, wanted, input_message, request)
+
+    async def _wait_until_current(
+        self, partition: PartitionReplica, input_message: api_pb2.SubscribeRequest
+    ) -> None:
+        """Wait until the replica knows its role, and has the messages that the request may refer to."""
+        if partition.state is ReplicaState.OPENING:
+            await partition.wait_if_starting_as_leader()
+        if (
+            partition.state is ReplicaState.LEADING
+            and input_message.startPosition == api_pb2.OFFSET
+            and input_message.startOffset > partition.data.log.next_offset
+        ):
+            # The client may have published without waiting for acks. Let those messages arrive before
+            # checking the offset.
+            await self._streams.wait_received()
+        await confirm_leader(partition, established=input_message.reverse)
+
+    def _check_reader(self, partition: PartitionReplica, input_message: api_pb2.SubscribeRequest) -> None:
+        """Raise RpcFailedError unless this replica may serve this subscriber."""
+        if not (partition.readable if input_message.readISRReplica else partition.serves_as_leader):
+            raise ended(partition)
+        if input_message.consumer.groupId:
+            if partition.state is not ReplicaState.LEADING:
                 raise rpc_error(
                     Reason.INVALID_ARGUMENT,
                     "a consumer of a group reads from the leader, and cannot use readISRReplica",
                 )
-            if consumer.groupId:
-                self._groups.fences.check(partition, consumer)
-            report_gaps = any(name == GAPS_HEADER for name, _ in request.context.metadata)
-            if is_per_key := input_message.startPosition == api_pb2.LATEST_PER_KEY:
-                wanted = resolve_current(partition, input_message, report_gaps=report_gaps)
-            else:
-                wanted = await resolve(partition, input_message, report_gaps=report_gaps)
-            wanted = await with_reader_state(partition, input_message, wanted)
-            heartbeats = SubscriptionHeartbeats(request, self._tasks)
-            filtered = () if wanted.scan is None else wanted.scan.CONFIRMATION
-            if (
-                confirmed := heartbeats.confirmation
-                + filtered
-                + response_headers(partition, input_message, wanted)
-            ):
-                request.begin_response(confirmed)
-            reader = self._quotas.reader(request)
-            sending = wanted, self._frame_cache, reader or request.outlet
-            values = current_values(partition, input_message, *sending) if is_per_key else None
-            batches = deliver(partition, *sending, values)
-            if reader is not None:
-                batches = reader.paced(batches)
-            if consumer.groupId:
-                batches = self._groups.fences.hold(partition, consumer, batches)
-            async with aclosing(batches):
-                try:
-                    with heartbeats, self._subscriptions.listed(partition, wanted, consumer, request.context):
-                        async for frames in batches:
-                            await request.send(frames)
-                finally:
-                    if not partition.serves_as_leader:
-                        where = input_message.stream, input_message.partition
-                        self.forwarder.redirects.note_interruption(request.context, where)
+            self._groups.fences.check(partition, input_message.consumer)
+
+    async def _send_range(
+        self,
+        partition: PartitionReplica,
+        wanted: SubscriptionRange,
+        input_message: api_pb2.SubscribeRequest,
+        request: RpcRequest,
+    ) -> None:
+        """Send the response headers, and then messages and heartbeats until the subscription ends."""
+        heartbeats = SubscriptionHeartbeats(request, self._tasks)
+        filtered = () if wanted.scan is None else wanted.scan.CONFIRMATION
+        if headers := heartbeats.confirmation + filtered + response_headers(partition, input_message, wanted):
+            request.begin_response(headers)
+        consumer = input_message.consumer
+        async with aclosing(self._responses(partition, wanted, input_message, request)) as responses:
+            try:
+                with heartbeats, self._subscriptions.listed(partition, wanted, consumer, request.context):
+                    async for frames in responses:
+                        await request.send(frames)
+            finally:
+                if not partition.serves_as_leader:
+                    where = input_message.stream, input_message.partition
+                    self.forwarder.redirects.note_interruption(request.context, where)
+
+    def _responses(
+        self,
+        partition: PartitionReplica,
+        wanted: SubscriptionRange,
+        input_message: api_pb2.SubscribeRequest,
+        request: RpcRequest,
+    ) -> AsyncGenerator[EncodedGrpcMessages, None]:
+        """Return the responses for a range, subject to the client's quota and its consumer group."""
+        throttle = self._quotas.reader(request)
+        sending = wanted, self._frame_cache, throttle or request.outlet
+        is_per_key = input_message.startPosition == api_pb2.LATEST_PER_KEY
+        values = current_values(partition, input_message, *sending) if is_per_key else None
+        responses = deliver(partition, *sending, values)
+        if throttle is not None:
+            responses = throttle.paced(responses)
+        if input_message.consumer.groupId:
+            responses = self._groups.fences.hold(partition, input_message.consumer, responses)
+        return responses
 
     async def _resume_to_read(self, stream: str, partition_id: int) -> None:
         try:
@@ -490,3 +515,15 @@ class ApiServicer(PublishServicer):
             input_message.epoch,
         )
         return api_pb2.ReportConsumerGroupCoordinatorResponse()
+
+
+async def _resolve_range(
+    partition: PartitionReplica, input_message: api_pb2.SubscribeRequest, request: RpcRequest
+) -> SubscriptionRange:
+    """Return the offsets that a subscription delivers. Raises RpcFailedError."""
+    report_gaps = any(name == GAPS_HEADER for name, _ in request.context.metadata)
+    if input_message.startPosition == api_pb2.LATEST_PER_KEY:
+        wanted = resolve_current(partition, input_message, report_gaps=report_gaps)
+    else:
+        wanted = await resolve(partition, input_message, report_gaps=report_gaps)
+    return await with_reader_state(partition, input_message, wanted)
