@@ -43,8 +43,8 @@ class _OpenSubscription:
     since: int
 
     @property
-    def following(self) -> int:
-        return self.wanted.sent.following(self.wanted.start)
+    def next_offset(self) -> int:
+        return self.wanted.sent.next_offset(self.wanted.start)
 
     @property
     def lag(self) -> int:
@@ -53,9 +53,9 @@ class _OpenSubscription:
         if not data.is_open:
             return 0  # the call ends as soon as the client has read what was already sent
         if self.wanted.reverse:
-            return max(0, self.following + 1 - max(stop or 0, data.start_offset))
+            return max(0, self.next_offset + 1 - max(stop or 0, data.start_offset))
         last = data.high_watermark if stop is None else min(stop, data.high_watermark)
-        return max(0, last + 1 - max(self.following, data.start_offset))
+        return max(0, last + 1 - max(self.next_offset, data.start_offset))
 
 
 class SubscriptionRegistry:
@@ -124,7 +124,7 @@ class SubscriptionRegistry:
             # Outside a group, the consumer id is unvalidated client input, so omit it.
             consumer=entry.consumer.consumerId if group else "",
             since=entry.since,
-            next=entry.following,
+            next=entry.next_offset,
             lag=entry.lag,
             reverse=entry.wanted.reverse,
             filtered=entry.wanted.scan is not None,

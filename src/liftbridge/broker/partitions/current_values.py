@@ -100,16 +100,16 @@ async def _values_below(
     offsets = await _newest_offsets(log, keys, wanted.start, end)
     # A value is left out in favor of a newer one only if no later leader can lack the newer one.
     await wait_committed(partition, log.next_offset - 1, replica=False)
-    scan, following = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False), 0
+    scan, next_offset = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False), 0
     while True:
         check_running(partition, wanted)
-        at = bisect_left(offsets, max(following, partition.data.start_offset))
+        at = bisect_left(offsets, max(next_offset, partition.data.start_offset))
         if at == len(offsets):
             return
         wanted.sent.noted = offsets[at]
         part = offsets[at : bisect_left(offsets, offsets[at] + _OFFSETS_PER_READ)]
         scan.only.keep_offsets(part)
-        frames, following = await read_batch(partition, part[0], part[-1] + 1, scan, reverse=False)
+        frames, next_offset = await read_batch(partition, part[0], part[-1] + 1, scan, reverse=False)
         scan.only.keep_offsets(None)
         if frames:
             partition.data.sent.add(scan.only.passed, len(frames), time.monotonic())

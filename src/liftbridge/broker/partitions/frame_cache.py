@@ -122,5 +122,7 @@ class EncodedMessageCache:
 
 
 def _fits(found: Read, offset: int, limit: int) -> bool:
-    frames, following = found
-    return following <= limit and (len(frames) >= LARGE_BYTES or 2 * (following - offset) >= limit - offset)
+    frames, next_offset = found
+    return next_offset <= limit and (
+        len(frames) >= LARGE_BYTES or 2 * (next_offset - offset) >= limit - offset
+    )

@@ -127,14 +127,14 @@ class FilteredScan:
         except BlockingIOError:
             return await trio.to_thread.run_sync(read, limiter=disk)
 
-    def note(self, offset: int, following: int, size: int, sent: TrafficMeter) -> None:
+    def note(self, offset: int, next_offset: int, size: int, sent: TrafficMeter) -> None:
         """Update the traffic counters and the scan position after a read that returned `size` bytes. The read
-        started at `offset`, and the next one starts at `following`."""
+        started at `offset`, and the next one starts at `next_offset`."""
         if size:
             sent.add(self.only.passed, size, time.monotonic())
-        if self._reports and following != offset:
-            self._skipped += abs(following - offset) - self.only.passed
-            self._offset = following - 1 if following > offset else following + 1
+        if self._reports and next_offset != offset:
+            self._skipped += abs(next_offset - offset) - self.only.passed
+            self._offset = next_offset - 1 if next_offset > offset else next_offset + 1
             self._timestamp = self.only.timestamp
 
     @property

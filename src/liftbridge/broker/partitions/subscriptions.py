@@ -70,7 +70,7 @@ class DeliveryPosition:
     noted: int | None = None
     tail: _LiveMessageSender | None = None
 
-    def following(self, start: int) -> int:
+    def next_offset(self, start: int) -> int:
         """Return the offset that is sent next."""
         noted = start if self.noted is None else self.noted
         return noted if self.tail is None else max(noted, self.tail.offset)
@@ -82,7 +82,7 @@ class SubscriptionRange:
 
     Attributes:
         start, stop: the first and the last offset. `stop` is None for an endless subscription.
-        ended: whether there is nothing to deliver. The subscription then ends after the handshake.
+        is_empty: whether there is nothing to deliver. The subscription then ends after the handshake.
         readonly: whether the subscription ends because the partition is readonly.
         replica: whether a follower may serve it.
         due: the start offset that the client requested if it wants gap reports, and otherwise None.
@@ -95,7 +95,7 @@ class SubscriptionRange:
     start: int
     stop: int | None
     reverse: bool
-    ended: bool = False
+    is_empty: bool = False
     readonly: bool = False
     replica: bool = False
     due: int | None = None
@@ -123,7 +123,7 @@ async def confirm_leader(partition: PartitionReplica, *, established: bool = Fal
         raise rpc_error(Reason.UNAVAILABLE, text)
     if established and partition.serves_as_leader and not partition.established:
         if len(partition.model.isr) < partition.model.required_isr(partition.stream.guarantees):
-            raise _not_established(partition)
+            raise _not_established_error(partition)
         await wait_established(partition)
 
 
@@ -138,10 +138,10 @@ async def wait_established(partition: PartitionReplica) -> None:
                 raise ended(partition)
             await partition.waiters.wait()
         return
-    raise _not_established(partition)
+    raise _not_established_error(partition)
 
 
-def _not_established(partition: PartitionReplica) -> RpcFailedError:
+def _not_established_error(partition: PartitionReplica) -> RpcFailedError:
     text = (
         f"the new leader of {partition} cannot tell which messages are committed until enough "
         "replicas are in sync; start the servers that `liftbridge cluster status` names"
@@ -170,7 +170,7 @@ async def resolve(
     except (OSError, LogError) as error:  # a search for a timestamp reads the log
         if partition.state not in (ReplicaState.LEADING, ReplicaState.FOLLOWING):
             raise ended(partition) from error
-        raise _unreadable(partition, "to find a timestamp", error) from error
+        raise _unreadable_error(partition, "to find a timestamp", error) from error
     if request.newestOnly:
         await wait_committed(partition, min(start, partition.data.newest_offset), replica=replica)
     due = None
@@ -184,7 +184,14 @@ async def resolve(
     if readonly_end:
         stop = partition.data.newest_offset
         return SubscriptionRange(
-            start, stop, reverse=False, ended=start > stop, readonly=True, replica=replica, due=due, scan=scan
+            start,
+            stop,
+            reverse=False,
+            is_empty=start > stop,
+            readonly=True,
+            replica=replica,
+            due=due,
+            scan=scan,
         )
     if stop is not None and request.forCopy:
         stop = max(stop, partition.data.log.compacted_end - 1)
@@ -280,14 +287,14 @@ def _reversed(partition: PartitionReplica, start: int, stop: int | None) -> Subs
         )
     floor = max(partition.data.oldest_offset, 0 if stop is None else stop)
     return SubscriptionRange(
-        start, floor, reverse=True, ended=start < floor or partition.data.oldest_offset == -1
+        start, floor, reverse=True, is_empty=start < floor or partition.data.oldest_offset == -1
     )
 
 
 async def refuse_paused(partition: PartitionReplica) -> AsyncIterator[EncodedGrpcMessages]:
     """Send the initial empty response, and then fail the subscription because the partition is paused."""
     yield HANDSHAKE
-    raise interrupted(partition)
+    raise interruption_error(partition)
 
 
 async def deliver(
@@ -306,9 +313,9 @@ async def deliver(
     partition.subscribers += 1
     try:
         yield HANDSHAKE
-        if wanted.readonly and wanted.ended:
-            raise _readonly_end()
-        if wanted.ended:
+        if wanted.readonly and wanted.is_empty:
+            raise _readonly_end_error()
+        if wanted.is_empty:
             raise rpc_error(Reason.STOP_REACHED, "there is nothing to deliver")
         if batches is None:
             batches = (
@@ -317,7 +324,7 @@ async def deliver(
         async for frames in batches:
             yield frames
         if wanted.readonly:
-            raise _readonly_end()
+            raise _readonly_end_error()
         raise rpc_error(Reason.STOP_REACHED, "the stop position is reached")
     except RpcFailedError:
         if wanted.scan is not None and (report := wanted.scan.report()):
@@ -359,7 +366,7 @@ async def forward(
             limit = min(limit, wanted.stop + 1)
         if offset >= limit:
             if partition.sealed and offset > partition.data.written_offset:
-                raise _readonly_end()
+                raise _readonly_end_error()
             if _withholds(partition, offset):
                 await wait_established(partition)
             elif scan is not None:
@@ -371,17 +378,17 @@ async def forward(
             continue
         first, read = offset, partial(read_batch, partition, offset, limit, scan, reverse=False)
         if scan is None and _shareable(partition, offset):
-            data, following = await shared.read(partition.data.log_version, offset, limit, read)
+            data, next_offset = await shared.read(partition.data.log_version, offset, limit, read)
         else:
-            data, following = await read()
+            data, next_offset = await read()
         check_deletions(partition, wanted.reader, offset)
         if wanted.due is not None and offset < log.start_offset:
             # The log start moved during the read. Report a gap, but only up to the first message read.
-            begin = min(log.start_offset, _first_read(data, following, scan))
+            begin = min(log.start_offset, _first_read(data, next_offset, scan))
             if begin > offset:
                 yield _gap(begin, scan)
                 first = begin
-        offset = following
+        offset = next_offset
         if scan is not None:
             scan.note(first, offset, len(data), partition.data.sent)
         elif data:
@@ -404,18 +411,18 @@ def _begin(partition: PartitionReplica) -> int:
     return max(partition.data.log.start_offset, partition.data.model.purged)
 
 
-def _gap(following: int, scan: FilteredScan | None) -> EncodedGrpcMessages:
-    """Return the frames that report a gap from the client's position up to offset `following`."""
-    gap = EMPTY_MESSAGE + message_frame(api_pb2.Message(offset=following).SerializeToString())
+def _gap(next_offset: int, scan: FilteredScan | None) -> EncodedGrpcMessages:
+    """Return the frames that report a gap from the client's position up to offset `next_offset`."""
+    gap = EMPTY_MESSAGE + message_frame(api_pb2.Message(offset=next_offset).SerializeToString())
     return EncodedGrpcMessages(gap if scan is None else scan.report() + gap)
 
 
-def _first_read(frames: bytes, following: int, scan: FilteredScan | None) -> int:
+def _first_read(frames: bytes, next_offset: int, scan: FilteredScan | None) -> int:
     """Return the offset of the first message that a log read scanned, even if the filter skipped it. If there
-    was none, return `following`, the offset of the next read."""
+    was none, return `next_offset`, the offset of the next read."""
     if scan is not None and scan.only.first >= 0:
         return scan.only.first
-    return next(messages_in(frames)).offset if frames else following
+    return next(messages_in(frames)).offset if frames else next_offset
 
 
 class _LiveMessageSender:
@@ -467,27 +474,27 @@ class _LiveMessageSender:
             if self._scan is not None:
                 return self._serve_filtered(self._scan, read, limit)
             if _shareable(partition, offset):
-                data, following = self._shared.read_at_once(partition.data.log_version, offset, limit, read)
+                data, next_offset = self._shared.read_at_once(partition.data.log_version, offset, limit, read)
             else:
-                data, following = read()
+                data, next_offset = read()
         except (OSError, LogError):  # the subscription's task repeats the read and handles the error
             return False
         if data:
             if not self._outlet.send_at_once(data):
                 return False
-            partition.data.sent.add(following - offset, len(data), time.monotonic())
-        self.offset = following
-        return following >= limit
+            partition.data.sent.add(next_offset - offset, len(data), time.monotonic())
+        self.offset = next_offset
+        return next_offset >= limit
 
     def _serve_filtered(self, scan: FilteredScan, read: Callable[..., Read], limit: int) -> bool:
         scan.only.reset()
-        data, following = read(only=scan.only)
+        data, next_offset = read(only=scan.only)
         if data and not self._outlet.send_at_once(data):
             return False
         deadline = scan.deadline
-        scan.note(self.offset, following, len(data), self._partition.data.sent)
-        self.offset = following
-        return following >= limit and scan.deadline == deadline  # False wakes the task to reset its timer
+        scan.note(self.offset, next_offset, len(data), self._partition.data.sent)
+        self.offset = next_offset
+        return next_offset >= limit and scan.deadline == deadline  # False wakes the task to reset its timer
 
 
 def _shareable(partition: PartitionReplica, offset: int) -> bool:
@@ -557,15 +564,15 @@ async def read_log(partition: PartitionReplica, offset: int, read: Callable[[], 
         except CorruptBatchError as error:  # noqa: PERF203 (retried after a repair)
             damaged = offset if error.first_offset < 0 else error.first_offset
             if not await partition.repaired(damaged, "reader"):
-                raise _unreadable(partition, f"at offset {offset}", error) from error
+                raise _unreadable_error(partition, f"at offset {offset}", error) from error
         except (OSError, LogError) as error:
-            raise _unreadable(partition, f"at offset {offset}", error) from error
+            raise _unreadable_error(partition, f"at offset {offset}", error) from error
 
 
-def _unreadable(partition: PartitionReplica, where: str, error: Exception) -> RpcFailedError:
+def _unreadable_error(partition: PartitionReplica, where: str, error: Exception) -> RpcFailedError:
     """Return the status for a failed read."""
     if partition.state not in (ReplicaState.LEADING, ReplicaState.FOLLOWING):
-        return interrupted(partition)
+        return interruption_error(partition)
     if isinstance(error, LogClosedError):  # the server is stopping
         return rpc_error(Reason.UNAVAILABLE, f"partition {partition} is closing; try again")
     _logger.error("%s: reading %s failed: %s", partition, where, error)
@@ -577,17 +584,17 @@ def _unreadable(partition: PartitionReplica, where: str, error: Exception) -> Rp
     return rpc_error(Reason.INTERNAL, f"reading {where} failed: {error}")
 
 
-def _readonly_end() -> RpcFailedError:
+def _readonly_end_error() -> RpcFailedError:
     return rpc_error(Reason.END_OF_READONLY, "End of readonly partition")
 
 
 def check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> None:
     """Raise the status that ends a running subscription if the partition may not be read here any more."""
     if not _may_be_read(partition, replica=wanted.replica):
-        raise interrupted(partition)
+        raise interruption_error(partition)
     if wanted.reader is not None and wanted.reader.unclean_epoch != partition.model.unclean_epoch:
         raise rpc_error(Reason.UNAVAILABLE, f"{partition} has had an unclean election; subscribe again")
-    check_deletions(partition, wanted.reader, wanted.sent.following(wanted.start))
+    check_deletions(partition, wanted.reader, wanted.sent.next_offset(wanted.start))
 
 
 def check_deletions(partition: PartitionReplica, reader: ReaderState | None, next_offset: int) -> None:
@@ -624,7 +631,7 @@ def ended(partition: PartitionReplica) -> RpcFailedError:
     return rpc_error(Reason.UNAVAILABLE, f"{name} is {partition.state.value}; try again")
 
 
-def interrupted(partition: PartitionReplica) -> RpcFailedError:
+def interruption_error(partition: PartitionReplica) -> RpcFailedError:
     """Return the status that ends a running subscription. It is UNAVAILABLE if the client should resubscribe
     on another server."""
     if not partition.cut_off and (

@@ -439,19 +439,19 @@ class Subscription:
         else:
             self._report_gap(arrived, report.offset)
 
-    def _skip_to(self, arrived: list[bytes], following: int) -> None:
-        self._gap_end = following
+    def _skip_to(self, arrived: list[bytes], next_offset: int) -> None:
+        self._gap_end = next_offset
         if not arrived:  # otherwise `_note` does this
-            self._last = following - 1
+            self._last = next_offset - 1
 
-    def _report_gap(self, arrived: list[bytes], following: int) -> None:
+    def _report_gap(self, arrived: list[bytes], next_offset: int) -> None:
         last = message_of(arrived[-1]).offset if arrived else self._last
         first = max(self.begin if last is None else last + 1, self._gap_end)
-        gap = Gap(self._wanted.stream, self._wanted.partition, first, following)
+        gap = Gap(self._wanted.stream, self._wanted.partition, first, next_offset)
         if gap.count <= 0:
             return
         self.missing += gap.count
-        self._skip_to(arrived, following)
+        self._skip_to(arrived, next_offset)
         logger.warning(
             "%s: %d messages from offset %d on were removed by retention or a purge before they were read; "
             "reading continues at offset %d. Unless the stream was purged, read faster or raise its "
