@@ -421,6 +421,8 @@ class GrpcClientConnection:
         self.maybe_proxied = False
         """Whether the peer may be a proxy, because it did not send our custom `SETTINGS_TAKES_PINGS`. The Go
         server and release 0.1.0 do not send that setting either."""
+        self.unsupported: set[str] = set()
+        """Methods that the peer has turned down. Callers use their older equivalents on this connection."""
         self.sending = ReusableEvent()
         """Wakes blocked senders when bytes were sent, a window has grown or a call has ended."""
         self.on_failure: Callable[[], None] = lambda: None
