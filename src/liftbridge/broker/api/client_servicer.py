@@ -22,7 +22,7 @@ from liftbridge.broker.api.group_starts import GroupStartPositionWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.broker.api.open_subscriptions import SubscriptionRegistry
 from liftbridge.broker.api.publish_servicer import PublishServicer
-from liftbridge.broker.api.stream_admin import warn_about_overlap, warn_about_retention
+from liftbridge.broker.api.stream_admin import warn_about_overlap, warn_about_replicas, warn_about_retention
 from liftbridge.broker.api.subscription_heartbeats import SubscriptionHeartbeats
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import MetadataService
@@ -138,6 +138,7 @@ class ApiServicer(PublishServicer):
                 shown(with_comma[0]),
             )
         warnings = warn_about_overlap(self._streams, stream) + warn_about_retention(self._config, stream)
+        warnings += warn_about_replicas(self._controller.state, stream)
         with trio.move_on_after(LEADER_TIMEOUT):
             warnings += await self._readiness.wait(stream)
         return api_pb2.CreateStreamResponse(warnings=warnings)
