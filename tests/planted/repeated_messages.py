@@ -91,11 +91,11 @@ REPEATED_MESSAGES = (
         "publisher-renumbers-after-a-gap",  # -1 in `_early` tells the queue about the refusal
         [
             Edit(
-                "client/_publish/publisher.py",
-                "            leader = self._queues[future.partition].leader\n",
-                "            leader = self._queues[future.partition].leader\n"
+                "client/_publish/responses.py",
+                "            leader = self._outbox.queues[future.partition].leader\n",
+                "            leader = self._outbox.queues[future.partition].leader\n"
                 "            if refusal.reason == Reason.EARLIER_MESSAGES_MISSING:\n"
-                "                self._queues[future.partition]._early.add(-1)\n",
+                "                self._outbox.queues[future.partition]._early.add(-1)\n",
             ),
             Edit(
                 "client/_publish/producers.py",

@@ -150,7 +150,7 @@ def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(fi
                 await anyio.sleep(0.01)
             await client.create_stream(name := fresh(), partitions=2)
             async with client.publisher(name) as publisher:
-                while not sent or not all(queue.leader for queue in publisher._queues.values()):
+                while not sent or not all(queue.leader for queue in publisher._outbox.queues.values()):
                     await publish(publisher, sent)
                     await anyio.sleep(0.02)
                 write(path, renewed := await in_thread(on_all_servers, issue))

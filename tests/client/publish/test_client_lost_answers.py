@@ -124,7 +124,7 @@ def test_messages_of_a_publisher_whose_acks_are_lost_are_stored_once_and_in_orde
                 futures = await publisher.send_batch(values)
                 await in_thread(until, lambda: partition_metadata(api, name).newestOffset == 100)
                 relay.cut(refuse=True)
-                while publisher._open:
+                while publisher._pipeline.has_call:
                     await anyio.sleep(0.01)
                 futures.append(await publisher.send(b"new"))
                 relay.admit()
@@ -243,7 +243,7 @@ def test_messages_resent_to_an_earlier_server_keep_their_order_before_new_ones(
                 futures = await publisher.send_batch(values)
                 await in_thread(until, lambda: partition_metadata(api, name).newestOffset == 10)
                 relay.cut(refuse=True)
-                while publisher._open:
+                while publisher._pipeline.has_call:
                     await anyio.sleep(0.01)
                 futures.append(await publisher.send(b"new"))
                 relay.admit()

@@ -42,9 +42,6 @@ class LeaderPublishCallPool:
         self._calls: dict[GrpcClientConnection, GrpcClientCall] = {}
         self._tasks: anyio.abc.TaskGroup | None = None
 
-    def __contains__(self, call: GrpcClientCall) -> bool:
-        return call.is_idle is not None
-
     def begin(self, tasks: anyio.abc.TaskGroup) -> None:
         """Set the task group in which new calls run. All calls of the previous task group have ended."""
         self._tasks = tasks

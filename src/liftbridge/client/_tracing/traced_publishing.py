@@ -27,13 +27,13 @@ class TracedPublisher(Publisher):
     def _enqueue(
         self, value: bytes, key: bytes, headers: Mapping[str, bytes] | None, partition: int, expected: int
     ) -> PublishFuture:
-        sending = self._spans.sending(self._stream, headers)
+        sending = self._spans.sending(self._settings.stream, headers)
         try:
             plain = super()._enqueue(value, key, sending.headers, partition, expected)
         except BaseException as error:
             sending.end(None, error)
             raise
-        future = self._unsent[-1] = _TracedFuture(plain, sending)
+        future = self._outbox.unsent[-1] = _TracedFuture(plain, sending)
         return future
 
 

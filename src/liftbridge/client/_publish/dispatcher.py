@@ -1,0 +1,228 @@
+"""Sending of a publisher's messages, each on the call that suits it.
+
+The main call goes to any server. Messages with sequence numbers use a call to their partition's leader
+instead, as long as that works (`leader_calls.py`).
+
+The server reports a rejected message by its correlation id and keeps the call open. A request above its size
+limit, however, ends the whole call, and all messages in flight lose their acks. A large message that is
+bigger than every message acknowledged so far is therefore sent in a separate call, while nothing else
+is in flight.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+
+import anyio
+import anyio.lowlevel
+
+from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
+from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._publish.future import PublishFuture
+from liftbridge.client._publish.leader_calls import LeaderPublishCallPool
+from liftbridge.client._publish.outbox import Outbox
+from liftbridge.client._publish.partition_choice import PartitionChooser
+from liftbridge.client._publish.producers import FIELDS_SIZE, PartitionSendQueue
+from liftbridge.client._publish.quota_delays import QuotaDelayTracker
+from liftbridge.client._publish.single import publish_one
+from liftbridge.client._publish.state import MainCallState, PublisherSettings
+from liftbridge.client.errors import Reason, RpcError
+from liftbridge.client.values import AckPolicy
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
+
+_BATCH_BYTES = 256 * 1024
+_SAFE_MESSAGE_BYTES = 1 << 20  # safely below the servers' default request limit of 4 MiB
+_MAX_NUMBERED_IN_FLIGHT = 50_000  # servers remember the offsets of a producer's last 65,536 messages
+_NUMBERS_POLL_INTERVAL = 1.0
+
+
+class Dispatcher:
+    """Takes the unsent messages from a publisher's outbox, and sends them."""
+
+    def __init__(
+        self,
+        router: RpcRouter,
+        settings: PublisherSettings,
+        outbox: Outbox,
+        main: MainCallState,
+        partitions: PartitionChooser,
+        delays: QuotaDelayTracker,
+        leaders: LeaderPublishCallPool,
+    ) -> None:
+        self._router = router
+        self._settings = settings
+        self._outbox = outbox
+        self._main = main
+        self._partitions = partitions
+        self._delays = delays
+        self._leaders = leaders
+        self._safe_bytes = _SAFE_MESSAGE_BYTES
+        # When to recheck whether the cluster supports sequence numbers, which an upgrade may enable.
+        self._next_numbers_check = math.inf if outbox.numbered or settings.policy is AckPolicy.NONE else 0.0
+
+    def note_size_limit(self) -> None:
+        """From now on, send separately any message that is larger than all acknowledged ones."""
+        self._safe_bytes = 0
+
+    async def send(self, call: GrpcClientCall) -> None:
+        """Send messages for as long as the main call lasts, and raise RpcError when it ends."""
+        unsent = self._outbox.unsent
+        no_acks = self._settings.policy is AckPolicy.NONE
+        while True:
+            if self._main.is_renewing and not no_acks:
+                # Send nothing more with the expired token; `end_for_renewal` ends the call once all sent
+                # messages have a response.
+                await anyio.sleep_forever()
+            while self._main.is_renewing or not unsent:
+                if self._main.is_ending or self._main.is_renewing:
+                    await call.send(b"", last=True)
+                    await self._delays.wait(anyio.sleep_forever)
+                    raise RpcError.of(
+                        Reason.UNAVAILABLE, "the server did not end the PublishAsync call in time"
+                    )
+                await self._outbox.wait_for_work()
+            if not self._outbox.numbered and anyio.current_time() >= self._next_numbers_check:
+                await self._begin_numbering()
+                continue
+            self._partitions.expire()
+            max_size = max(self._safe_bytes, self._outbox.largest_acked)
+            if unsent[0].bytes > max_size:
+                await self._send_alone()
+                continue
+            if self._outbox.numbered:
+                await self._send_numbered(call, max_size)
+            else:
+                await call.send(self._take_frames(max_size))
+            await anyio.lowlevel.checkpoint()
+
+    async def _begin_numbering(self) -> None:
+        """Switch to sequence numbers if the cluster now supports them."""
+        if not await self._router.takes_numbers():
+            self._next_numbers_check = anyio.current_time() + _NUMBERS_POLL_INTERVAL
+            return
+        # Let the messages without sequence numbers finish first, because resending them could store
+        # duplicates.
+        while self._outbox.in_flight:
+            await self._outbox.settled.wait()
+        self._outbox.numbered = True
+        self._outbox.refused = []
+        for future in self._outbox.unsent:
+            request = future.frame[PREFIX_SIZE:]
+            future.frame = message_prefix(len(request) + FIELDS_SIZE) + request
+
+    def _take_frames(self, largest: int) -> bytes:
+        """Dequeue the next batch of unnumbered messages, mark them as sent, and return their bytes."""
+        unsent = self._outbox.unsent
+        no_acks = self._settings.policy is AckPolicy.NONE
+        remembering = no_acks and self._router.renews_token
+        now = anyio.current_time()
+        frames: list[bytes] = []
+        size = 0
+        while unsent and size < _BATCH_BYTES and unsent[0].bytes <= largest:
+            future = unsent.popleft()
+            frames.append(future.frame)
+            size += future.bytes
+            if no_acks:
+                if remembering:
+                    self._outbox.fire_and_forget.remember(future)
+                self._outbox.bytes -= future.bytes
+                future.settle(None)
+            else:
+                future.deadline = now + self._settings.ack_timeout
+                if future.give_up == math.inf:
+                    future.give_up = now + self._settings.retry_timeout
+                self._outbox.in_flight[future.correlation_id] = future
+        if no_acks:
+            self._outbox.fire_and_forget.note_sent(len(frames))
+            self._router.leaders.avoid(self._settings.stream)
+            self._outbox.settled.wake()
+        return b"".join(frames)
+
+    async def _send_numbered(self, call: GrpcClientCall, largest: int) -> None:
+        """Send the next messages, each to the leader of its partition or on `call`."""
+        while len(self._outbox.in_flight) >= _MAX_NUMBERED_IN_FLIGHT:
+            await self._outbox.settled.wait()
+        unsent = self._outbox.unsent
+        now = anyio.current_time()
+        batches: dict[GrpcClientConnection | None, list[bytes]] = {}
+        routes: dict[int, tuple[PartitionSendQueue, list[bytes]]] = {}
+        size = 0
+        while unsent and size < _BATCH_BYTES and unsent[0].bytes <= largest:
+            future = unsent.popleft()
+            route = routes.get(future.partition)
+            if route is None:
+                queue = self._route(future)
+                route = routes[future.partition] = queue, batches.setdefault(queue.leader, [])
+            queue, frames = route
+            if queue.stopped:
+                queue.held.append(future)
+                self._outbox.held += 1
+                continue
+            frames.append(future.frame)
+            frames.append(queue.fields(future, now))
+            size += future.bytes
+            future.deadline = now + self._settings.ack_timeout
+            if future.give_up == math.inf:
+                future.give_up = now + self._settings.retry_timeout
+            self._outbox.in_flight[future.correlation_id] = future
+        for leader, frames in batches.items():
+            if frames:
+                data = b"".join(frames)
+                await (call.send(data) if leader is None else self._leaders.send(leader, data))
+
+    def _route(self, future: PublishFuture) -> PartitionSendQueue:
+        """Return the send queue of a message's partition.
+
+        If the partition's messages should now go to a different server, the queue is redirected. If it is
+        still waiting for responses from the old server, it is stopped until they arrive.
+        """
+        queue = self._outbox.queue_of(future)
+        leader = self._router.leaders.connection(self._settings.stream, future.partition)
+        if leader is not queue.leader and not queue.stopped:
+            if queue.answered:
+                queue.leader = leader
+            else:
+                queue.stopped = True
+                self._outbox.moving.add(future.partition)
+                self._outbox.refusal.wake()  # the pipeline restarts the queue if no acks arrive
+        return queue
+
+    async def _send_alone(self) -> None:
+        """Publish the next message in a separate call, because it may exceed the server's size limit."""
+        while self._outbox.in_flight or self._outbox.held:
+            await self._outbox.settled.wait()
+        if not self._outbox.unsent:  # the publisher was closed
+            return
+        future = self._outbox.unsent.popleft()
+        future.give_up = min(future.give_up, anyio.current_time() + self._settings.retry_timeout)
+        self._outbox.in_flight[future.correlation_id] = future
+        left = max(future.give_up - anyio.current_time(), 0.001)
+        future.deadline = math.inf
+        fields = None
+        if self._outbox.numbered:
+            queue = self._outbox.queue_of(future)
+            queue.leader = None  # otherwise the end of the leader's call could resend this message as well
+            fields = partial(queue.fields, future)
+        try:
+            ack = await publish_one(
+                self._router,
+                future.frame[PREFIX_SIZE:],
+                self._settings.policy,
+                future.partition,
+                timeout=self._settings.ack_timeout,
+                retry_timeout=left
+                if self._settings.at_least_once or self._outbox.numbered
+                else self._settings.ack_timeout,
+                pause=self._settings.options.retry_pause,
+                at_least_once=self._settings.at_least_once,
+                fields=fields,
+                may_be_stored=future.number >= 0 or future.may_be_stored,
+                stream=self._settings.stream,
+            )
+        except RpcError as error:
+            self._outbox.settle(future, None, error)
+        else:
+            self._outbox.largest_acked = max(self._outbox.largest_acked, future.bytes)
+            self._outbox.settle(future, ack)
+        self._outbox.settled.wake()

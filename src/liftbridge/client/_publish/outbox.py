@@ -1,0 +1,163 @@
+"""The messages of a publisher that have no result yet.
+
+Invariants:
+- Each message is in exactly one place: `unsent`, `in_flight`, or the `held` of its partition's send queue.
+- Messages that must be resent return to the front of `unsent`, in the order in which they were sent.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from liftbridge.client._publish.fire_and_forget import FireAndForgetTracker
+from liftbridge.client._publish.future import PublishFuture
+from liftbridge.client._publish.producers import PartitionSendQueue
+from liftbridge.client._publish.single import lost_ack, unknown_outcome
+from liftbridge.client._publish.state import PublisherSettings
+from liftbridge.client._util.wakeups import ReusableEvent
+from liftbridge.client.errors import LiftbridgeError, RpcError
+from liftbridge.client.values import Ack
+
+_MAX_KEPT_FAILURES = 1000  # failed futures that `flush` may still have to report
+
+
+class Outbox:
+    """Keeps each message from `Publisher.send` until it is acknowledged or has failed."""
+
+    def __init__(self, settings: PublisherSettings, *, numbered: bool) -> None:
+        self._settings = settings
+        self.numbered = numbered  # whether messages get sequence numbers
+        self.unsent: deque[PublishFuture] = deque()
+        self.in_flight: dict[str, PublishFuture] = {}  # by correlation id, in sending order
+        self.refused: list[PublishFuture] = []  # messages in flight that must be resent
+        self.queues: dict[int, PartitionSendQueue] = {}  # by partition; used only with sequence numbers
+        self.held = 0  # the number of messages waiting in stopped send queues
+        self.moving: set[int] = set()  # partitions whose send queues are stopped for a change of server
+        self.fire_and_forget = FireAndForgetTracker(settings.stream)
+        self.bytes = 0
+        self.largest_acked = 0  # in bytes
+        self.last_refusal = ""  # why the server last rejected a message; cleared by the next ack
+        self.work = ReusableEvent()  # woken when there is something to send
+        self.settled = ReusableEvent()  # woken when messages get their results
+        self.refusal = ReusableEvent()  # woken when `has_refused` becomes true
+        self._failed: list[PublishFuture] = []
+
+    @property
+    def outstanding(self) -> int:
+        """The number of messages that are neither acknowledged nor failed."""
+        return len(self.in_flight) + len(self.unsent) + self.held
+
+    async def wait_for_work(self) -> None:
+        if not self.unsent:
+            await self.work.wait()
+
+    def queue_of(self, future: PublishFuture) -> PartitionSendQueue:
+        queue = self.queues.get(future.partition)
+        if queue is None:
+            queue = self.queues[future.partition] = PartitionSendQueue()
+        return queue
+
+    # Resending.
+
+    def schedule_resend(self, future: PublishFuture) -> None:
+        """Schedule a message for resending on the current call, which is still working."""
+        future.deadline = math.inf
+        if not self.numbered:
+            self.refused.append(future)
+        elif not future.refused:
+            future.refused = True
+            self.queues[future.partition].stopped = True
+        self.refusal.wake()
+
+    def has_refused(self) -> bool:
+        if self.numbered:
+            return any(queue.stopped for queue in self.queues.values())
+        return bool(self.refused)
+
+    def requeue_refused(self) -> None:
+        """Move the messages that are scheduled for resending back to the front of the send queue."""
+        if self.numbered:
+            self.restart([key for key, each in self.queues.items() if each.stopped and each.answered])
+        else:
+            # Skip messages whose ack has arrived in the meantime.
+            resend = [each for each in self.refused if self.in_flight.pop(each.correlation_id, None)]
+            self.refused = []
+            self.unsent.extendleft(reversed(resend))
+        self.work.wake()
+        self.settled.wake()  # a large message may be waiting until nothing is in flight
+
+    def restart(self, partitions: list[int]) -> None:
+        """Resume the queues of `partitions`, starting with their unacknowledged messages."""
+        if not partitions:
+            return
+        unsettled: dict[int, list[PublishFuture]] = {partition: [] for partition in partitions}
+        if not all(self.queues[partition].settled for partition in partitions):
+            for future in [each for each in self.in_flight.values() if each.partition in unsettled]:
+                future.may_be_stored |= not future.refused
+                unsettled[future.partition].append(self.in_flight.pop(future.correlation_id))
+        for partition, futures in unsettled.items():
+            queue = self.queues[partition]
+            self.held -= len(queue.held)
+            self.unsent.extendleft(reversed(queue.restart(futures)))
+        self.moving.difference_update(partitions)
+        self.work.wake()
+        self.settled.wake()  # a large message may be waiting until nothing is in flight
+
+    def requeue_in_flight(self) -> None:
+        """Move all messages in flight back to the front of the send queue."""
+        if self.numbered:
+            self.restart(list(self.queues))
+        else:
+            for future in set(self.in_flight.values()).difference(self.refused):
+                future.may_be_stored |= (
+                    self._settings.at_least_once
+                )  # otherwise only calls that never ran are repeated
+            self.unsent.extendleft(reversed(self.in_flight.values()))
+        self.in_flight = {}
+        self.refused = []
+
+    # Results.
+
+    def settle(self, future: PublishFuture, ack: Ack | None, error: LiftbridgeError | None = None) -> None:
+        self.in_flight.pop(future.correlation_id, None)
+        self.bytes -= future.bytes
+        if future.number >= 0:
+            self.queues[future.partition].settle(future)
+        future.settle(ack, error)
+        if error is not None:
+            if len(self._failed) >= _MAX_KEPT_FAILURES:
+                self._failed = [failed for failed in self._failed if not failed.seen][:_MAX_KEPT_FAILURES]
+            if len(self._failed) < _MAX_KEPT_FAILURES:
+                self._failed.append(future)
+
+    def refuse_all(self, error: RpcError) -> None:
+        """Fail all messages after the server has rejected the whole call without storing any of them."""
+        if not self._settings.at_least_once:
+            for future in self.in_flight.values():
+                future.give_up = math.inf
+        self.requeue_in_flight()
+        self.fail_all(error)
+
+    def fail_all(self, error: RpcError) -> None:
+        for future in list(self.in_flight.values()):
+            self.settle(future, None, lost_ack(error))
+        for queue in self.queues.values():
+            self.unsent.extend(queue.restart([]))
+        self.held = 0
+        self.moving.clear()
+        for future in self.unsent:
+            # A message that was requeued from a lost call may already be stored.
+            maybe = (self._settings.at_least_once or self.numbered) and future.give_up != math.inf
+            self.settle(future, None, unknown_outcome(error) if maybe else error)
+        self.unsent.clear()
+        self.refused = []
+        self.settled.wake()
+
+    def raise_unseen_failure(self) -> None:
+        """Raise the first error since the last call of a message whose future was not awaited."""
+        failed, self._failed = self._failed, []
+        for future in failed:
+            if not future.seen and future.error is not None:
+                future.seen = True
+                raise future.error

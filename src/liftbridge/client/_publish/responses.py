@@ -1,0 +1,191 @@
+"""What a publisher does with the server's responses: it settles a message, or has it resent.
+
+Invariant: a rejection affects only the rejected message, unless it shows that the call's token has expired.
+"""
+
+from __future__ import annotations
+
+import math
+
+import anyio
+import anyio.lowlevel
+
+from liftbridge.client._connections.connection import GrpcClientCall
+from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._publish.future import PublishFuture
+from liftbridge.client._publish.outbox import Outbox
+from liftbridge.client._publish.partition_choice import PartitionChooser
+from liftbridge.client._publish.quota_delays import QuotaDelayTracker
+from liftbridge.client._publish.single import (
+    STALE_PARTITION_STATUSES,
+    final_error,
+    is_outcome_unknown,
+    may_have_stored,
+    unknown_outcome,
+)
+from liftbridge.client._publish.state import MainCallState, PublisherSettings
+from liftbridge.client.errors import (
+    IncorrectOffsetError,
+    MessageTooLargeError,
+    NotFoundError,
+    PartitionReadonlyError,
+    PermissionDeniedError,
+    PublishError,
+    Reason,
+    RpcError,
+    StatusCode,
+)
+from liftbridge.client.values import AckPolicy, ack_of
+from liftbridge.proto import api_pb2
+
+_Code = api_pb2.PublishAsyncError
+_ASYNC_ERRORS: dict[int, tuple[type[RpcError], StatusCode]] = {
+    _Code.BAD_REQUEST: (PublishError, StatusCode.INVALID_ARGUMENT),
+    _Code.NOT_FOUND: (NotFoundError, StatusCode.NOT_FOUND),
+    _Code.INTERNAL: (PublishError, StatusCode.INTERNAL),
+    _Code.READONLY: (PartitionReadonlyError, StatusCode.FAILED_PRECONDITION),
+    _Code.INCORRECT_OFFSET: (IncorrectOffsetError, StatusCode.UNKNOWN),
+    _Code.ENCRYPTION_FAILED: (PublishError, StatusCode.INTERNAL),
+    _Code.PERMISSION_DENIED: (PermissionDeniedError, StatusCode.PERMISSION_DENIED),
+}
+# Temporary failures, such as no NATS connection, no leader or a full disk. A retry may succeed.
+_RETRYABLE_CODES = (_Code.INTERNAL, _Code.UNKNOWN)
+# Rejections after which only a message with a sequence number can be resent safely.
+_RESEND_IF_NUMBERED = (Reason.EARLIER_MESSAGES_MISSING, Reason.NATS_UNAVAILABLE, Reason.OUTCOME_UNKNOWN)
+
+
+class ResponseHandler:
+    """Applies the acks, rejections and quota notices of a publisher's calls to its outbox."""
+
+    def __init__(
+        self,
+        router: RpcRouter,
+        settings: PublisherSettings,
+        outbox: Outbox,
+        main: MainCallState,
+        partitions: PartitionChooser,
+        delays: QuotaDelayTracker,
+    ) -> None:
+        self._router = router
+        self._settings = settings
+        self._outbox = outbox
+        self._main = main
+        self._partitions = partitions
+        self._delays = delays
+
+    async def receive(self, call: GrpcClientCall) -> None:
+        """Handle the responses of a call, and raise RpcError when it ends."""
+        decode = api_pb2.PublishResponse.FromString
+        while responses := await call.receive():
+            for raw in responses:
+                response = decode(raw)
+                ack = response.ack
+                future = self._outbox.in_flight.get(response.correlationId or ack.correlationId)
+                if future is None:  # a late response, a quota delay notice, or a fire-and-forget rejection
+                    if response.HasField("delay"):
+                        self._delays.note(response.delay, self._outbox.in_flight)
+                    elif self._settings.policy is AckPolicy.NONE and response.HasField("asyncError"):
+                        self._on_fire_and_forget_refusal(response.correlationId, response.asyncError)
+                    continue
+                if response.HasField("asyncError"):
+                    self._on_refusal(call, future, response.asyncError)
+                else:
+                    self._main.has_ack = True
+                    self._outbox.last_refusal = ""
+                    if self._outbox.numbered:
+                        self._outbox.queues[future.partition].settle(future)
+                    del self._outbox.in_flight[future.correlation_id]
+                    self._outbox.bytes -= future.bytes
+                    if future.bytes > self._outbox.largest_acked:
+                        self._outbox.largest_acked = future.bytes
+                    future.settle(ack_of(ack, future.partition))
+            if self._outbox.moving:
+                self._outbox.restart(
+                    [each for each in self._outbox.moving if self._outbox.queues[each].settled]
+                )
+            self._outbox.settled.wake()
+            self._main.has_response = True
+            if call.is_idle is None:
+                self._main.responded_at = anyio.current_time()
+                self.end_for_renewal(call)
+            await anyio.lowlevel.checkpoint()
+        self._outbox.fire_and_forget.confirm()
+        if self._main.is_renewing:
+            self._router.note_refusal(call.token)
+        raise RpcError.of(Reason.UNAVAILABLE, "the server has ended PublishAsync", may_have_run=True)
+
+    def _refusal_of(self, error: api_pb2.PublishAsyncError) -> RpcError:
+        """Return the exception for a rejected message, and drop metadata that it shows to be stale."""
+        kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
+        if status in STALE_PARTITION_STATUSES:
+            self._router.forget(self._settings.stream)
+            self._partitions.expire()
+        return kind(status, error.message, reason=error.reasonCode)
+
+    def _on_fire_and_forget_refusal(self, correlation_id: str, error: api_pb2.PublishAsyncError) -> None:
+        refusal = self._refusal_of(error)
+        resend = self._outbox.fire_and_forget.refused(
+            correlation_id, refusal, renewing=self._main.is_renewing
+        )
+        if resend is not None:
+            # This flag makes the dispatcher half-close the call, so that the server still reports the
+            # rejections of all messages sent so far.
+            self._main.is_renewing = True
+            self._outbox.in_flight[correlation_id] = resend
+            self._outbox.refused.append(resend)
+            self._outbox.bytes += resend.bytes
+            self._outbox.work.wake()
+
+    def _on_refusal(
+        self, call: GrpcClientCall, future: PublishFuture, error: api_pb2.PublishAsyncError
+    ) -> None:
+        refusal = self._refusal_of(error)
+        future.may_be_stored |= may_have_stored(refusal)
+        if self._main.has_ack and isinstance(refusal, PermissionDeniedError) and self._router.renews_token:
+            # Servers recheck the call's token for each message, so it may have expired during the call.
+            if call.is_idle is not None:
+                self._router.note_refusal(call.token)
+                raise refusal  # ends this leader's call; its messages are resent through any server
+            self._main.is_renewing = True
+            future.deadline = math.inf
+            self._outbox.refused.append(future)
+            return
+        if refusal.reason == Reason.MESSAGE_TOO_LARGE:
+            refusal = refusal.reworded(MessageTooLargeError)
+        elif self._outbox.numbered and refusal.reason in _RESEND_IF_NUMBERED:
+            leader = self._outbox.queues[future.partition].leader
+            if leader is not None and refusal.reason != Reason.EARLIER_MESSAGES_MISSING:
+                self._router.leader_failed(leader)
+            if anyio.current_time() < future.give_up:
+                if refusal.reason != Reason.EARLIER_MESSAGES_MISSING:
+                    self._outbox.last_refusal = refusal.message
+                self._outbox.schedule_resend(future)
+                return
+            refusal = unknown_outcome(refusal)
+        elif is_outcome_unknown(refusal) and not self._settings.at_least_once:
+            refusal = unknown_outcome(refusal)
+        elif (
+            error.code in _RETRYABLE_CODES
+            and (self._settings.at_least_once or refusal.reason == Reason.PUBLISH_AGAIN)
+            and anyio.current_time() < future.give_up
+        ):
+            self._outbox.last_refusal = refusal.message
+            self._outbox.schedule_resend(future)
+            return
+        self._outbox.settle(
+            future, None, final_error(refusal, future.may_be_stored, numbered=self._outbox.numbered)
+        )
+
+    def end_for_renewal(self, call: GrpcClientCall) -> None:
+        """End the call if its token has expired and all its messages have a response.
+
+        The next call uses a fresh token and resends the rejected messages.
+        """
+        if not self._main.is_renewing:
+            return
+        if self._settings.policy is AckPolicy.NONE:
+            return  # without acks, a rejection may still arrive until the server ends the call
+        unanswered = [each for each in self._outbox.in_flight.values() if not each.refused]
+        if not set(unanswered) - set(self._outbox.refused):
+            self._router.note_refusal(call.token)
+            raise RpcError.of(Reason.UNAVAILABLE, "the token is not valid any more")
