@@ -69,6 +69,8 @@ include "wire/progress.pxi"
 include "wire/gathering.pxi"
 include "wire/commit.pxi"
 # Publish calls
+include "wire/ack_decoding.pxi"
+include "wire/batches.pxi"
 include "wire/unacked.pxi"
 include "wire/quota.pxi"
 include "wire/routes.pxi"

@@ -78,7 +78,7 @@ class NullableBool(_message.Message):
     def __init__(self, value: bool = ...) -> None: ...
 
 class CreateStreamRequest(_message.Message):
-    __slots__ = ("subject", "name", "group", "replicationFactor", "partitions", "retentionMaxBytes", "retentionMaxMessages", "retentionMaxAge", "cleanerInterval", "segmentMaxBytes", "segmentMaxAge", "compactMaxGoroutines", "compactEnabled", "autoPauseTime", "autoPauseDisableIfSubscribers", "minIsr", "optimisticConcurrencyControl", "encryption", "compression", "syncPolicy", "compactTombstones", "dedupWindow", "natsAcks", "natsPlain", "natsZeroSuffix", "moreSubjects", "keyed", "keyFromSubject")
+    __slots__ = ("subject", "name", "group", "replicationFactor", "partitions", "retentionMaxBytes", "retentionMaxMessages", "retentionMaxAge", "cleanerInterval", "segmentMaxBytes", "segmentMaxAge", "compactMaxGoroutines", "compactEnabled", "autoPauseTime", "autoPauseDisableIfSubscribers", "minIsr", "optimisticConcurrencyControl", "encryption", "compression", "syncPolicy", "compactTombstones", "dedupWindow", "natsAcks", "natsPlain", "natsZeroSuffix", "natsCopies", "moreSubjects", "keyed", "keyFromSubject")
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -104,6 +104,7 @@ class CreateStreamRequest(_message.Message):
     NATSACKS_FIELD_NUMBER: _ClassVar[int]
     NATSPLAIN_FIELD_NUMBER: _ClassVar[int]
     NATSZEROSUFFIX_FIELD_NUMBER: _ClassVar[int]
+    NATSCOPIES_FIELD_NUMBER: _ClassVar[int]
     MORESUBJECTS_FIELD_NUMBER: _ClassVar[int]
     KEYED_FIELD_NUMBER: _ClassVar[int]
     KEYFROMSUBJECT_FIELD_NUMBER: _ClassVar[int]
@@ -132,10 +133,11 @@ class CreateStreamRequest(_message.Message):
     natsAcks: NullableBool
     natsPlain: NullableBool
     natsZeroSuffix: NullableBool
+    natsCopies: NullableBool
     moreSubjects: _containers.RepeatedScalarFieldContainer[str]
     keyed: NullableBool
     keyFromSubject: NullableInt32
-    def __init__(self, subject: _Optional[str] = ..., name: _Optional[str] = ..., group: _Optional[str] = ..., replicationFactor: _Optional[int] = ..., partitions: _Optional[int] = ..., retentionMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxMessages: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., cleanerInterval: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., compactMaxGoroutines: _Optional[_Union[NullableInt32, _Mapping]] = ..., compactEnabled: _Optional[_Union[NullableBool, _Mapping]] = ..., autoPauseTime: _Optional[_Union[NullableInt64, _Mapping]] = ..., autoPauseDisableIfSubscribers: _Optional[_Union[NullableBool, _Mapping]] = ..., minIsr: _Optional[_Union[NullableInt32, _Mapping]] = ..., optimisticConcurrencyControl: _Optional[_Union[NullableBool, _Mapping]] = ..., encryption: _Optional[_Union[NullableBool, _Mapping]] = ..., compression: _Optional[str] = ..., syncPolicy: _Optional[str] = ..., compactTombstones: _Optional[_Union[NullableBool, _Mapping]] = ..., dedupWindow: _Optional[_Union[NullableInt64, _Mapping]] = ..., natsAcks: _Optional[_Union[NullableBool, _Mapping]] = ..., natsPlain: _Optional[_Union[NullableBool, _Mapping]] = ..., natsZeroSuffix: _Optional[_Union[NullableBool, _Mapping]] = ..., moreSubjects: _Optional[_Iterable[str]] = ..., keyed: _Optional[_Union[NullableBool, _Mapping]] = ..., keyFromSubject: _Optional[_Union[NullableInt32, _Mapping]] = ...) -> None: ...
+    def __init__(self, subject: _Optional[str] = ..., name: _Optional[str] = ..., group: _Optional[str] = ..., replicationFactor: _Optional[int] = ..., partitions: _Optional[int] = ..., retentionMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxMessages: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., cleanerInterval: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., compactMaxGoroutines: _Optional[_Union[NullableInt32, _Mapping]] = ..., compactEnabled: _Optional[_Union[NullableBool, _Mapping]] = ..., autoPauseTime: _Optional[_Union[NullableInt64, _Mapping]] = ..., autoPauseDisableIfSubscribers: _Optional[_Union[NullableBool, _Mapping]] = ..., minIsr: _Optional[_Union[NullableInt32, _Mapping]] = ..., optimisticConcurrencyControl: _Optional[_Union[NullableBool, _Mapping]] = ..., encryption: _Optional[_Union[NullableBool, _Mapping]] = ..., compression: _Optional[str] = ..., syncPolicy: _Optional[str] = ..., compactTombstones: _Optional[_Union[NullableBool, _Mapping]] = ..., dedupWindow: _Optional[_Union[NullableInt64, _Mapping]] = ..., natsAcks: _Optional[_Union[NullableBool, _Mapping]] = ..., natsPlain: _Optional[_Union[NullableBool, _Mapping]] = ..., natsZeroSuffix: _Optional[_Union[NullableBool, _Mapping]] = ..., natsCopies: _Optional[_Union[NullableBool, _Mapping]] = ..., moreSubjects: _Optional[_Iterable[str]] = ..., keyed: _Optional[_Union[NullableBool, _Mapping]] = ..., keyFromSubject: _Optional[_Union[NullableInt32, _Mapping]] = ...) -> None: ...
 
 class CreateStreamResponse(_message.Message):
     __slots__ = ("warnings",)
@@ -548,14 +550,12 @@ class PublishBatchResponse(_message.Message):
     def __init__(self, ack: _Optional[_Union[Ack, _Mapping]] = ..., error: _Optional[_Union[PublishAsyncError, _Mapping]] = ..., correlationId: _Optional[str] = ..., offsets: _Optional[_Iterable[int]] = ..., partitions: _Optional[_Iterable[int]] = ..., timestampDeltas: _Optional[_Iterable[int]] = ..., duplicates: _Optional[_Iterable[int]] = ..., refusals: _Optional[_Iterable[_Union[BatchRefusal, _Mapping]]] = ..., delay: _Optional[_Union[PublishDelay, _Mapping]] = ...) -> None: ...
 
 class BatchRefusal(_message.Message):
-    __slots__ = ("index", "count", "error")
-    INDEX_FIELD_NUMBER: _ClassVar[int]
-    COUNT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("indexes", "error")
+    INDEXES_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
-    index: int
-    count: int
+    indexes: _containers.RepeatedScalarFieldContainer[int]
     error: PublishAsyncError
-    def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ..., error: _Optional[_Union[PublishAsyncError, _Mapping]] = ...) -> None: ...
+    def __init__(self, indexes: _Optional[_Iterable[int]] = ..., error: _Optional[_Union[PublishAsyncError, _Mapping]] = ...) -> None: ...
 
 class AppendRequest(_message.Message):
     __slots__ = ("key", "stream", "ackPolicy", "producer", "number", "unacked", "age", "events", "after")

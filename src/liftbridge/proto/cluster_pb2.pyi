@@ -384,7 +384,7 @@ class StreamDescription(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., first: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., high_watermark: _Optional[_Iterable[int]] = ..., received: _Optional[_Iterable[int]] = ..., stream_id: _Optional[str] = ..., bytes: _Optional[_Iterable[int]] = ..., oldest_time: _Optional[_Iterable[int]] = ..., newest_time: _Optional[_Iterable[int]] = ..., messages_in: _Optional[_Iterable[float]] = ..., bytes_in: _Optional[_Iterable[float]] = ..., messages_out: _Optional[_Iterable[float]] = ..., bytes_out: _Optional[_Iterable[float]] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., mirror_lag: _Optional[_Iterable[int]] = ..., mirror_time: _Optional[_Iterable[int]] = ..., mirror_state_time: _Optional[_Iterable[int]] = ..., erasures: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
-    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age", "cleaner_interval", "segment_max_bytes", "segment_max_age", "compact_enabled", "compact_tombstones", "compact_max_goroutines", "auto_pause_time", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "compression", "sync_policy", "encryption", "dedup_window", "nats_acks", "nats_plain", "nats_zero_suffix", "keyed", "key_from_subject", "own")
+    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age", "cleaner_interval", "segment_max_bytes", "segment_max_age", "compact_enabled", "compact_tombstones", "compact_max_goroutines", "auto_pause_time", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "compression", "sync_policy", "encryption", "dedup_window", "nats_acks", "nats_plain", "nats_zero_suffix", "nats_copies", "keyed", "key_from_subject", "own")
     RETENTION_MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_AGE_FIELD_NUMBER: _ClassVar[int]
@@ -405,6 +405,7 @@ class StreamSettings(_message.Message):
     NATS_ACKS_FIELD_NUMBER: _ClassVar[int]
     NATS_PLAIN_FIELD_NUMBER: _ClassVar[int]
     NATS_ZERO_SUFFIX_FIELD_NUMBER: _ClassVar[int]
+    NATS_COPIES_FIELD_NUMBER: _ClassVar[int]
     KEYED_FIELD_NUMBER: _ClassVar[int]
     KEY_FROM_SUBJECT_FIELD_NUMBER: _ClassVar[int]
     OWN_FIELD_NUMBER: _ClassVar[int]
@@ -428,10 +429,11 @@ class StreamSettings(_message.Message):
     nats_acks: bool
     nats_plain: bool
     nats_zero_suffix: bool
+    nats_copies: bool
     keyed: bool
     key_from_subject: int
     own: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age: _Optional[int] = ..., cleaner_interval: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age: _Optional[int] = ..., compact_enabled: bool = ..., compact_tombstones: bool = ..., compact_max_goroutines: _Optional[int] = ..., auto_pause_time: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., encryption: bool = ..., dedup_window: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ..., own: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age: _Optional[int] = ..., cleaner_interval: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age: _Optional[int] = ..., compact_enabled: bool = ..., compact_tombstones: bool = ..., compact_max_goroutines: _Optional[int] = ..., auto_pause_time: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., encryption: bool = ..., dedup_window: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ..., nats_copies: bool = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ..., own: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class EditStreamRequest(_message.Message):
     __slots__ = ("stream", "settings", "reset", "add_subjects", "remove_subjects")

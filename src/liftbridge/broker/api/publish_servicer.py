@@ -1,4 +1,4 @@
-"""The publish RPCs of `proto.API`: `Publish`, `PublishAsync`, `PublishToSubject` and `Append`.
+"""The publish RPCs: `Publish`, `PublishAsync`, `PublishBatches`, `PublishToSubject`, `Append`.
 
 All of them pass their requests to the publish pipeline (native/wire/publish.pxi), which validates, sends and
 answers them. This normally happens inline while the socket is read, without waking a task. If a request has
@@ -149,7 +149,7 @@ class PublishServicer(api_grpc.APIServicer):
         self._inline_callers = WeakKeyDictionary[object, _CachedPermissions]()  # by connection
         self._stopping = False
         self._waiting: set[trio.CancelScope] = set()  # see `_until_stop`
-        self._publishing = 0  # open PublishAsync calls
+        self._publishing = 0  # open streaming calls
         self._call_ended = AutoResetEvent()
 
     # -- the pipeline ----------------------------------------------------------------------------------
@@ -169,7 +169,7 @@ class PublishServicer(api_grpc.APIServicer):
         frames: memoryview,
         wait: Callable[[PublishWaitReason], Awaitable[tuple[Reason, str] | None]],
     ) -> None:
-        """Publish a batch of requests.
+        """Publish the requests in `frames`.
 
         If a request cannot be published yet, for example because its partition is paused, `wait` is called
         with the reason. It returns None once the request can proceed, or the reason and text of its
@@ -211,7 +211,7 @@ class PublishServicer(api_grpc.APIServicer):
             raise _ServerStoppingError
 
     async def finish_publishing(self) -> None:
-        """Stop accepting messages on PublishAsync calls, and wait for those calls to finish."""
+        """Stop accepting messages on streaming calls, and wait for those calls to finish."""
         self._stopping = True
         for scope in self._waiting:
             scope.cancel()
@@ -404,14 +404,26 @@ class PublishServicer(api_grpc.APIServicer):
                 return rpc_error(Reason.READONLY, mirror.text)
         return rpc_error(reason, text, status)
 
-    # -- PublishAsync ----------------------------------------------------------------------------------
+    # -- streaming calls -------------------------------------------------------------------------------
 
     @raw_requests
     async def PublishAsync(
         self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest
     ) -> None:
+        await self._serve_stream(input_messages, request, batches=False)
+
+    @raw_requests
+    async def PublishBatches(
+        self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest
+    ) -> None:
+        await self._serve_stream(input_messages, request, batches=True)
+
+    async def _serve_stream(
+        self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest, *, batches: bool
+    ) -> None:
         wakeups = _PublishCallWakeupEvents()
         call = self._open(wakeups, request.context, unary=False)
+        call.batches = batches
         closing = trio.Event()
         self._publishing += 1
         try:
@@ -423,6 +435,7 @@ class PublishServicer(api_grpc.APIServicer):
                     await _wait_until(call, wakeups, lambda: not call.outstanding)
                 if self._stopping:
                     call.lose("the server stopped before the ack came")
+                call.forget_outstanding()
                 closing.set()
                 wakeups.answers.set()
         finally:
@@ -443,7 +456,7 @@ class PublishServicer(api_grpc.APIServicer):
         self,
         call: PublishCall[_PublishCallWakeupEvents],
         wakeups: _PublishCallWakeupEvents,
-        batches: AsyncIterator[EncodedGrpcMessages],
+        received: AsyncIterator[EncodedGrpcMessages],
         request: RpcRequest,
     ) -> bool:
         """Publish requests until the client has sent its last one or the server shuts down.
@@ -456,7 +469,7 @@ class PublishServicer(api_grpc.APIServicer):
         try:
             while True:
                 with self._until_stop():
-                    frames = await anext(batches, None)
+                    frames = await anext(received, None)
                 if frames is None:
                     break
                 await self._feed(call, memoryview(frames.data), wait)
@@ -465,9 +478,10 @@ class PublishServicer(api_grpc.APIServicer):
                     await _wait_until(call, wakeups, lambda: call.outstanding <= MAX_OUTSTANDING)
                 if timeout.cancelled_caught:
                     call.forget_outstanding()  # acks can be lost, so stop waiting for them
+                    wakeups.answers.set()
                     complete = False
         except _ServerStoppingError:
-            pass  # the client sends the rest to another server
+            call.end_requests()  # the client sends the rest to another server
         except ValueError as error:
             raise rpc_error(
                 Reason.INTERNAL, f"a request is malformed, so the call is broken: {error}"

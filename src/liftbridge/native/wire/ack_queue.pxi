@@ -12,15 +12,6 @@ cdef enum:
 cdef int64_t MIN_TIMESTAMP = 1 << 56
 
 
-cdef inline void patch_timestamp(uint8_t* p, int64_t timestamp) noexcept nogil:
-    cdef uint64_t value = <uint64_t> timestamp
-    cdef int i
-    for i in range(TIMESTAMP_BYTES - 1):
-        p[i] = <uint8_t> (value | 0x80)
-        value >>= 7
-    p[TIMESTAMP_BYTES - 1] = <uint8_t> value
-
-
 @cython.final
 cdef class AckEncoder:
     """The encoder of one partition's acks, each of which is a complete NATS PUB command of at most `max_bytes`."""
@@ -110,7 +101,7 @@ cdef class AckEncoder:
         if commit:
             put_byte(b, 9 << 3)
             entry.commit_position = base + b.length
-            patch_timestamp(b.data + b.length, now)
+            write_padded_varint(b.data + b.length, now, TIMESTAMP_BYTES)
             b.length += TIMESTAMP_BYTES
         put_number(b, 10, <uint64_t> error)
         if refusal != NULL:
@@ -230,7 +221,7 @@ cdef class AckQueue:
             if entry.offset >= below:
                 break
             if not entry.json:
-                patch_timestamp(self.data.data + (entry.commit_position - self.base), now)
+                write_padded_varint(self.data.data + (entry.commit_position - self.base), now, TIMESTAMP_BYTES)
             if entry.local:
                 local += entry.end - end
             end = entry.end

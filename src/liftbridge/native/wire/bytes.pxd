@@ -24,6 +24,8 @@ cdef object bytes_take(ByteBuffer* b)
 cdef void bytes_clear(ByteBuffer* b) noexcept nogil
 cdef int out_of_memory() except -1 nogil
 cdef void put_varint(ByteBuffer* b, uint64_t value) noexcept nogil
+# Write a varint of exactly `size` bytes, into space that was left for it.
+cdef void write_padded_varint(uint8_t* p, uint64_t value, int size) noexcept nogil
 # Return the size of a field with a one-byte tag, or 0 if it is empty and left out.
 cdef size_t field_size(size_t length) noexcept nogil
 cdef void put_field(ByteBuffer* b, uint8_t number, const uint8_t* data, size_t length) noexcept nogil

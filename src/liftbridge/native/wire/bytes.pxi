@@ -65,6 +65,14 @@ cdef inline void put_varint(ByteBuffer* b, uint64_t value) noexcept nogil:
     b.length = varint_write(b.data + b.length, value) - b.data
 
 
+cdef inline void write_padded_varint(uint8_t* p, uint64_t value, int size) noexcept nogil:
+    cdef int i
+    for i in range(size - 1):
+        p[i] = <uint8_t> (value | 0x80)
+        value >>= 7
+    p[size - 1] = <uint8_t> value
+
+
 cdef inline size_t field_size(size_t length) noexcept nogil:
     return 1 + varint_size(length) + length if length else 0
 

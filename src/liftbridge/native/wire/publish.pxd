@@ -41,6 +41,9 @@ cdef class PublishCall(InlineRequestHandler):
     cdef public bint awaited
     cdef readonly bint unary
     cdef public bint appends  # whether the requests are AppendRequests
+    cdef public bint batches  # whether they are PublishBatchRequests
+    cdef set pending_batches  # those without a response
+    cdef PendingBatch batch  # the one whose messages are being published, or None
     cdef public bint silent  # whether the caller of a unary call does not wait for an ack
     cdef object permit  # see `restrict`; None without authorization
     cdef PermittedRoutes permitted
@@ -76,7 +79,7 @@ cdef class PublishCall(InlineRequestHandler):
     # Send the pending responses inline if possible, otherwise notify the owner.
     cdef int send_answers(self) except -1
     # Handle a serialized Ack for a message to stream `number`.
-    cdef int add_ack(self, const uint8_t* ack, size_t length, uint64_t number, uint64_t message) except -1 nogil
+    cdef int add_ack(self, const uint8_t* data, size_t length, uint64_t number, uint64_t message) except -1 nogil
     # Return how many of the waiting messages are larger than this.
     cdef size_t count_larger(self, size_t limit) noexcept
     # Fail the unacked messages larger than `limit`, and the later ones with the cause `behind` unless it is None.
@@ -87,7 +90,8 @@ cdef class PublishCall(InlineRequestHandler):
     # Internal to this part:
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1
     cdef Py_ssize_t take(self, const uint8_t* data, size_t size, tuple failure, const char** problem) except -1
-    cdef int publish(self, DecodedRequest* request, tuple failure) except -1
+    cdef int publish_batch(self, DecodedRequest* common, size_t count, tuple failure) except -1
+    cdef int publish(self, DecodedRequest* request, object found, tuple failure) except -1
     cdef object find(self, DecodedRequest* request)
     cdef object authorize(self, bytes name)
     cdef bytes place_key(self, DecodedRequest* request, StreamRoute route)
@@ -102,13 +106,13 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int store(self) except -1
     cdef int refuse(self, DecodedRequest* request, int code, bytes reason, bytes text) except -1
     cdef int refuse_invalid(self, DecodedRequest* request, bytes text) except -1
-    cdef int put_error(
-        self, const uint8_t* correlation, size_t correlation_length, int code, bytes reason, bytes text,
-        uint64_t newest=*,
-    ) except -1
+    cdef int put_error(self, const uint8_t* correlation, size_t correlation_length, bytes error) except -1
+    cdef int answer_if_complete(self, PendingBatch batch) except -1
     cdef bint counts(self, uint64_t number, const uint8_t* stream, size_t length) noexcept nogil
-    cdef int put_negative(
-        self, const uint8_t* correlation, size_t length, uint64_t error, ProtoField* reason, ProtoField* text,
-        uint64_t offset,
-    ) except -1 nogil
+    cdef int put_ack(self, const DecodedAck* ack, uint64_t chosen) except -1 nogil
+    cdef int add_to_batch(self, const DecodedAck* ack, SentMessage* sent, uint64_t message) except -1 nogil
+    cdef int complete(self, void* batch) except -1 nogil
+    cdef int put_negative(self, const DecodedAck* ack, uint64_t message) except -1 nogil
+    cdef int fail(self, uint64_t number, bytes error) except -1
     cdef uint64_t fail_each(self, str reason, str text, Destination* place, size_t least, uint64_t since) except? 0
+    cdef int forget_oldest(self) except -1

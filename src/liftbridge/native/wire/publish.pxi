@@ -1,12 +1,14 @@
-# The pipeline that every message of `Publish`, `PublishAsync`, `PublishToSubject` and `Append` goes through.
+# The pipeline that every message of `Publish`, `PublishAsync`, `PublishBatches`, `PublishToSubject` and `Append` goes
+# through.
 #
 # `PublishCall.publish` runs the steps. Each step accepts a request, refuses it, or stops the call because it has to
 # wait for something. broker/api/publish_servicer.py does the waiting and then submits the same request again.
 #
-# Invariant: a request that has to wait has had no effect yet and has not been charged to a quota.
+# Invariant: a message that has to wait has had no effect yet and has not been charged to a quota. The earlier messages
+# of its batch are skipped when the request is submitted again.
 #
 # Uses: bytes, grpc, ttl, delays, appends, envelope, reasons, plain, request, read_cycle, stream, direct, partition,
-# unacked, quota, routes
+# ack_decoding, batches, unacked, quota, routes
 
 cdef enum:
     # How many names of denied or missing streams a call caches.
@@ -16,13 +18,18 @@ cdef enum:
     # The maximum number of outstanding messages, and of unsent response bytes, in an asynchronous call.
     OUTSTANDING_LIMIT = 65536
     ANSWER_BYTES_LIMIT = 4194304
-    NEWEST_OFFSET_FIELD = 1120  # of PublishAsyncError
+    # An ack counts as lost after this many later messages, which `UnackedMessages` has to remember until then.
+    MAX_MESSAGES_AFTER_UNACKED = 2097152
 
 MAX_OUTSTANDING = OUTSTANDING_LIMIT
 MAX_ANSWERS = ANSWER_BYTES_LIMIT
 
 
 NO_NUMBER = 0xFFFFFFFFFFFFFFFF
+
+cdef bytes ACK_MISSING = encode_error(
+    ERROR_INTERNAL, b"OUTCOME_UNKNOWN", b"the leader has sent no ack in time: the message may have been stored or not",
+)
 
 
 @cython.final
@@ -59,6 +66,7 @@ cdef class PublishCall(InlineRequestHandler):
         self.table_version = table.version
         self.streams = {}
         self.routes = []
+        self.pending_batches = None if unary else set()
 
     def __dealloc__(self):
         bytes_free(&self.publishes)
@@ -138,7 +146,7 @@ cdef class PublishCall(InlineRequestHandler):
         if not self.upstream.has_room() or decode_request(p, p + len(data), self.appends, &request) < 0:
             return False
         try:
-            return self.publish(&request, None) == NO_OBSTACLE
+            return self.publish(&request, self.find(&request), None) == NO_OBSTACLE
         finally:
             self.flush()
 
@@ -160,6 +168,7 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const uint8_t* p = data
         cdef const uint8_t* end = data + size
         cdef size_t length
+        cdef Py_ssize_t count
         cdef DecodedRequest request
         self.obstacle = NO_OBSTACLE
         try:
@@ -168,10 +177,17 @@ cdef class PublishCall(InlineRequestHandler):
                 if end - p < GRPC_PREFIX or p[0] != 0 or <size_t> (end - p) < GRPC_PREFIX + length:
                     problem[0] = "a gRPC message is compressed or cut off"
                     break
-                if decode_request(p + GRPC_PREFIX, p + GRPC_PREFIX + length, self.appends, &request) < 0:
-                    problem[0] = "not a PublishRequest"
-                    break
-                self.obstacle = <PublishWaitReason> self.publish(&request, failure)
+                if self.batches:
+                    count = decode_batch(p + GRPC_PREFIX, p + GRPC_PREFIX + length, &request)
+                    if count < 0:
+                        problem[0] = "not a PublishBatchRequest"
+                        break
+                    self.obstacle = <PublishWaitReason> self.publish_batch(&request, count, failure)
+                else:
+                    if decode_request(p + GRPC_PREFIX, p + GRPC_PREFIX + length, self.appends, &request) < 0:
+                        problem[0] = "not a PublishRequest"
+                        break
+                    self.obstacle = <PublishWaitReason> self.publish(&request, self.find(&request), failure)
                 if self.obstacle != NO_OBSTACLE:
                     self.blocked = (
                         request.stream[:request.stream_length].decode(), request.partition,
@@ -184,11 +200,57 @@ cdef class PublishCall(InlineRequestHandler):
             self.flush()
         return p - data
 
+    cdef int publish_batch(self, DecodedRequest* common, size_t count, tuple failure) except -1:
+        """Run `publish` for the remaining messages of a batch. If one has to wait, `common` gets its partition."""
+        cdef DecodedRequest request
+        cdef const uint8_t* p = common.start
+        cdef object found = self.find(common)
+        cdef PendingBatch batch = self.batch
+        cdef uint32_t index
+        cdef int obstacle
+        if batch is None:
+            if not 1 <= count <= MAX_BATCH_MESSAGES:
+                return self.refuse_invalid(
+                    common, b"a batch has 1 to %d messages, not %d; nothing was stored" % (MAX_BATCH_MESSAGES, count),
+                )
+            batch = self.batch = PendingBatch(common.correlation[:common.correlation_length], count)
+            batch.silent = common.policy == POLICY_NONE
+            self.pending_batches.add(batch)
+        elif failure is not None:
+            batch.failures[self.blocked[1]] = failure
+        assert count == batch.count, "a request that had to wait must be submitted again"
+        for index in range(count):
+            p = next_message(common, p, index, &request)
+            if index < batch.submitted:
+                continue
+            obstacle = self.publish(&request, found, None)
+            if obstacle != NO_OBSTACLE:
+                common.partition = request.partition
+                return obstacle
+            batch.results[index].partition = <uint32_t> request.partition
+            batch.by_key |= request.by_key
+            batch.submitted += 1
+        self.batch = None
+        self.answer_if_complete(batch)
+        return NO_OBSTACLE
+
+    def end_requests(self) -> None:
+        """Refuse the rest of a batch that has had to wait, because it will not be submitted again."""
+        cdef PendingBatch batch = self.batch
+        if batch is not None:
+            error = encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", b"the server is shutting down; publish again")
+            for index in range(batch.submitted, batch.count):
+                batch.refuse(index, error)
+            self.batch = None
+            self.answer_if_complete(batch)
+
     # -- the steps
 
-    cdef int publish(self, DecodedRequest* request, tuple failure) except -1:
-        """Publish a request, or answer it with an error. Returns the `PublishWaitReason` if neither is possible yet."""
-        cdef object found = self.find(request)
+    cdef int publish(self, DecodedRequest* request, object found, tuple failure) except -1:
+        """Publish a request, or answer it with an error. Returns the `PublishWaitReason` if neither is possible yet.
+
+        `found` is the result of `find`.
+        """
         cdef StreamRoute route
         cdef uint8_t flags
         cdef EnvelopeLayout layout
@@ -256,10 +318,12 @@ cdef class PublishCall(InlineRequestHandler):
                 % (size, self.upstream.max_message),
             )
         if flags & ROUTE_WAITING:
+            if self.batch is not None:
+                failure = self.batch.failures.get(request.partition)
             if failure is None:
                 return PARTITION_NOT_READY
             return self.refuse(request, ERROR_INTERNAL, failure[0].encode(), failure[1].encode())
-        if self.meter is not None and not self.meter.charge(route.quota_owner, request.end - request.start):
+        if self.meter is not None and not self.meter.charge(route.quota_owner, request.size):
             return QUOTA_EXCEEDED
         self.send(request, route, &layout)
         return NO_OBSTACLE
@@ -459,7 +523,9 @@ cdef class PublishCall(InlineRequestHandler):
         self.sent = route
         self.number = layout.stream
         if layout.waits:
-            self.unacked.add(request, layout.stream, 0 if direct else length)
+            self.unacked.add(request, layout.stream, 0 if direct else length, self.batch)
+        elif self.batch is not None:
+            self.batch.unanswered -= 1
         if direct:
             self.table.copies.added()
             sink.ttl = TTL_NONE
@@ -505,6 +571,8 @@ cdef class PublishCall(InlineRequestHandler):
         if self.meter is not None:
             self.meter.end_batch()
         self.store()
+        while self.unacked.count - self.unacked.head > MAX_MESSAGES_AFTER_UNACKED:
+            self.forget_oldest()
         if self.publishes.length:
             if self.table.copies is not None:
                 self.table.copies.send()
@@ -558,35 +626,33 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int refuse(self, DecodedRequest* request, int code, bytes reason, bytes text) except -1:
         if self.meter is not None:
             self.meter.paid = 0
-        self.put_error(request.correlation, request.correlation_length, code, reason, text)
+        if self.batch is None:
+            self.put_error(request.correlation, request.correlation_length, encode_error(code, reason, text))
+        else:
+            self.batch.refuse(self.batch.submitted, encode_error(code, reason, text))
         return NO_OBSTACLE
 
     cdef int refuse_invalid(self, DecodedRequest* request, bytes text) except -1:
         return self.refuse(request, ERROR_BAD_REQUEST, b"BAD_REQUEST", text)
 
-    cdef int put_error(
-        self, const uint8_t* correlation, size_t correlation_length, int code, bytes reason, bytes text,
-        uint64_t newest=0,
-    ) except -1:
+    cdef int put_error(self, const uint8_t* correlation, size_t correlation_length, bytes error) except -1:
+        """Answer a whole request with a serialized PublishAsyncError."""
         cdef ByteBuffer* b = &self.answers
-        cdef size_t detail = number_size(code) + field_size(len(text)) + reason_code_size(len(reason))
-        if newest:
-            detail += varint_size(NEWEST_OFFSET_FIELD << 3) + varint_size(newest)
-        cdef size_t length = 2 + 1 + varint_size(detail) + detail + field_size(correlation_length)
+        cdef size_t length = 2 + field_size(len(error)) + field_size(correlation_length)
         if bytes_reserve(b, GRPC_PREFIX + length) < 0:
             raise MemoryError
         put_grpc_prefix(b, length)
         put(b, b"\x0a\x00", 2)  # an empty ack, which old clients need
-        put_byte(b, (2 << 3) | 2)
-        put_varint(b, detail)
-        put_number(b, 1, code)
-        put_field(b, 2, text, len(text))
-        put_reason_code(b, reason, len(reason))
-        if newest:
-            put_varint(b, NEWEST_OFFSET_FIELD << 3)
-            put_varint(b, newest)
+        put_field(b, 2, error, len(error))
         put_field(b, 3, correlation, correlation_length)
         self.failed = True
+        return 0
+
+    cdef int answer_if_complete(self, PendingBatch batch) except -1:
+        if not batch.unanswered and batch is not self.batch:
+            if batch.refusals or not batch.silent:
+                batch.put_response(&self.answers)
+            self.pending_batches.discard(batch)
         return 0
 
     cdef bint counts(self, uint64_t number, const uint8_t* stream, size_t length) noexcept nogil:
@@ -609,73 +675,84 @@ cdef class PublishCall(InlineRequestHandler):
             self.fail_each("INTERNAL", "the message that arrived on the ackInbox is not an ack", NULL, 0, 0)
         self.send_answers()
 
-    cdef int add_ack(self, const uint8_t* ack, size_t length, uint64_t number, uint64_t message) except -1 nogil:
-        cdef const uint8_t* p = ack
-        cdef const uint8_t* end = ack + length
-        cdef const uint8_t* correlation = ack
-        cdef const uint8_t* stream = ack
-        cdef size_t correlation_length = 0, stream_length = 0, size
-        cdef uint64_t error = ACK_OK, offset = 0
-        cdef ProtoField field, reason, text
-        cdef ByteBuffer* b = &self.answers
+    cdef int add_ack(self, const uint8_t* data, size_t length, uint64_t number, uint64_t message) except -1 nogil:
+        cdef DecodedAck ack
         cdef SentMessage* sent = self.unacked.find(message)
         cdef uint64_t chosen = sent.partition if sent != NULL and sent.by_key else 0
-        reason.data = text.data = ack
-        reason.length = text.length = 0
-        while p < end:
-            p = get_field(p, end, &field)
-            if p == NULL:
-                return ACK_INVALID
-            if field.wire == 2 and field.number in (1, 2, 3, 5, 6, REASON_FIELD, REASON_CODE_FIELD):
-                # The client gets this ack unchanged, and must be able to decode it.
-                if not is_utf8(field.data, field.length):
-                    return ACK_INVALID
-                if field.number == 1:
-                    stream = field.data
-                    stream_length = field.length
-                elif field.number == 6:
-                    correlation = field.data
-                    correlation_length = field.length
-                elif field.number == REASON_FIELD:
-                    text = field
-                elif field.number == REASON_CODE_FIELD:
-                    reason = field
-            elif field.number == 10 and field.wire == 0:
-                error = field.value
-            elif field.number == 4 and field.wire == 0:
-                offset = field.value
-        if not self.counts(number, stream, stream_length):
+        if decode_ack(data, length, &ack) < 0:
+            return ACK_INVALID
+        if not self.counts(number, ack.stream.data, ack.stream.length):
             return ACK_IGNORED
         if self.sent is not None and number == self.number:
             self.sent.acked = True
+        if self.batches:
+            return self.add_to_batch(&ack, sent, message)
         if message != NO_NUMBER and not self.unacked.take(message) and (self.unary or message < self.given_up):
             return ACK_IGNORED
-        if error != ACK_OK and self.subject_route is None:
-            self.put_negative(correlation, correlation_length, error, &reason, &text, offset)
-            return ACK_ANSWERED
-        if self.unary:
-            correlation_length = 0  # a unary response has the correlation id only inside the ack
-        size = 1 + varint_size(length) + length + field_size(correlation_length)
+        if ack.error != ACK_OK and self.subject_route is None:
+            self.put_negative(&ack, NO_NUMBER)
+        else:
+            self.put_ack(&ack, chosen)
+        return ACK_ANSWERED
+
+    cdef int put_ack(self, const DecodedAck* ack, uint64_t chosen) except -1 nogil:
+        cdef ByteBuffer* b = &self.answers
+        # A unary response has the correlation id only inside the ack.
+        cdef size_t correlation_length = 0 if self.unary else ack.correlation.length
+        cdef size_t size = 1 + varint_size(ack.length) + ack.length + field_size(correlation_length)
         if chosen:
             size += varint_size(CHOSEN_PARTITION_FIELD << 3) + varint_size(chosen)
         if bytes_reserve(b, GRPC_PREFIX + size) < 0:
             return out_of_memory()
         put_grpc_prefix(b, size)
         put_byte(b, (1 << 3) | 2)
-        put_varint(b, length)
-        put(b, ack, length)
-        put_field(b, 3, correlation, correlation_length)
+        put_varint(b, ack.length)
+        put(b, ack.data, ack.length)
+        put_field(b, 3, ack.correlation.data, correlation_length)
         if chosen:
             put_varint(b, CHOSEN_PARTITION_FIELD << 3)
             put_varint(b, chosen)
-        return ACK_ANSWERED
+        return 0
 
-    cdef int put_negative(
-        self, const uint8_t* correlation, size_t length, uint64_t error, ProtoField* reason, ProtoField* text,
-        uint64_t offset,
-    ) except -1 with gil:
-        code, name, message = error_of_ack(error, reason.data[:reason.length], text.data[:text.length])
-        return self.put_error(correlation, length, code, name, message, offset if name == b"KEY_CONFLICT" else 0)
+    cdef int add_to_batch(self, const DecodedAck* ack, SentMessage* sent, uint64_t message) except -1 nogil:
+        cdef void* batch
+        if ack.error != ACK_OK and (sent != NULL or message == NO_NUMBER):
+            self.put_negative(ack, message)
+        elif sent != NULL:
+            batch = sent.batch
+            (<PendingBatch> batch).acknowledge(sent.index, ack)
+            self.unacked.take(message)
+            if not (<PendingBatch> batch).unanswered:
+                self.complete(batch)
+        return ACK_ANSWERED if self.answers.length or self.awaited else ACK_IGNORED
+
+    cdef int complete(self, void* batch) except -1 with gil:
+        cdef PendingBatch owned = <PendingBatch> batch
+        return self.answer_if_complete(owned)
+
+    cdef int put_negative(self, const DecodedAck* ack, uint64_t message) except -1 with gil:
+        """Pass on a negative ack. `message` is NO_NUMBER unless the message is still in `unacked`."""
+        cdef PendingBatch report
+        if message != NO_NUMBER:
+            return self.fail(message, error_in(ack))
+        if not self.batches:
+            return self.put_error(ack.correlation.data, ack.correlation.length, error_in(ack))
+        report = PendingBatch(ack.correlation.data[:ack.correlation.length], 0)
+        report.refusals[error_in(ack)] = []
+        return report.put_response(&self.answers)
+
+    cdef int fail(self, uint64_t number, bytes error) except -1:
+        """Answer an unacked message with a serialized PublishAsyncError."""
+        cdef SentMessage* message = self.unacked.find(number)
+        cdef PendingBatch batch
+        if message.batch == NULL:
+            self.put_error(self.unacked.correlation(message), message.length, error)
+        else:
+            batch = <PendingBatch> message.batch
+            batch.refuse(message.index, error)
+            self.answer_if_complete(batch)
+        self.unacked.take(number)
+        return 0
 
     # -- messages whose acks will not come
 
@@ -731,7 +808,7 @@ cdef class PublishCall(InlineRequestHandler):
         one, or 0 if none failed.
         """
         cdef uint64_t number, last = 0
-        cdef bytes name = reason.encode(), encoded = text.encode()
+        cdef bytes error = encode_error(ERROR_INTERNAL, reason.encode(), text.encode())
         cdef SentMessage* message
         for number in range(max(since, self.unacked.first), self.unacked.next_number()):
             message = self.unacked.find(number)
@@ -741,15 +818,21 @@ cdef class PublishCall(InlineRequestHandler):
                 message.stream != place.stream or place.partition not in (message.partition, ANY_PARTITION)
             ):
                 continue
-            self.put_error(self.unacked.correlation(message), message.length, ERROR_INTERNAL, name, encoded)
-            self.unacked.take(number)
+            self.fail(number, error)
             last = number + 1
         self.given_up = max(self.given_up, last)
         return last
 
     def forget_outstanding(self) -> None:
-        """Do not wait for acks of earlier messages. If they come, the client still gets them."""
-        self.unacked.forget()
+        """Stop waiting for the acks of all earlier messages."""
+        while self.unacked.waiting:
+            self.forget_oldest()
+
+    cdef int forget_oldest(self) except -1:
+        """Stop waiting for one ack. A single message still gets it if it comes, but a batch has only one response."""
+        if self.batches:
+            return self.fail(self.unacked.first, ACK_MISSING)
+        return self.unacked.take(self.unacked.first)
 
 
 cdef Py_ssize_t plain_copies(ByteBuffer* b, const DecodedRequest* request, StreamRoute route) except -2:

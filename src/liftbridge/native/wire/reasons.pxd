@@ -33,6 +33,8 @@ cdef struct Refusal:
 cdef Refusal refusal_for(const char* reason, const char* text, int error) noexcept nogil
 # Return the code, the reason and the text of the PublishAsyncError for the fields of a negative ack.
 cdef tuple error_of_ack(uint64_t error, bytes reason, bytes text)
+# Return a serialized PublishAsyncError.
+cdef bytes encode_error(int code, bytes reason, bytes text, uint64_t newest=*)
 cdef size_t reason_code_size(size_t length) noexcept nogil
 # Append the `reasonCode` field, for which the caller has reserved `reason_code_size` bytes.
 cdef void put_reason_code(ByteBuffer* b, const char* reason, size_t length) noexcept nogil

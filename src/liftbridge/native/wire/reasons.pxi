@@ -4,6 +4,10 @@
 
 from liftbridge.protocol.error_texts import reason_in_ack, with_advice
 
+cdef enum:
+    NEWEST_OFFSET_FIELD = 1120  # of PublishAsyncError
+    ERROR_OVERHEAD = 64  # space for the tags, lengths and numbers of a PublishAsyncError
+
 
 cdef inline Refusal refusal_for(const char* reason, const char* text, int error) noexcept nogil:
     return Refusal(error, reason, text, strlen(text))
@@ -26,6 +30,18 @@ cdef tuple error_of_ack(uint64_t error, bytes reason, bytes text):
         return ERROR_BAD_REQUEST, reason, text
     # Any other cause is temporary, such as a full disk. Clients retry after this code.
     return ERROR_UNKNOWN, reason, b"the partition leader could not store the message" + (text and b": " + text)
+
+
+cdef bytes encode_error(int code, bytes reason, bytes text, uint64_t newest=0):
+    cdef bytearray space = bytearray(len(reason) + len(text) + ERROR_OVERHEAD)
+    cdef ByteBuffer b = ByteBuffer(space, 0, len(space))
+    put_number(&b, 1, code)
+    put_field(&b, 2, text, len(text))
+    put_reason_code(&b, reason, len(reason))
+    if newest:
+        put_varint(&b, NEWEST_OFFSET_FIELD << 3)
+        put_varint(&b, newest)
+    return b.data[:b.length]
 
 
 cdef inline size_t reason_code_size(size_t length) noexcept nogil:

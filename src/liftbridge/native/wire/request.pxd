@@ -5,6 +5,7 @@ cdef enum:
 cdef struct DecodedRequest:
     const uint8_t* start  # of the serialized request
     const uint8_t* end
+    size_t size  # what a quota counts
     const uint8_t* key
     size_t key_length
     const uint8_t* value
@@ -25,6 +26,8 @@ cdef struct DecodedRequest:
 
 # Decode a `PublishRequest`, or with `appends` an `AppendRequest`. Returns -1 if it is invalid.
 cdef int decode_request(const uint8_t* p, const uint8_t* end, bint appends, DecodedRequest* request) noexcept nogil
+# Store one field of a `PublishRequest`. Returns -1 if it is invalid.
+cdef int get_request_field(const ProtoField* field, DecodedRequest* request) noexcept nogil
 # Choose the partition by the CRC-32 of the key, as the Python client and go-liftbridge do.
 cdef void choose_partition(DecodedRequest* request, uint32_t partitions) noexcept nogil
 # Append the headers of a request as the headers field of a Message.

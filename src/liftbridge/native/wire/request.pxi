@@ -16,7 +16,7 @@ cdef int decode_request(const uint8_t* p, const uint8_t* end, bint appends, Deco
     cdef ProtoField field
     memset(request, 0, sizeof(DecodedRequest))
     request.start = request.key = request.value = request.stream = request.correlation = request.inbox = p
-    request.end = end
+    request.end, request.size = end, end - p
     if appends:
         request.append.start, request.append.end = p, end
         request.policy, request.expected_offset = POLICY_ALL, -1
@@ -28,39 +28,45 @@ cdef int decode_request(const uint8_t* p, const uint8_t* end, bint appends, Deco
             if field.number == EVENT_FIELD and field.wire == 2 and not is_event(&field):
                 return -1
             get_append_field(&field, &request.append)
-        elif field.wire == 2:
-            if field.number == 1:
-                request.key = field.data
-                request.key_length = field.length
-            elif field.number == 2:
-                request.value = field.data
-                request.value_length = field.length
-            elif field.number == 5:
-                if not is_header_entry(field.data, field.length):
-                    return -1
-                request.headers_size += 1 + varint_size(field.length) + field.length
-            elif field.number == 3 or field.number == 6 or field.number == 7:
-                if not is_utf8(field.data, field.length):
-                    return -1
-                if field.number == 3:
-                    request.stream = field.data
-                    request.stream_length = field.length
-                elif field.number == 7:
-                    request.correlation = field.data
-                    request.correlation_length = field.length
-                else:
-                    request.inbox = field.data
-                    request.inbox_length = field.length
-        elif field.wire == 0:
-            if field.number == 4:
-                # Protobuf uses the low 32 bits of an int32.
-                request.partition = <int> <uint32_t> field.value
-            elif field.number == 8:
-                request.policy = <int> <uint32_t> field.value
-            elif field.number == 9:
-                request.expected_offset = <int64_t> field.value
-        elif field.number >= PRODUCER_FIELD:
-            get_numbered(&field, &request.numbered)
+        elif get_request_field(&field, request) < 0:
+            return -1
+    return 0
+
+
+cdef inline int get_request_field(const ProtoField* field, DecodedRequest* request) noexcept nogil:
+    if field.wire == 2:
+        if field.number == 1:
+            request.key = field.data
+            request.key_length = field.length
+        elif field.number == 2:
+            request.value = field.data
+            request.value_length = field.length
+        elif field.number == 5:
+            if not is_header_entry(field.data, field.length):
+                return -1
+            request.headers_size += 1 + varint_size(field.length) + field.length
+        elif field.number == 3 or field.number == 6 or field.number == 7:
+            if not is_utf8(field.data, field.length):
+                return -1
+            if field.number == 3:
+                request.stream = field.data
+                request.stream_length = field.length
+            elif field.number == 7:
+                request.correlation = field.data
+                request.correlation_length = field.length
+            else:
+                request.inbox = field.data
+                request.inbox_length = field.length
+    elif field.wire == 0:
+        if field.number == 4:
+            # Protobuf uses the low 32 bits of an int32.
+            request.partition = <int> <uint32_t> field.value
+        elif field.number == 8:
+            request.policy = <int> <uint32_t> field.value
+        elif field.number == 9:
+            request.expected_offset = <int64_t> field.value
+    elif field.number >= PRODUCER_FIELD:
+        get_numbered(field, &request.numbered)
     return 0
 
 

@@ -1,6 +1,6 @@
 # Tracks the messages of a publish call that are waiting for their acks.
 #
-# Uses: bytes, request
+# Uses: bytes, request, batches
 
 cdef class UnackedMessages:
     """The unacked messages of a publish call, indexed by message number, with their correlation ids.
@@ -18,7 +18,7 @@ cdef class UnackedMessages:
     cdef uint64_t next_number(self) noexcept:
         return self.first + (self.count - self.head)
 
-    cdef int add(self, const DecodedRequest* request, size_t stream, size_t size) except -1:
+    cdef int add(self, const DecodedRequest* request, size_t stream, size_t size, PendingBatch batch) except -1:
         cdef SentMessage* grown
         cdef SentMessage* message
         cdef size_t capacity, gone
@@ -48,6 +48,9 @@ cdef class UnackedMessages:
         message.partition = <int> request.partition
         message.by_key = request.by_key
         message.size = size
+        message.batch = NULL
+        if batch is not None:
+            message.batch, message.index = <void*> batch, batch.submitted
         put(&self.correlations, request.correlation, request.correlation_length)
         self.count += 1
         self.waiting += 1

@@ -1,0 +1,40 @@
+# Decodes the acks that publish calls receive. Any NATS client can send one, so they are checked like requests.
+#
+# Uses: bytes, reasons
+
+cdef inline int decode_ack(const uint8_t* p, size_t length, DecodedAck* ack) noexcept nogil:
+    cdef const uint8_t* end = p + length
+    cdef ProtoField field
+    ack.data = ack.stream.data = ack.correlation.data = ack.reason.data = ack.text.data = p
+    ack.stream.length = ack.correlation.length = ack.reason.length = ack.text.length = 0
+    ack.length, ack.error, ack.offset, ack.reception, ack.duplicate = length, ACK_OK, 0, 0, False
+    while p < end:
+        p = get_field(p, end, &field)
+        if p == NULL:
+            return -1
+        if field.wire == 2 and field.number in (1, 2, 3, 5, 6, REASON_FIELD, REASON_CODE_FIELD):
+            if not is_utf8(field.data, field.length):
+                return -1
+            if field.number == 1:
+                ack.stream = field
+            elif field.number == 6:
+                ack.correlation = field
+            elif field.number == REASON_FIELD:
+                ack.text = field
+            elif field.number == REASON_CODE_FIELD:
+                ack.reason = field
+        elif field.wire == 0:
+            if field.number == 4:
+                ack.offset = <int64_t> field.value
+            elif field.number == 8:
+                ack.reception = <int64_t> field.value
+            elif field.number == 10:
+                ack.error = field.value
+            elif field.number == DUPLICATE_FIELD:
+                ack.duplicate = field.value != 0
+    return 0
+
+
+cdef bytes error_in(const DecodedAck* ack):
+    code, reason, text = error_of_ack(ack.error, ack.reason.data[:ack.reason.length], ack.text.data[:ack.text.length])
+    return encode_error(code, reason, text, <uint64_t> ack.offset if reason == b"KEY_CONFLICT" else 0)
