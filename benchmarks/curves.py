@@ -1,4 +1,4 @@
-"""The curves of `run.py` as pictures: many subscribers of a partition, many partitions of a server."""
+"""The results of `run.py` and `throughput.py` as pictures."""
 
 from __future__ import annotations
 
@@ -58,6 +58,24 @@ def draw_partitions(path: Path, reports: Mapping[int, Mapping[str, Any]]) -> Non
             ("CPU while idle, %", curve("cpu_percent")),
         ],
     )
+
+
+def draw_rates(path: Path, rates: Mapping[str, Mapping[str, float]], colors: Mapping[str, str]) -> None:
+    """Draw a panel for each workload, with a bar for the messages per second of each system."""
+    from matplotlib.figure import Figure
+
+    lines = (len(rates) + 1) // 2
+    figure = Figure(figsize=(10.0, 0.4 + 1.5 * lines), layout="constrained")
+    figure.suptitle("Messages per second")
+    for number, (workload, systems) in enumerate(rates.items(), 1):
+        axes = figure.add_subplot(lines, 2, number)
+        bars = axes.barh(list(systems), list(systems.values()), color=[colors[name] for name in systems])
+        axes.bar_label(bars, fmt="{:,.0f}", padding=3)
+        axes.set_title(workload, loc="left", fontsize=10, fontweight="bold")
+        axes.set(xticks=[], xlim=(0, 1.3 * max(systems.values())))
+        axes.invert_yaxis()
+        axes.spines[["top", "right", "bottom"]].set_visible(False)
+    figure.savefig(path, dpi=120)
 
 
 def _draw(path: Path, label: str, parts: Sequence[tuple[str, Sequence[Curve]]]) -> None:

@@ -1,4 +1,4 @@
-"""Starts Liftbridge or JetStream on loopback ports, with the settings of a deployment.
+"""Starts Liftbridge, JetStream or Kafka on loopback ports, with the settings of a deployment.
 
 A secured deployment has TLS to clients, between servers, and by default to NATS. Liftbridge then
 also authorizes each call by a policy, and has quotas that nobody reaches. JetStream has no such checks here.
@@ -9,14 +9,16 @@ Only released settings and interfaces are used, so that `check.py` can start ear
 from __future__ import annotations
 
 import json
+import os
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,19 @@ from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, find_nats_server
 
 START_TIMEOUT = 60.0
 POLL_INTERVAL = 0.05
+CONFIG = "config.yaml"
+TOPOLOGIES = ("single", "routes", "leaves", "gateways")
+KAFKA_VERSION = "4.4.0"
+KAFKA_POM = f"""\
+<project>
+  <modelVersion>4.0.0</modelVersion><groupId>bench</groupId><artifactId>bench</artifactId><version>1</version>
+  <dependencies><dependency>
+    <groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>{KAFKA_VERSION}</version>
+  </dependency></dependencies>
+</project>
+"""
+# The heap and the collector of Kafka's start script.
+JAVA_OPTIONS = "-Xmx1G -Xms1G -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
 MODEL = """\
 [request_definition]
 r = sub, obj, act
@@ -41,9 +56,12 @@ class Settings:
     """The settings of a deployment.
 
     Attributes:
-        sync: Liftbridge's sync policy.
+        sync: Liftbridge's sync policy. With `always`, Kafka syncs each write too.
         jetstream_syncs: whether JetStream syncs each write. By default, it never waits for the disk.
         nats_tls: whether a secured Liftbridge also uses TLS to NATS.
+        topology: with "single", Liftbridge has one NATS server and JetStream only its own. Otherwise each
+            server has or is a NATS server that is linked in this way to a further one, the hub.
+        config: further settings of Liftbridge.
     """
 
     servers: int = 1
@@ -51,14 +69,60 @@ class Settings:
     sync: str = "never"
     jetstream_syncs: bool = False
     nats_tls: bool = True
+    topology: str = "single"
+    config: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass
+class Server:
+    """A process that can be killed and started again. `health` is the URL that tells when it is ready."""
+
+    command: list[str]
+    directory: Path
+    port: int
+    health: str | None
+    process: subprocess.Popen[bytes] = field(init=False)
+
+    @property
+    def address(self) -> str:
+        return f"127.0.0.1:{self.port}"
+
+    def start(self) -> None:
+        with (self.directory / "log").open("ab") as log:
+            self.process = subprocess.Popen(self.command, cwd=self.directory, stdout=log, stderr=log)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def wait_ready(self) -> None:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        deadline = time.monotonic() + START_TIMEOUT
+        while self.process.poll() is None and time.monotonic() < deadline:
+            with suppress(OSError):
+                if self.health is None:
+                    socket.create_connection(("127.0.0.1", self.port)).close()
+                else:
+                    opener.open(self.health, timeout=START_TIMEOUT).close()
+                return
+            time.sleep(POLL_INTERVAL)
+        raise SystemExit(f"a server did not get ready:\n{(self.directory / 'log').read_text()}")
 
 
 @dataclass(frozen=True)
 class Deployment:
-    """The address for clients, and all server processes, including those of NATS."""
+    """The servers that store messages, named n0, n1 and so on, and the NATS servers that only carry them."""
 
-    address: str
-    pids: Sequence[int]
+    servers: Sequence[Server]
+    nats: Sequence[Server] = ()
+
+    @property
+    def address(self) -> str:
+        return self.servers[0].address
+
+    @property
+    def pids(self) -> list[int]:
+        return [each.process.pid for each in (*self.nats, *self.servers)]
 
 
 def make_secrets(directory: Path) -> None:
@@ -87,14 +151,22 @@ def make_secrets(directory: Path) -> None:
     (directory / "policy.csv").write_text("p, client, *, *\n")
 
 
+def deploy(
+    system: str, settings: Settings, directory: Path, secrets: Path, python: str
+) -> AbstractContextManager[Deployment]:
+    """Run the system with this name."""
+    if system == "liftbridge":
+        return liftbridge(settings, directory, secrets, python)
+    return jetstream(settings, directory, secrets) if system == "jetstream" else kafka(settings, directory)
+
+
 @contextmanager
 def liftbridge(settings: Settings, directory: Path, secrets: Path, python: str) -> Iterator[Deployment]:
-    """Run the Liftbridge of an interpreter, on one NATS server."""
-    nats, monitor, *ports = _free_ports(2 + 2 * settings.servers)
+    """Run the Liftbridge of an interpreter."""
     config: dict[str, Any] = {
-        "nats.servers": [f"nats://127.0.0.1:{nats}"],
         "streams.sync.policy": settings.sync,
         "clustering.secret": "only for this benchmark",
+        **settings.config,
     }
     if settings.secured:
         config |= {
@@ -112,54 +184,133 @@ def liftbridge(settings: Settings, directory: Path, secrets: Path, python: str) 
     nats_tls = settings.secured and settings.nats_tls
     if nats_tls:
         config["nats.tls.ca"] = f"{secrets}/ca.pem"
+    count = 1 if settings.topology == "single" else 1 + settings.servers
+    nats_configs = _nats_configs(settings.topology, count, secrets if nats_tls else None, clustered=False)
     with ExitStack() as stack:
-        nats_config = _nats_config(nats, monitor, secrets if nats_tls else None)
-        processes = [_start(stack, [str(find_nats_server()), "-c"], nats_config, directory / "nats")]
-        _wait_ready(processes[0], f"{monitor}/healthz", directory / "nats")
+        nats, servers = _start_nats(stack, nats_configs, directory), []
         for number in range(settings.servers):
-            grpc, http = ports[2 * number : 2 * number + 2]
+            grpc, http = _free_ports(2)
             own = {
                 "listen": f"127.0.0.1:{grpc}",
                 "host": "127.0.0.1",
                 "port": grpc,
                 "http.listen": f"127.0.0.1:{http}",
+                "nats.servers": [f"nats://{nats[number % count].address}"],
+                "data.dir": "data",
+                "clustering.server.id": f"n{number}",
+                "clustering.raft.bootstrap.seed": number == 0,
             }
-            own |= {"data.dir": "data", "clustering.raft.bootstrap.seed": number == 0}
-            command = [python, "-m", "liftbridge.cli.main", "--config"]
-            processes.append(_start(stack, command, config | own, directory / str(number)))
-            _wait_ready(processes[-1], f"{http}/readyz", directory / str(number))
-        yield Deployment(f"127.0.0.1:{ports[0]}", [each.pid for each in processes])
+            command = [python, "-m", "liftbridge.cli.main", "--config", CONFIG]
+            home = _configure(directory / str(number), json.dumps(config | own))
+            servers.append(_start(stack, Server(command, home, grpc, f"http://127.0.0.1:{http}/readyz")))
+            servers[-1].wait_ready()
+        yield Deployment(servers, nats)
 
 
 @contextmanager
 def jetstream(settings: Settings, directory: Path, secrets: Path) -> Iterator[Deployment]:
     """Run JetStream, with the nats-server program that Liftbridge uses."""
-    ports = _free_ports(3 * settings.servers)
-    clients, monitors, routes = ports[::3], ports[1::3], ports[2::3]
+    count = settings.servers + (settings.topology != "single")
+    configs = _nats_configs(settings.topology, count, secrets if settings.secured else None, clustered=True)
+    for config in configs[: settings.servers]:
+        config["jetstream"] = {"store_dir": "data"}
+        if settings.jetstream_syncs:
+            config["jetstream"]["sync_interval"] = "always"
     with ExitStack() as stack:
-        processes = []
-        for number in range(settings.servers):
-            config = _nats_config(clients[number], monitors[number], secrets if settings.secured else None)
-            config |= {"server_name": f"n{number}", "jetstream": {"store_dir": "data"}}
-            if settings.jetstream_syncs:
-                config["jetstream"]["sync_interval"] = "always"
-            if settings.servers > 1:
-                urls = [f"nats://127.0.0.1:{each}" for each in routes]
-                config["cluster"] = {"name": "c", "listen": f"127.0.0.1:{routes[number]}", "routes": urls}
-                if settings.secured:
-                    config["cluster"]["tls"] = config["tls"]
-            processes.append(_start(stack, [str(find_nats_server()), "-c"], config, directory / str(number)))
-        for number, process in enumerate(processes):
-            _wait_ready(process, f"{monitors[number]}/healthz", directory / str(number))
-        yield Deployment(f"127.0.0.1:{clients[0]}", [each.pid for each in processes])
+        started = _start_nats(stack, configs, directory)
+        yield Deployment(started[: settings.servers], started[settings.servers :])
 
 
-def _nats_config(port: int, monitor: int, secrets: Path | None) -> dict[str, Any]:
-    config: dict[str, Any] = {"listen": f"127.0.0.1:{port}", "http": f"127.0.0.1:{monitor}"}
+@contextmanager
+def kafka(settings: Settings, directory: Path) -> Iterator[Deployment]:
+    """Run Kafka without TLS. Each server is also a controller. This needs Java 17, and Maven at first."""
+    java = ["java", *JAVA_OPTIONS.split(), "-cp", f"{_kafka_jars()}/*"]
+    ports = _free_ports(2 * settings.servers)
+    clients, controllers = ports[::2], ports[1::2]
+    voters = ",".join(f"{number}@127.0.0.1:{port}" for number, port in enumerate(controllers))
+    with ExitStack() as stack:
+        servers = []
+        for number, port in enumerate(clients):
+            config = {
+                "node.id": number,
+                "process.roles": "broker,controller",
+                "controller.quorum.voters": voters,
+                "controller.listener.names": "CONTROLLER",
+                "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controllers[number]}",
+                "log.dirs": "data",
+                # Otherwise the files of a deleted topic would be removed during a later measurement.
+                "log.segment.delete.delay.ms": 100,
+                "log.initial.task.delay.ms": 0,
+            }
+            if settings.sync == "always":
+                config["log.flush.interval.messages"] = 1
+            home = _configure(directory / str(number), "".join(f"{k}={v}\n" for k, v in config.items()))
+            storage = ["kafka.tools.StorageTool", "format", "-t", "YmVuY2htYXJrLWthZmthIQ", "-c", CONFIG]
+            subprocess.run([*java, *storage], cwd=home, check=True, capture_output=True)
+            servers.append(_start(stack, Server([*java, "kafka.Kafka", CONFIG], home, port, None)))
+        for server in servers:
+            server.wait_ready()
+        yield Deployment(servers)
+
+
+def _kafka_jars() -> Path:
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "liftbridge")
+    jars = cache / f"kafka-{KAFKA_VERSION}"
+    if not jars.exists():
+        cache.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=cache) as project:
+            Path(project, "pom.xml").write_text(KAFKA_POM)
+            command = ["mvn", "-q", "-B", "dependency:copy-dependencies", "-DoutputDirectory=jars"]
+            subprocess.run(command, cwd=project, check=True, stdout=2)
+            Path(project, "jars").rename(jars)
+    return jars
+
+
+def _nats_configs(
+    topology: str, count: int, secrets: Path | None, *, clustered: bool
+) -> list[dict[str, Any]]:
+    """Configure linked NATS servers. The last one is the hub.
+
+    Behind leaf nodes or gateways, the others form one cluster if `clustered`, and otherwise one each.
+    """
+    addresses = [f"127.0.0.1:{port}" for port in _free_ports(4 * count)]
+    clients, monitors, routes, links = (addresses[first::4] for first in range(4))
+    clusters = ["hub"] * count
+    if topology in ("leaves", "gateways"):
+        clusters[:-1] = ["edge" if clustered else f"edge{number}" for number in range(count - 1)]
+    tls = {}
     if secrets is not None:
         files = {"cert_file": "server.pem", "key_file": "server.key", "ca_file": "ca.pem"}
-        config["tls"] = {key: str(secrets / name) for key, name in files.items()}
-    return config | {"max_pending": MAX_PENDING_BYTES}
+        tls = {"tls": {key: str(secrets / name) for key, name in files.items()}}
+
+    def urls(listeners: list[str], cluster: str) -> list[str]:
+        return [f"nats://{each}" for each, name in zip(listeners, clusters, strict=True) if name == cluster]
+
+    configs = []
+    for number, cluster in enumerate(clusters):
+        config: dict[str, Any] = {"listen": clients[number], "http": monitors[number], **tls}
+        config |= {"server_name": f"n{number}", "max_pending": MAX_PENDING_BYTES}
+        if len(peers := urls(routes, cluster)) > 1:
+            config["cluster"] = {"name": cluster, "listen": routes[number], "routes": peers, **tls}
+        if topology == "leaves":
+            remotes = [{"urls": urls(links, "hub")}]
+            config["leafnodes"] = {"listen": links[number]} if cluster == "hub" else {"remotes": remotes}
+        elif topology == "gateways":
+            others = [{"name": name, "urls": urls(links, name)} for name in set(clusters) - {cluster}]
+            config["gateway"] = {"name": cluster, "listen": links[number], "gateways": others}
+        configs.append(config)
+    return configs
+
+
+def _start_nats(stack: ExitStack, configs: list[dict[str, Any]], directory: Path) -> list[Server]:
+    servers, command = [], [str(find_nats_server()), "-c", CONFIG]
+    for number, config in enumerate(configs):
+        home = _configure(directory / f"nats{number}", json.dumps(config))
+        port = int(config["listen"].rpartition(":")[2])
+        servers.append(_start(stack, Server(command, home, port, f"http://{config['http']}/healthz")))
+    for server in servers:
+        server.wait_ready()
+    return servers
 
 
 def _free_ports(count: int) -> list[int]:
@@ -168,24 +319,13 @@ def _free_ports(count: int) -> list[int]:
         return [each.getsockname()[1] for each in sockets]
 
 
-def _start(
-    stack: ExitStack, command: list[str], config: dict[str, Any], directory: Path
-) -> subprocess.Popen[bytes]:
-    """Start a program that takes a configuration file as its last argument. Both programs read JSON."""
-    directory.mkdir()
-    (directory / "config.yaml").write_text(json.dumps(config))
-    with (directory / "log").open("wb") as log:
-        process = subprocess.Popen([*command, "config.yaml"], cwd=directory, stdout=log, stderr=log)
-    stack.enter_context(process)
-    stack.callback(process.kill)
-    return process
+def _configure(directory: Path, config: str) -> Path:
+    directory.mkdir(parents=True)
+    (directory / CONFIG).write_text(config)
+    return directory
 
 
-def _wait_ready(process: subprocess.Popen[bytes], endpoint: str, directory: Path) -> None:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    deadline = time.monotonic() + START_TIMEOUT
-    while process.poll() is None and time.monotonic() < deadline:
-        with suppress(OSError), opener.open(f"http://127.0.0.1:{endpoint}", timeout=START_TIMEOUT):
-            return
-        time.sleep(POLL_INTERVAL)
-    raise SystemExit(f"a server did not get ready:\n{(directory / 'log').read_text()}")
+def _start(stack: ExitStack, server: Server) -> Server:
+    server.start()
+    stack.callback(server.kill)
+    return server

@@ -25,7 +25,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import deployments
-from deployments import Settings
+from deployments import Deployment, Settings
 from tables import machine_line, table
 
 from liftbridge.bench import machine
@@ -53,6 +53,7 @@ class Result:
     rate: float
     cpu_us: float  # per message, of all server processes
     client_cpu_us: float
+    nats_cpu_us: float  # the part of `cpu_us` that the NATS servers of Liftbridge use
 
 
 # A single server usually embeds NATS, and connects to it without TLS.
@@ -87,7 +88,11 @@ WORKLOADS = {
 def build_go_load(directory: Path) -> Path:
     """Build the load program for Go in a directory, and return its path."""
     program = directory / "go_load"
-    subprocess.run(["go", "build", "-buildvcs=false", "-o", program], cwd=HERE / "go_load", check=True)
+    subprocess.run(["sh", "generate.sh", sys.executable], cwd=HERE / "go_load", check=True)
+    # Our stubs and those of go-liftbridge register the same names, which neither of them looks up.
+    conflicts = "-ldflags=-X google.golang.org/protobuf/reflect/protoregistry.conflictPolicy=ignore"
+    command = ["go", "build", "-buildvcs=false", conflicts, "-o", program]
+    subprocess.run(command, cwd=HERE / "go_load", check=True)
     return program
 
 
@@ -106,18 +111,22 @@ def prepared(
     """
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=secrets)))
-        if system == "liftbridge":
-            servers = stack.enter_context(deployments.liftbridge(settings, directory, secrets, python))
-        else:
-            servers = stack.enter_context(deployments.jetstream(settings, directory, secrets))
-        flags = asdict(load) | {"system": system, "address": servers.address, "replicas": settings.servers}
+        servers = stack.enter_context(deployments.deploy(system, settings, directory, secrets, python))
+        flags: dict[str, object] = {"system": system, "replicas": settings.servers}
         if settings.secured:
             flags["secrets"] = secrets
-        command = [*program, *(f"--{flag}={value}" for flag, value in flags.items())]
-        failure = f"this load has failed: {' '.join(command)}"
-        clients = stack.enter_context(
-            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        )
+        yield stack.enter_context(connected(servers, program, load, flags))
+
+
+@contextmanager
+def connected(
+    servers: Deployment, program: Sequence[str], load: Load, flags: dict[str, object]
+) -> Iterator[Callable[[], Result]]:
+    """Start a load program for running servers, and yield a function that runs the load once."""
+    flags = asdict(load) | {"address": servers.address} | flags
+    command = [*program, *(f"--{flag}={value}" for flag, value in flags.items())]
+    failure = f"this load has failed: {' '.join(command)}"
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as clients:
 
         def read_line() -> str:
             if not (line := clients.stdout.readline()):
@@ -129,7 +138,7 @@ def prepared(
             print(file=clients.stdin, flush=True)
             rate = float(read_line())
             costs = [(process_cpu_ns(pid) - ns) / 1000 / load.messages for pid, ns in before.items()]
-            return Result(rate, sum(costs[1:]), costs[0])
+            return Result(rate, sum(costs[1:]), costs[0], sum(costs[1 : 1 + len(servers.nats)]))
 
         read_line()
         yield run

@@ -1,4 +1,4 @@
-// The load of real_clients.py from the usual Go clients: go-liftbridge for Liftbridge, and nats.go for JetStream.
+// Load from the usual Go clients: go-liftbridge for Liftbridge, nats.go for JetStream, and those of batches.go.
 //
 // It connects, creates the streams and prints "ready". For each line on standard input, it then runs the workload and
 // prints the messages per second. python_load.py has the same interface.
@@ -10,6 +10,7 @@ package main
 import (
 	"bufio"
 	"context"
+	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"flag"
@@ -27,14 +28,14 @@ import (
 	"github.com/serialx/hashring"
 )
 
-// How many messages of a pipelined publisher may wait for their acks.
-const window = 1000
-
 var (
-	system   = flag.String("system", "liftbridge", "liftbridge or jetstream")
+	system   = flag.String("system", "liftbridge", "liftbridge, jetstream, batches or kafka")
 	address  = flag.String("address", "", "host:port")
-	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, replay, or steady")
-	rate     = flag.Int("rate", 2000, "messages per second in the mode steady")
+	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, replay, steady, plain or audit")
+	window   = flag.Int("window", 1000, "messages of a pipelined publisher that may wait for their acks")
+	direct   = flag.Bool("direct", false, "whether a singleClient publishes to the leader instead of a follower")
+	cleanUp  = flag.Bool("delete", false, "whether to delete the streams at the end")
+	rate     = flag.Int("rate", 2000, "messages per second in the modes steady and plain")
 	prefix   = flag.String("prefix", "s", "of the names of the streams")
 	clients  = flag.Int("clients", 1, "connections")
 	streams  = flag.Int("streams", 1, "streams, which each publisher uses in rotation")
@@ -46,13 +47,24 @@ var (
 
 type client interface {
 	create(stream string)
+	delete(stream string)
+	// replay calls received with the value of each message of a stream, which has count of them.
+	replay(stream string, count int, received func([]byte))
+}
+
+// A batchClient is used only in the modes pipeline and replay.
+type batchClient interface {
+	// publishAll returns when all messages are acked.
+	publishAll(stream string, value []byte, count int)
+}
+
+// A singleClient sends each message separately.
+type singleClient interface {
 	// publishesToLeader reports whether this client sends the stream's messages straight to its leader.
 	publishesToLeader(stream string) bool
 	publish(stream string, value []byte)
 	// pipeline publishes without waiting, and calls acked when the ack has arrived.
 	pipeline(stream string, value []byte, acked func())
-	// replay calls received for each message, from the first one on.
-	replay(stream string, received func())
 }
 
 var background = context.Background()
@@ -62,6 +74,8 @@ type liftbridgeClient struct{ lift.Client }
 func (c liftbridgeClient) create(stream string) {
 	check(c.CreateStream(background, stream, stream, lift.ReplicationFactor(int32(*replicas))))
 }
+
+func (c liftbridgeClient) delete(stream string) { check(c.DeleteStream(background, stream)) }
 
 // go-liftbridge chooses the server by a hash of the partition and the servers' addresses.
 func (c liftbridgeClient) publishesToLeader(stream string) bool {
@@ -87,9 +101,12 @@ func (c liftbridgeClient) pipeline(stream string, value []byte, acked func()) {
 	check(c.PublishAsync(background, stream, value, handler, ackPolicy()))
 }
 
-func (c liftbridgeClient) replay(stream string, received func()) {
-	handler := func(_ *lift.Message, err error) { check(err); received() }
+func (c liftbridgeClient) replay(stream string, count int, received func([]byte)) {
+	var done sync.WaitGroup
+	done.Add(count)
+	handler := func(message *lift.Message, err error) { check(err); received(message.Value()); done.Done() }
 	check(c.Subscribe(background, stream, handler, lift.StartAtEarliestReceived()))
+	done.Wait()
 }
 
 type pendingAck struct {
@@ -105,6 +122,8 @@ type jetStreamClient struct {
 func (c jetStreamClient) create(stream string) {
 	must(c.CreateStream(background, jetstream.StreamConfig{Name: stream, Replicas: *replicas}))
 }
+
+func (c jetStreamClient) delete(stream string) { check(c.DeleteStream(background, stream)) }
 
 func (c jetStreamClient) publishesToLeader(stream string) bool {
 	return must(c.Stream(background, stream)).CachedInfo().Cluster.Leader == c.Conn().ConnectedServerName()
@@ -130,9 +149,12 @@ func (c jetStreamClient) awaitAcks() {
 	}
 }
 
-func (c jetStreamClient) replay(stream string, received func()) {
+func (c jetStreamClient) replay(stream string, count int, received func([]byte)) {
+	var done sync.WaitGroup
+	done.Add(count)
 	consumer := must(c.OrderedConsumer(background, stream, jetstream.OrderedConsumerConfig{}))
-	must(consumer.Consume(func(jetstream.Msg) { received() }))
+	defer must(consumer.Consume(func(message jetstream.Msg) { received(message.Data()); done.Done() })).Stop()
+	done.Wait()
 }
 
 func connect() client {
@@ -142,14 +164,20 @@ func connect() client {
 		config = &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{certificate}}
 		config.RootCAs.AppendCertsFromPEM(must(os.ReadFile(*secrets + "/ca.pem")))
 	}
-	if *system == "liftbridge" {
+	switch *system {
+	case "batches":
+		return &stubsClient{dialStubs(*address)}
+	case "kafka":
+		return connectKafka()
+	case "liftbridge":
 		return liftbridgeClient{must(lift.Connect([]string{*address}, lift.TLSConfig(config), lift.AckWaitTime(time.Minute)))}
 	}
 	var options []nats.Option
 	if config != nil {
 		options = append(options, nats.Secure(config))
 	}
-	c := jetStreamClient{must(jetstream.New(must(nats.Connect(*address, options...)))), make(chan pendingAck, window)}
+	connection := must(nats.Connect(*address, options...))
+	c := jetStreamClient{must(jetstream.New(connection, jetstream.WithPublishAsyncMaxPending(2**window))), make(chan pendingAck, *window)}
 	go c.awaitAcks()
 	return c
 }
@@ -158,13 +186,13 @@ var streamNames []string
 
 func streamName(number int) string { return streamNames[number%*streams] }
 
-// In a cluster, two of three streams are reached through a follower, which is slower. Only these are used, so that
+// In a cluster, two of three streams are reached through a follower, which is slower. Only one kind is used, so that
 // runs are comparable.
 func createStreams(c client) {
 	for i := 0; len(streamNames) < *streams; i++ {
 		name := fmt.Sprintf("%s%d", *prefix, i)
 		c.create(name)
-		if *replicas < 3 || !c.publishesToLeader(name) {
+		if single, ok := c.(singleClient); !ok || *replicas < 3 || single.publishesToLeader(name) == *direct {
 			streamNames = append(streamNames, name)
 		}
 	}
@@ -172,6 +200,17 @@ func createStreams(c client) {
 
 func run(c client, mode string, first, count int) {
 	value := make([]byte, *size)
+	rand.Read(value)
+	if mode == "replay" {
+		c.replay(streamName(0), count, func([]byte) {})
+	} else if batches, ok := c.(batchClient); ok {
+		batches.publishAll(streamName(first), value, count)
+	} else {
+		publishSingly(c.(singleClient), mode, value, first, count)
+	}
+}
+
+func publishSingly(c singleClient, mode string, value []byte, first, count int) {
 	var done sync.WaitGroup
 	switch mode {
 	case "wait":
@@ -179,21 +218,18 @@ func run(c client, mode string, first, count int) {
 			c.publish(streamName(first+i), value)
 		}
 	case "pipeline":
-		slots := make(chan struct{}, window)
+		slots := make(chan struct{}, *window)
 		done.Add(count)
 		for i := range count {
 			slots <- struct{}{}
 			c.pipeline(streamName(first+i), value, func() { <-slots; done.Done() })
 		}
-	case "replay":
-		done.Add(count)
-		c.replay(streamName(0), done.Done)
 	}
 	done.Wait()
 }
 
 // publishSteadily counts a latency from the time at which the message was due, so a stall cannot hide itself.
-func publishSteadily(c client) {
+func publishSteadily(c singleClient) {
 	var lock sync.Mutex
 	var latencies []float64
 	go func() {
@@ -224,6 +260,17 @@ func publishSteadily(c client) {
 
 func main() {
 	flag.Parse()
+	switch *mode {
+	case "plain":
+		publishPlain()
+	case "audit":
+		audit(connect())
+	default:
+		measure()
+	}
+}
+
+func measure() {
 	each := *messages / *clients
 	connected := []client{connect()}
 	createStreams(connected[0])
@@ -240,7 +287,7 @@ func main() {
 	}
 	fmt.Println("ready")
 	if *mode == "steady" {
-		publishSteadily(connected[0])
+		publishSteadily(connected[0].(singleClient))
 		return
 	}
 	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
@@ -251,6 +298,11 @@ func main() {
 		}
 		running.Wait()
 		fmt.Println(float64(each**clients) / time.Since(start).Seconds())
+	}
+	if *cleanUp {
+		for _, name := range streamNames {
+			connected[0].delete(name)
+		}
 	}
 }
 

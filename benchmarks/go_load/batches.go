@@ -1,0 +1,123 @@
+// The clients that send many messages in a request: generated gRPC stubs for Liftbridge, and franz-go for Kafka.
+//
+// Both talk to the leader, allocate an object for each message, and have at most -window messages in flight.
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"log"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"go_load/stubs"
+)
+
+var (
+	batchBytes = flag.Int("batch-bytes", 512<<10, "bytes of the values in a request of the stubs")
+	settings   = flag.String("settings", "{}", "further fields of the stubs' CreateStreamRequest, as JSON")
+	fetchBytes = flag.Int("fetch-bytes", 1<<20, "bytes that franz-go fetches with a request")
+	linger     = flag.Bool("linger", false, "whether franz-go waits for more messages, as it does by default")
+)
+
+type stubsClient struct{ stubs.APIClient }
+
+// With gRPC's default buffers of 32 KiB, each batch would take many system calls.
+func dialStubs(address string) stubs.APIClient {
+	return stubs.NewAPIClient(must(grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithWriteBufferSize(512<<10), grpc.WithReadBufferSize(512<<10),
+		grpc.WithStaticStreamWindowSize(4<<20), grpc.WithStaticConnWindowSize(4<<20))))
+}
+
+func (c *stubsClient) create(stream string) {
+	request := &stubs.CreateStreamRequest{}
+	check(protojson.Unmarshal([]byte(*settings), request))
+	request.Name, request.Subject, request.ReplicationFactor = stream, stream, int32(*replicas)
+	must(c.CreateStream(background, request))
+	metadata := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}}))
+	for _, broker := range metadata.Brokers {
+		if broker.Id == metadata.StreamMetadata[0].Partitions[0].Leader {
+			c.APIClient = dialStubs(fmt.Sprintf("%s:%d", broker.Host, broker.Port))
+		}
+	}
+}
+
+func (c *stubsClient) delete(stream string) {
+	must(c.DeleteStream(background, &stubs.DeleteStreamRequest{Name: stream}))
+}
+
+func (c *stubsClient) publishAll(stream string, value []byte, count int) {
+	ctx, cancel := context.WithCancel(background)
+	defer cancel()
+	call := must(c.PublishBatches(ctx))
+	batchSize := max(1, min(*batchBytes/len(value), *window/4, 10_000))
+	for sent, acked := 0, 0; acked < count; {
+		if sent < count && sent-acked+batchSize <= *window {
+			batch := make([]*stubs.BatchMessage, min(batchSize, count-sent))
+			for i := range batch {
+				batch[i] = &stubs.BatchMessage{Value: value}
+			}
+			check(call.Send(&stubs.PublishBatchRequest{Stream: stream, AckPolicy: stubs.AckPolicy_ALL, Messages: batch}))
+			sent += len(batch)
+			continue
+		}
+		response := must(call.Recv())
+		if response.Error != nil || len(response.Refusals) > 0 {
+			log.Fatal("messages were refused: ", response.Error, response.Refusals)
+		}
+		acked += len(response.Offsets)
+	}
+}
+
+func (c *stubsClient) replay(stream string, count int, received func([]byte)) {
+	ctx, cancel := context.WithCancel(background)
+	defer cancel()
+	call := must(c.SubscribeBatches(ctx, &stubs.SubscribeRequest{Stream: stream, StartPosition: stubs.StartPosition_EARLIEST}))
+	for count > 0 {
+		for _, record := range must(call.Recv()).Records {
+			received(record.Value)
+			count--
+		}
+	}
+}
+
+type kafkaClient struct{ *kgo.Client }
+
+func connectKafka() kafkaClient {
+	options := []kgo.Opt{kgo.SeedBrokers(*address), kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.MaxBufferedRecords(*window)}
+	if !*linger {
+		options = append(options, kgo.ProducerLinger(0))
+	}
+	return kafkaClient{must(kgo.NewClient(options...))}
+}
+
+func (c kafkaClient) create(topic string) {
+	must(kadm.NewClient(c.Client).CreateTopic(background, 1, int16(*replicas), nil, topic))
+}
+
+func (c kafkaClient) delete(topic string) {
+	must(kadm.NewClient(c.Client).DeleteTopic(background, topic))
+}
+
+func (c kafkaClient) publishAll(topic string, value []byte, count int) {
+	for range count {
+		c.Produce(background, &kgo.Record{Topic: topic, Value: value}, func(_ *kgo.Record, err error) { check(err) })
+	}
+	check(c.Flush(background))
+}
+
+func (c kafkaClient) replay(topic string, count int, received func([]byte)) {
+	start := map[string]map[int32]kgo.Offset{topic: {0: kgo.NewOffset().At(0)}}
+	consumer := must(kgo.NewClient(kgo.SeedBrokers(*address), kgo.ConsumePartitions(start), kgo.FetchMaxPartitionBytes(int32(*fetchBytes))))
+	for count > 0 {
+		fetches := consumer.PollFetches(background)
+		check(fetches.Err())
+		fetches.EachRecord(func(record *kgo.Record) { received(record.Value); count-- })
+	}
+	go consumer.Close() // it may wait for the server, which is not part of the replay
+}
