@@ -12,6 +12,7 @@ from liftbridge.native._wire import (
     NatsParser,
     NatsRepublishBuffer,
     PartitionSink,
+    PublishWaitReason,
     ReadCycle,
     RouteTable,
     SendBuffer,
@@ -180,7 +181,8 @@ def test_mark_does_not_count_for_the_limit_of_the_stream():
 def test_copies_take_limited_memory():
     value = bytes(500_000)
     leader = Leader(value)
-    assert not all(leader.is_direct(value) for _ in range(20))
+    assert len(leader.publish(*[value] * 20)) < 20
+    assert leader.call.obstacle is PublishWaitReason.COPIES_UNCONFIRMED
     assert MAX_UNCONFIRMED_BYTES - len(value) < leader.copies.size <= MAX_UNCONFIRMED_BYTES
 
 

@@ -140,6 +140,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         dedup_window: timedelta | None = None,
         nats_acks: bool | None = None,
         nats_plain: bool | None = None,
+        nats_copies: bool | None = None,
         nats_zero_suffix: bool | None = None,
         keyed: bool | None = None,
         key_from_subject: int | None = None,

@@ -94,6 +94,11 @@ class ReceiveCounters:
 MAX_UNCONFIRMED_BYTES: int
 
 class NatsRepublishBuffer:
+    is_paused: bool
+    is_echoed: bool
+    is_urgent: bool
+    needs_echo: bool
+    def use(self, upstream: SendBuffer, *, is_echoed: bool) -> None: ...
     enabled: bool
     generation: Final[int]
     count: Final[int]
@@ -243,6 +248,7 @@ class PlainNatsRoute:
     def __init__(self, prefix: bytes, stream_id: bytes) -> None: ...
 
 class StreamRoute:
+    is_copied: bool
     name: bytes
     subject: bytes
     partitions: int
@@ -261,6 +267,7 @@ class StreamRoute:
         plain: PlainNatsRoute | None = None,
         keyed: bool = False,
         shares_subject: bool = False,
+        private: PlainNatsRoute | None = None,
     ) -> None: ...
     def mark(self, partition: int, *, readonly: bool, waiting: bool) -> None: ...
 
@@ -304,6 +311,8 @@ class PublishWaitReason(IntEnum):
     ACK_INBOX_UNCHECKED = 2
     PAYLOAD_LIMIT = 3
     QUOTA_EXCEEDED = 4
+    COPIES_UNCONFIRMED = 5
+    MESSAGES_IN_FLIGHT = 6
 
 class PublishCall(InlineRequestHandler, Generic[_Owner]):
     slot: int
@@ -315,6 +324,7 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
     unary: Final[bool]
     appends: bool
     batches: bool
+    arrival_awaited: bool
     silent: bool
     denied: int
     meter: QuotaMeter | None

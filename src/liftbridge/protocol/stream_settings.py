@@ -156,6 +156,12 @@ class StreamSettings:
         "send NATS subscribers the value and headers of what gRPC clients publish, instead of an envelope",
         level=5,
     )
+    nats_copies: bool | None = _setting(
+        "switch",
+        "Copy messages of gRPC clients to NATS",
+        "send NATS subscribers what gRPC clients publish to the stream; turning this off saves CPU time",
+        level=7,
+    )
     nats_zero_suffix: bool | None = _setting(
         "switch",
         "Record <subject>.0 in partition 0",
@@ -194,6 +200,11 @@ class StreamSettings:
     )
 
     @property
+    def uses_private_subjects(self) -> bool:
+        """Whether messages of gRPC clients travel to their leaders where NATS subscribers do not see them."""
+        return bool(self.nats_plain) or self.nats_copies is False
+
+    @property
     def is_keyed(self) -> bool:
         """Whether the stream is keyed, explicitly or because it takes its keys from the subject."""
         return bool(self.keyed or self.key_from_subject)
@@ -226,6 +237,7 @@ FORM = (
     "dedup_window",
     "nats_acks",
     "nats_plain",
+    "nats_copies",
     "optimistic_concurrency_control",
     "encryption",
 )

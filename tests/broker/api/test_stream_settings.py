@@ -47,7 +47,7 @@ def test_requested_settings_are_reported_unchanged():
         name: list(setting.words)[-1] if setting.words else setting.kind == "switch" or 1000 * place
         for place, (name, setting) in enumerate(SETTINGS.items(), 1)
         if name != "min_isr"
-    } | {"nats_zero_suffix": False}
+    } | {"nats_zero_suffix": False, "nats_copies": False}
     own = requested_settings(cluster_pb2.StreamSettings(**values))
     stream = ClusterState().apply(1, create(settings=own))
     found = settings_in_effect(stream, partition_settings(load(None, {}, {}), stream))

@@ -190,6 +190,11 @@ class PublishServicer(api_grpc.APIServicer):
                 if call.obstacle is PublishWaitReason.PAYLOAD_LIMIT:
                     await self._publisher.connection.check_max_payload()
                     call.limit_checked = True
+                elif call.obstacle is PublishWaitReason.COPIES_UNCONFIRMED:
+                    await self._publisher.copies.wait_confirmation()
+                elif call.obstacle is PublishWaitReason.MESSAGES_IN_FLIGHT:
+                    await self._publisher.wait_arrived()
+                    call.arrival_awaited = True
                 else:
                     failure = await wait(call.obstacle)
             if call.meter is not None and call.obstacle is PublishWaitReason.QUOTA_EXCEEDED:

@@ -67,7 +67,7 @@ logger = logging.getLogger("liftbridge")
 
 
 def warn_about_overlap(streams: ReplicaManager, stream: StreamRecord) -> list[str]:
-    """Log and return a warning if a stream shares subjects with another one, and both have `nats-acks`."""
+    """Log and return warnings if a stream shares subjects with another one, and their settings conflict."""
     warnings = streams.answering.overlap_warnings(stream)
     for warning in warnings:
         logger.warning("%s", warning)
@@ -169,7 +169,7 @@ class StreamAdmin:
                 stream.name, stream.stream_id, settings, reset, guarantees, added, removed
             )
 
-        if settings.nats_plain:
+        if settings.uses_private_subjects:
             await self._subscribe_privately(operation)
         stream = await (self._make_keyed(operation) if settings.keyed else self._controller.change(operation))
         assert isinstance(stream, StreamRecord), stream
@@ -177,7 +177,7 @@ class StreamAdmin:
         if settings.keyed or any(name.startswith("retention_") for name in (*settings.given(), *reset)):
             await extend_retention(self._config, self._controller, stream.name, edited=True)
         changes_subscriptions = (
-            added or removed or settings.nats_zero_suffix is not None or settings.nats_plain
+            added or removed or settings.nats_zero_suffix is not None or settings.uses_private_subjects
         )
         leaders, warnings = await self._confirm_subscriptions(stream) if changes_subscriptions else ([], [])
         if leaders:
@@ -190,7 +190,7 @@ class StreamAdmin:
         await self._wait_applied(stream)
         in_effect = settings_in_effect(stream, partition_settings(self._config, stream))
         may_overlap = added or settings.nats_acks or settings.nats_zero_suffix or "nats_acks" in reset
-        if may_overlap:
+        if may_overlap or settings.nats_copies is False:
             warnings += warn_about_overlap(self._streams, stream)
         if settings.keyed:
             warnings += warn_about_replicas(self._controller.state, stream)
@@ -226,9 +226,9 @@ class StreamAdmin:
         return stream
 
     async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStreamOperation]) -> None:
-        """Prepare the partition leaders for an edit that turns `nats-plain` on.
+        """Prepare the partition leaders for an edit that turns `nats-plain` on or `nats-copies` off.
 
-        With that setting, each leader receives its messages on a private NATS subject, so it must subscribe
+        Each leader then receives its messages on a private NATS subject, so it must subscribe
         first. It does so as soon as `nats_plain` has any stored value, even False
         (`partitions/plain_subjects.py`).
 
@@ -239,7 +239,7 @@ class StreamAdmin:
         state = self._controller.state
         state.check(operation := edit(state))
         stream = state.stream(operation.name)
-        if stream.settings.nats_plain:
+        if stream.settings.uses_private_subjects:
             return
         if stream.settings.nats_plain is None:
             off = StreamSettings(nats_plain=False)
@@ -250,7 +250,7 @@ class StreamAdmin:
         if leaders:
             raise MetadataError(
                 Reason.FAILED_PRECONDITION,
-                f"stream {stream.name!r} was not changed: nats-plain needs NATS subscriptions on all its "
+                f"stream {stream.name!r} was not changed: the setting needs NATS subscriptions on all its "
                 f"leaders, and no confirmation came from {', '.join(leaders)} within {LEADER_TIMEOUT:g} "
                 "seconds; check with `liftbridge cluster status` that these servers are running and can "
                 "reach NATS, then repeat the edit",

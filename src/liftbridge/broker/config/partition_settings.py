@@ -92,10 +92,10 @@ def stored_defaults(server: StreamsConfig) -> StreamSettings:
 
     Streams created by earlier versions lack these settings and must keep their behavior, so a missing setting
     means "off" rather than "use the server's default". New streams therefore store the default explicitly.
-    For `nats_plain`, see `plain_subjects.py`.
+    For `nats_plain` and `nats_copies`, which are stored only by a reset, see `plain_subjects.py`.
     """
     window = server.dedup_window // MILLISECOND
-    return StreamSettings(dedup_window_ms=window, nats_plain=False, nats_zero_suffix=True)
+    return StreamSettings(dedup_window_ms=window, nats_plain=False, nats_copies=True, nats_zero_suffix=True)
 
 
 def _own(server: StreamsConfig, own: StreamSettings) -> Collection[str]:
@@ -125,6 +125,7 @@ def in_effect(stream: StreamRecord, settings: PartitionSettings) -> StreamSettin
         dedup_window_ms=log.dedup_window_ns // MILLISECOND,
         nats_acks=settings.nats_acks,
         nats_plain=bool(stream.settings.nats_plain),
+        nats_copies=stream.settings.nats_copies is not False,
         nats_zero_suffix=bool(stream.settings.nats_zero_suffix),
         keyed=stream.settings.is_keyed,
         key_from_subject=stream.settings.key_from_subject or 0,

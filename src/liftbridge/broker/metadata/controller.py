@@ -559,7 +559,7 @@ class MetadataController:
                 more_subjects=more_subjects,
             )
             operation = replace(operation, mirror=mirror)
-            defaults = self._stream_defaults
+            defaults = replace(self._stream_defaults, nats_copies=None)
             if partitions == 1 or is_copy:
                 defaults = replace(defaults, nats_zero_suffix=None)
             for setting, value in defaults.given().items():

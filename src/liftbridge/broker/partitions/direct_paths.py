@@ -13,17 +13,14 @@ The outcome must be the same as through NATS, so the direct path is used only if
 | the leader receives from NATS, has its lease, and is not about to hand over | `LeaderRole.admits` |
 | all messages that this server sent through NATS earlier have reached the leader | `DirectPublishState` |
 | NATS has just shown that it delivers a message of this subject and size | `DirectPublishState` |
-| at most a few MiB of copies are still unconfirmed by NATS | `NatsRepublishBuffer` |
 
-`DirectPublishState` and `NatsRepublishBuffer` are in `native/wire/direct.pxi`.
+`DirectPublishState` is in `native/wire/direct.pxi`.
 
-NATS also delivers the copy back to the leader. The copy carries a mark that identifies the partition, and
+NATS may deliver the copy back to the leader. The copy carries a mark that identifies the partition, and
 every current or future leader of that partition drops it. This holds even if the message was lost in a leader
 change: the publisher may have resent it, so storing the copy could create a duplicate.
 
-The NATS option `echo: false` could avoid that delivery if the copies were sent on the subscribing connection.
-However, only the returning copies prove that NATS still permits and routes the subject, and copies on a
-second connection could overtake messages that go through NATS.
+A stream without `nats-copies` sends no copies, so the last condition does not apply to it.
 
 Invariant: the messages that one server accepts for a partition are stored in that order, on either path.
 

@@ -167,7 +167,8 @@ class LeaderRole(ReplicaRole):
             texts.pop(subject, None)  # only a warning; see `ReplicaManager.zero_subject_warnings`
         route = plain_route(self._replica.settings.namespace, stream) if texts else None
         private = texts.pop(private_subject(route, self._replica.model.id), "") if route else ""
-        first = private if stream.settings.nats_plain and private else texts.pop(self._subject, "")
+        is_needed = stream.settings.uses_private_subjects
+        first = private if is_needed and private else texts.pop(self._subject, "")
         other = next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
         problems = self._replica.problems
         problems.set(

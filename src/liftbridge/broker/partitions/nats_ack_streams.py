@@ -1,4 +1,4 @@
-"""Coordinates streams with the setting `nats-acks` whose subjects overlap.
+"""Coordinates streams whose subjects overlap, if they have `nats-acks` or lack `nats-copies`.
 
 A publisher accepts the first ack that it receives. If a message names a stream in
 `Nats-Expected-Stream`, and that stream sends acks for the subject, the other streams store the message
@@ -11,6 +11,8 @@ Tests: tests/system/server/test_server_nats_neighbour.py.
 """
 
 from __future__ import annotations
+
+import shlex
 
 from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import has_nats_acks
@@ -43,6 +45,26 @@ class NatsAckSubjectLookup:
         return subject.decode() in self._subjects[stream.name]
 
     def overlap_warnings(self, stream: StreamRecord) -> list[str]:
+        """Return warnings about other streams that record some of the subjects of `stream`."""
+        return self._ack_warnings(stream) + self._copy_warnings(stream)
+
+    def _copy_warnings(self, stream: StreamRecord) -> list[str]:
+        """Return a warning if one of two overlapping streams keeps its gRPC messages from the other."""
+        index = SubjectIndex()
+        index.put_stream(stream)
+        for other in self._state.streams.values():
+            source, recorder = (stream, other) if stream.settings.nats_copies is False else (other, stream)
+            if source.settings.nats_copies is not False or other.name == stream.name:
+                continue
+            if stream.mirror is None and other.mirror is None and _overlaps(other, index):
+                return [
+                    f"stream {shown(recorder.name)} records subjects of {shown(source.name)}, but does not "
+                    "get what gRPC clients publish to that stream; `liftbridge stream edit "
+                    f"{shlex.quote(source.name)} --nats-copies` changes that"
+                ]
+        return []
+
+    def _ack_warnings(self, stream: StreamRecord) -> list[str]:
         """Return a warning if another stream acks some of the same messages as `stream`."""
         if not self._answers(stream):
             return []

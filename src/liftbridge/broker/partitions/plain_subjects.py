@@ -1,14 +1,14 @@
-"""The private subjects of streams with the setting `nats-plain`.
+"""The private subjects of streams with `nats-plain` or without `nats-copies`.
 
-NATS subscribers get an ordinary message from such a stream (`native/wire/plain.pxi`). That message has no key
-and no ack inbox, and does not name its partition. The full message, in its envelope, is therefore sent to the
-partition leader separately, on the private subject
+NATS subscribers get an ordinary message from such a stream (`native/wire/plain.pxi`), or none. An ordinary
+message has no key and no ack inbox, and does not name its partition. The full message, in its envelope, is
+therefore sent to the partition leader separately, on the private subject
 `<namespace>.partition.<UUID of the stream>.<partition>.<subject>`. The leader stores it under `<subject>`.
 
 Invariant: no server publishes to a private subject before the partition leader has subscribed to
 it, although servers learn of a stream edit at different times. To ensure this, leaders subscribe as
-soon as `nats-plain` has any value, even "off". The edit that first enables the setting stores
-"off", waits for every leader to confirm its subscription, and only then stores "on". The value is
+soon as either setting has any value. The edit that first needs the private subjects stores `nats-plain`
+"off", waits for every leader to confirm its subscription, and only then makes its change. The values are
 never removed (`broker/api/stream_admin.py`).
 
 Tests: tests/system/server/test_server_nats_neighbour.py.
@@ -21,9 +21,9 @@ from liftbridge.native._wire import PlainNatsRoute
 
 
 def plain_route(namespace: str, stream: StreamRecord) -> PlainNatsRoute | None:
-    """Return the route to a stream's private subjects, or None if the stream has never set `nats-plain` or is
-    in a load-balance group."""
-    if stream.settings.nats_plain is None or stream.group:
+    """Return the route to a stream's private subjects, or None if the stream has never had either setting
+    or is in a load-balance group."""
+    if (stream.settings.nats_plain is None and stream.settings.nats_copies is None) or stream.group:
         return None
     return PlainNatsRoute(f"{namespace}.partition.{stream.stream_id.hex}.".encode(), stream.stream_id.bytes)
 

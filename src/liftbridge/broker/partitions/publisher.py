@@ -15,6 +15,7 @@ Tests: tests/system/server/test_server_publish.py.
 from __future__ import annotations
 
 import secrets
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import trio
@@ -28,6 +29,8 @@ from liftbridge.net.nats.connection import NatsUnavailableError as NatsUnavailab
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.reasons import Reason
+
+ARRIVAL_TIMEOUT = 0.25
 
 Owner = TypeVar("Owner")
 
@@ -60,12 +63,15 @@ class NatsPublisher:
         paths, copies: the direct paths to local leaders, and the NATS copies of messages that take them.
     """
 
-    def __init__(self, connection: NatsConnection, namespace: str, read_cycle: ReadCycle) -> None:
+    def __init__(
+        self, connection: NatsConnection, ingest: NatsConnection, namespace: str, read_cycle: ReadCycle
+    ) -> None:
         self._read_cycle = read_cycle
         self.connection = connection
         connection.on_lost, connection.on_refused = self._on_lost, self._on_refused
+        self._ingest, ingest.on_refused = ingest, self._on_refused
         self._refused: set[str] = set()  # subjects that NATS has refused in this read cycle
-        self.copies = NatsRepublishQueue(connection, read_cycle)
+        self.copies = NatsRepublishQueue(connection, ingest, read_cycle)
         self.routes = RouteTable(self.copies)
         self.paths = DirectPublishRegistry(self.routes, self.copies)
         self._sending: set[trio.Event] = set()  # publishes that wait for space in the write buffer
@@ -113,6 +119,12 @@ class NatsPublisher:
         await self.connection.wait_room()
         with self._read_cycle:
             return call.feed(frames, failure)
+
+    async def wait_arrived(self) -> None:
+        """Give the messages that went through NATS a moment to reach the leaders on this server."""
+        with trio.move_on_after(ARRIVAL_TIMEOUT), suppress(NatsUnavailableError):
+            await self.connection.flush()
+            await self._ingest.flush()
 
     async def published(self) -> None:
         """Wait until NATS has all messages that this server has published so far.

@@ -87,7 +87,7 @@ class PartitionService(BaseServerService):
         )
         self._expirer = KeyExpirer(self._clocks, storage.clock.now, self._cleaner.hasten)
         self.publisher = NatsPublisher(
-            connections.publishes, config.clustering.namespace, services.read_cycle
+            connections.publishes, connections.streams, config.clustering.namespace, services.read_cycle
         )
         self.retentions = self.publisher.routes.retentions = RetentionMaxAgeCache(config, controller)
         self._fitness, self._cluster = services[FitnessService], cluster

@@ -465,6 +465,7 @@ class ReplicaManager:
         settings = partition_settings(self._config, stream)
         route, subjects = self.routes.get(local.name), stream.partition_subjects(0)
         is_plain = bool(stream.settings.nats_plain) and stream.mirror is None
+        is_copied = stream.settings.nats_copies is not False
         if (
             route is None
             or route.partitions != len(stream.partitions)
@@ -472,6 +473,7 @@ class ReplicaManager:
             or route.keyed != stream.settings.is_keyed
             or local.subjects != subjects
             or (route.plain is not None) != is_plain
+            or route.is_copied != is_copied
         ):
             local.subjects = subjects
             self._paths.stream_changed(stream)
@@ -483,6 +485,7 @@ class ReplicaManager:
                 settings.check_offsets,
                 internal=stream.name in RESERVED_NAMES,
                 plain=plain_route(settings.namespace, stream) if is_plain else None,
+                private=None if is_copied else plain_route(settings.namespace, stream),
                 keyed=stream.settings.is_keyed,
                 shares_subject=stream.shares_subjects,
             )

@@ -58,6 +58,7 @@ class StreamSettings:
     """The names of the settings that the stream overrides. The others follow the server's configuration."""
     keyed: bool | None = None
     key_from_subject: int | None = None
+    nats_copies: bool | None = None
 
     def overrides(self) -> dict[str, Any]:
         """Return the stream's own settings, as arguments for `create_stream` and `edit_stream`."""
@@ -199,6 +200,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         dedup_window: timedelta | None = None,
         nats_acks: bool | None = None,
         nats_plain: bool | None = None,
+        nats_copies: bool | None = None,
         nats_zero_suffix: bool | None = None,
         keyed: bool | None = None,
         reset: Collection[str] = (),

@@ -81,7 +81,7 @@ def check_create_stream(
     _check_keyed(name, group, partitions, settings)
     _check_key_from_subject([subject, *more_subjects], partitions, settings)
     _check_nats_acks(subject, settings)
-    _check_nats_plain(group, settings)
+    _check_private_subjects(group, settings)
     check_subject_count([subject, *more_subjects])
     check_more_subjects(more_subjects, settings, namespace)
     return partitions
@@ -159,7 +159,7 @@ def check_edit_stream(
     """Raise INVALID_ARGUMENT if a request to edit a stream's settings and subjects is invalid."""
     _check_not_reserved(stream.name, "its settings cannot be changed")
     check_settings(settings)
-    _check_nats_plain(stream.group, settings)
+    _check_private_subjects(stream.group, settings)
     changed = {*reset, *settings.given()}
     check_subject_count(added)
     check_subject_count(removed)
@@ -374,7 +374,12 @@ def _check_key_from_subject(subjects: Sequence[str], partitions: int, settings: 
         )
 
 
-def _check_nats_plain(group: str, settings: StreamSettings) -> None:
+def _check_private_subjects(group: str, settings: StreamSettings) -> None:
+    if settings.nats_copies is False and group:
+        raise invalid(
+            f"natsCopies cannot be turned off in the load-balance group {shown(group)}, because NATS chooses "
+            "the member that stores each message; use partitions instead of the group"
+        )
     if settings.nats_plain and group:
         raise invalid(
             f"natsPlain cannot be combined with the load-balance group {shown(group)}, because another "

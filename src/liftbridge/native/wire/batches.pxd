@@ -5,7 +5,7 @@ cdef enum:
 # if the request is invalid.
 cdef Py_ssize_t decode_batch(const uint8_t* p, const uint8_t* end, DecodedRequest* common) noexcept nogil
 # Decode the first message at or after `p` as the request that would publish it alone. Returns its end, or NULL if there
-# is none or it is invalid.
+# is none. `decode_batch` must have accepted the batch.
 cdef const uint8_t* next_message(
     const DecodedRequest* common, const uint8_t* p, uint32_t index, DecodedRequest* request,
 ) noexcept nogil

@@ -52,15 +52,14 @@ cdef inline const uint8_t* next_message(
     cdef ProtoField field
     while p < common.end:
         p = get_field(p, common.end, &field)
-        if p == NULL:
-            break
         if field.number == BATCH_MESSAGE_FIELD and field.wire == 2:
             request[0] = common[0]
             request.correlation_length = 0
             request.size = field.length + field_size(common.stream_length)
             request.numbered.number += index
             request.numbered.unacked = min(common.numbered.unacked, MAX_UNACKED) + index
-            return NULL if decode_batch_message(&field, request) < 0 else p
+            decode_batch_message(&field, request)
+            return p
     return NULL
 
 

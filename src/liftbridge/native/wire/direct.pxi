@@ -12,7 +12,12 @@
 
 cdef enum:
     UNCONFIRMED_LIMIT = 8388608
+    URGENT_BYTES = 2097152  # so many unconfirmed bytes are confirmed without delay
     MAX_UNSENT_COPY_BYTES = 262144
+    # A pipelining publisher always has a message in NATS, which keeps the direct path closed. It therefore pauses after
+    # this many bytes until they have arrived. If that does not open the path, it tries again after the second amount.
+    DETOUR_BYTES = 262144
+    LONG_DETOUR_BYTES = 16777216
     # The direct path accepts messages only up to the largest size that NATS has delivered, plus this margin, because
     # ack inboxes and sequence numbers grow longer over time.
     SIZE_TOLERANCE = 64
@@ -46,12 +51,12 @@ cdef class NatsRepublishBuffer:
 
     They are sent together when the poller is idle.
 
-    Subclasses define `wake`, which is called when the queue gets its first copy.
+    Subclasses define `wake`, which is called when the queue gets its first copy, and when `is_urgent` is set.
     """
 
     def __init__(self, ReadCycle read_cycle not None, SendBuffer upstream not None):
         self.read_cycle = read_cycle
-        self.upstream = upstream
+        self.use(upstream, is_echoed=True)
         self.flush = self.send_due
         self.generation = 1
 
@@ -63,8 +68,29 @@ cdef class NatsRepublishBuffer:
         """Bytes of the copies that wait for their confirmation."""
         return self.data.length
 
-    cdef inline bint takes(self, size_t length) noexcept:
-        return self.enabled and length <= self.upstream.max_message and self.data.length + length <= UNCONFIRMED_LIMIT
+    def use(self, SendBuffer upstream not None, *, bint is_echoed) -> None:
+        """Send on another connection from now on. `is_echoed` says whether NATS delivers its copies back."""
+        self.upstream, self.is_echoed, self.is_paused = upstream, is_echoed, False
+        self.phase += is_echoed
+
+    cdef inline bint has_room(self, size_t length) except -1:
+        if self.data.length + length <= UNCONFIRMED_LIMIT or not self.count:
+            return True
+        self.hurry()
+        return False
+
+    cdef inline bint require_echo(self) except -1:
+        self.needs_echo = True
+        if self.is_echoed and not self.is_paused:
+            return True
+        self.hurry()
+        return False
+
+    cdef int hurry(self) except -1:
+        if not self.is_urgent:
+            self.is_urgent = True
+            self.wake()
+        return 0
 
     cdef int added(self) except -1:
         self.total += 1
@@ -74,6 +100,10 @@ cdef class NatsRepublishBuffer:
         return 0
 
     cdef int send_soon(self) except -1:
+        if self.data.length >= URGENT_BYTES:
+            self.hurry()
+        if self.sent == self.data.length:
+            return 0
         if self.data.length - self.sent >= MAX_UNSENT_COPY_BYTES:
             # Send now: the socket would not accept much more in one write, and the excess would have to be buffered.
             self.send()
@@ -88,7 +118,7 @@ cdef class NatsRepublishBuffer:
 
     cpdef int send(self) except -1:
         """Write the copies that were not sent yet, if there is a connection."""
-        if self.sent < self.data.length and self.upstream.is_open:
+        if self.sent < self.data.length and self.upstream.is_open and not self.is_paused:
             if self.sent == 0:
                 self.drop_larger(self.upstream.max_message)
             self.upstream.send(self.data.data + self.sent, self.data.length - self.sent)
@@ -102,7 +132,7 @@ cdef class NatsRepublishBuffer:
         self.data.length -= size
         self.sent -= size
         self.count -= count
-        if not self.count:
+        if not self.count and size < URGENT_BYTES:
             bytes_clear(&self.data)
 
     def lose(self) -> None:
@@ -160,6 +190,7 @@ cdef class DirectPublishState:
     def __init__(self, NatsRepublishBuffer copies not None, uint64_t producer):
         self.copies = copies
         self.producer = producer
+        self.detour_left = DETOUR_BYTES
 
     def __dealloc__(self):
         bytes_free(&self.awaited)
@@ -170,11 +201,15 @@ cdef class DirectPublishState:
         self.awaited.length = 0
 
     cdef int await_arrival(self, const uint8_t* inbox, size_t length, size_t size) except -1:
+        # NATS disconnects at a message that is too large, so this one arrives only if it accepts the earlier ones.
+        if not self.awaited.length or self.generation != self.copies.generation:
+            self.awaited_size = 0
         self.close()
         if bytes_reserve(&self.awaited, length) < 0:
             raise MemoryError
         put(&self.awaited, inbox, length)
-        self.awaited_size = size
+        self.awaited_size = max(self.awaited_size, size)
+        self.detour_left -= size
         if self.generation != self.copies.generation:
             self.generation = self.copies.generation
             self.largest = 0
@@ -185,7 +220,8 @@ cdef class DirectPublishState:
             self.awaited.length = 0
             self.largest = max(self.largest, self.awaited_size)
             self.delivered_at = now
-            self.returning = self.number
+            self.returning, self.phase = self.number, self.copies.phase
+            self.detour_left = DETOUR_BYTES
             self.is_open = not 0 <= now - self.distrusted_at < DISTRUST_NS
 
     cdef inline void returned(self, const uint8_t* mark, int64_t now) noexcept nogil:
@@ -193,18 +229,23 @@ cdef class DirectPublishState:
         memcpy(&number, mark + MARK_PARTITION + 8, 8)
         if memcmp(mark + MARK_PARTITION, &self.producer, 8) != 0 or number < self.returning:
             return  # a copy from an earlier leader, or a resent one
-        if number > self.returning:
+        if number > self.returning and self.phase == self.copies.phase:
             self.distrusted_at = now
             self.is_open = False
-        self.returning = number + 1
+        self.returning, self.phase = number + 1, self.copies.phase
         self.delivered_at = now
 
-    cdef inline bint takes(self, size_t size, int64_t now) noexcept:
+    cdef inline bint delivers(self, size_t size, int64_t now) noexcept:
         return (
-            self.is_open and self.generation == self.copies.generation and size <= self.largest + SIZE_TOLERANCE
+            self.generation == self.copies.generation and size <= self.largest + SIZE_TOLERANCE
             and -DELIVERY_VALID_NS <= now - self.delivered_at <= DELIVERY_VALID_NS
-            and self.copies.takes(size + MARK_BYTES)
         )
+
+    cdef inline bint is_worth_waiting(self, int64_t now) noexcept:
+        return self.detour_left <= 0 and self.awaited.length and not 0 <= now - self.distrusted_at < DISTRUST_NS
+
+    cdef void note_futile_wait(self) noexcept:
+        self.detour_left = LONG_DETOUR_BYTES
 
     cdef void put_mark(self, ByteBuffer* b, const uint8_t* start) noexcept:
         put(b, start, MARKED_START)

@@ -52,6 +52,8 @@ cdef int is_header_entry(const uint8_t* data, size_t length) noexcept nogil
 cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil
 # Decode the value and the headers of an event, in place of those in `envelope`. Returns the same as `decode_message`.
 cdef int decode_event(const ProtoField* event, Envelope* envelope, ByteBuffer* headers) noexcept nogil
+cdef int decode_events(Envelope* envelope, ByteBuffer* headers) noexcept nogil
+cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil
 # Return the protobuf in an envelope of type `kind`, or NULL if the data is not one: too short, wrong magic, version,
 # type, header length or CRC.
 cdef const uint8_t* envelope_payload(const uint8_t* data, size_t length, uint8_t kind) noexcept nogil

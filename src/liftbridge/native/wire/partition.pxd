@@ -41,6 +41,8 @@ cdef class PartitionSink(SubscriptionSink):
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
         const uint8_t* payload, size_t payload_length, int64_t now,
     ) except -1 nogil
+    cdef bint accept(self, IncomingMessage* message) noexcept nogil
+    cdef int store(self, IncomingMessage* message) except -1 nogil
     cdef inline bint is_full(self) noexcept nogil
     cpdef bytes release(self, int64_t leader, int64_t committed, int64_t now)
     cdef inline size_t count_acks(self) noexcept
@@ -56,9 +58,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil
     cdef inline bint is_private(self, const uint8_t* subject, size_t length) noexcept nogil
     cdef int other_stream_acks(self, const NatsHeader* expected, const uint8_t* subject, size_t length) except -1 nogil
-    cdef bint accept(self, IncomingMessage* message) noexcept nogil
     cdef int read_nats_headers(self, IncomingMessage* message, const uint8_t* block) except -1 nogil
-    cdef int store(self, IncomingMessage* message) except -1 nogil
     cdef Refusal validate(self, IncomingMessage* message) noexcept nogil
     cdef Refusal validate_key(self, IncomingMessage* message) noexcept nogil
     cdef bint answer_by_id(self, IncomingMessage* message) except -1 nogil

@@ -256,8 +256,7 @@ cdef class PartitionSink(SubscriptionSink):
         message.reply, message.reply_length, message.timestamp = reply, reply_length, now
         decode_incoming(&message, payload, payload_length, self.acks.json_length > 0, &self.headers)
         if message.envelope.mark != NULL:
-            if self.mark == NULL or memcmp(payload, self.mark, MARKED_START) != 0:
-                self.take_copy(&message.envelope)
+            self.take_copy(&message.envelope)  # the parser has dropped this partition's own copies
         elif message.enveloped and self.path is not None:
             self.path.arrived(message.envelope.inbox, message.envelope.inbox_length, now)
         if not self.accept(&message):

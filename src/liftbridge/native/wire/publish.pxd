@@ -4,20 +4,14 @@ cpdef enum PublishWaitReason:
     ACK_INBOX_UNCHECKED  # the request names an inbox, which has to be checked and subscribed to
     PAYLOAD_LIMIT  # the message exceeds the last known max_payload of NATS, which may have been raised
     QUOTA_EXCEEDED
+    COPIES_UNCONFIRMED  # NATS has to confirm the copies of earlier messages
+    MESSAGES_IN_FLIGHT  # the direct path opens once earlier messages have arrived through NATS
 
 cdef uint64_t NO_NUMBER  # stands for the message number if an ack inbox contains none
 
 cdef struct Destination:
     size_t stream  # the number of the stream in the call
     int partition
-
-cdef struct EnvelopeLayout:
-    size_t stream  # the number of the stream in the call
-    bint waits  # whether the message expects an ack
-    size_t subject_length
-    size_t inbox_length
-    size_t size
-    Py_ssize_t plain_size  # the size of its largest plain copy; 0 without one, -1 if the headers are invalid
 
 cdef enum:
     # The results of `PublishCall.add_ack`.
@@ -53,6 +47,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef readonly PublishWaitReason obstacle  # why the call has stopped at a request
     cdef readonly tuple blocked  # the stream, partition and correlation id of that request
     cdef public bint limit_checked, inbox_checked  # set after handling PAYLOAD_LIMIT and ACK_INBOX_UNCHECKED
+    cdef public bint arrival_awaited  # set after handling MESSAGES_IN_FLIGHT
     cdef readonly bint failed  # whether any response was an error
     cdef readonly bint lost  # whether `lose` has failed a message
     cdef readonly uint64_t acks_of_others  # the number of acks from other streams on the same subject
@@ -67,13 +62,14 @@ cdef class PublishCall(InlineRequestHandler):
     cdef size_t capacity
     cdef StreamRoute sent  # the route of the last message
     cdef size_t number  # the stream number of the last message
+    cdef ByteBuffer address  # the subject and the ack inbox of the current message
     cdef ByteBuffer publishes
     cdef ByteBuffer answers
     cdef UnackedMessages unacked
     cdef uint64_t given_up  # all messages below this number were answered
     cdef bint touched
     cdef list filled  # the sinks that have messages for `store`, or None
-    cdef int64_t now  # ns, valid while `filled` is set
+    cdef int64_t now  # ns; 0 until a message needs it, and again after `store`
     cdef bint full  # whether a sink in `filled` has a full batch
 
     # Send the pending responses inline if possible, otherwise notify the owner.
@@ -99,9 +95,15 @@ cdef class PublishCall(InlineRequestHandler):
     cdef bytes check_delay(self, const uint8_t* p, const uint8_t* end, uint64_t number, StreamRoute route)
     cdef int measure(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1
     cdef Py_ssize_t number_of(self, StreamRoute route) except -1
-    cdef int send(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1
-    cdef void put_inbox(self, ByteBuffer* b, DecodedRequest* request, EnvelopeLayout* layout) noexcept
-    cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1
+    cdef int put_address(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1
+    cdef int choose_path(
+        self, DecodedRequest* request, StreamRoute route, PartitionSink sink, EnvelopeLayout* layout,
+    ) except -1
+    cdef bint admit(self, PartitionSink sink) except -1
+    cdef int send(
+        self, DecodedRequest* request, StreamRoute route, PartitionSink sink, EnvelopeLayout* layout,
+    ) except -1
+    cdef inline int send_publishes(self) except -1
     cdef int flush(self) except -1
     cdef int store(self) except -1
     cdef int refuse(self, DecodedRequest* request, int code, bytes reason, bytes text) except -1

@@ -7,14 +7,12 @@
 # Invariant: a message that has to wait has had no effect yet and has not been charged to a quota. The earlier messages
 # of its batch are skipped when the request is submitted again.
 #
-# Uses: bytes, grpc, ttl, delays, appends, envelope, reasons, plain, request, read_cycle, stream, direct, partition,
-# ack_decoding, batches, unacked, quota, routes
+# Uses: bytes, grpc, delays, appends, envelope, reasons, plain, request, read_cycle, stream, direct, partition,
+# ack_decoding, batches, unacked, quota, routes, outgoing
 
 cdef enum:
     # How many names of denied or missing streams a call caches.
     MAX_UNUSABLE_NAMES = 1024
-    # Space for a PUB command without subject, and for tags and lengths of the fields in an envelope.
-    PUB_OVERHEAD = 160
     # The maximum number of outstanding messages, and of unsent response bytes, in an asynchronous call.
     OUTSTANDING_LIMIT = 65536
     ANSWER_BYTES_LIMIT = 4194304
@@ -69,6 +67,7 @@ cdef class PublishCall(InlineRequestHandler):
         self.pending_batches = None if unary else set()
 
     def __dealloc__(self):
+        bytes_free(&self.address)
         bytes_free(&self.publishes)
         bytes_free(&self.answers)
         bytes_free(&self.other_name)
@@ -254,6 +253,8 @@ cdef class PublishCall(InlineRequestHandler):
         cdef StreamRoute route
         cdef uint8_t flags
         cdef EnvelopeLayout layout
+        cdef PartitionSink sink
+        cdef int obstacle
         cdef size_t size
         if found is None:
             return self.refuse(request, ERROR_NOT_FOUND, b"STREAM_NOT_FOUND", b"no such stream")
@@ -323,9 +324,13 @@ cdef class PublishCall(InlineRequestHandler):
             if failure is None:
                 return PARTITION_NOT_READY
             return self.refuse(request, ERROR_INTERNAL, failure[0].encode(), failure[1].encode())
+        sink = route.sinks.get(request.partition) if route.sinks else None
+        obstacle = self.choose_path(request, route, sink, &layout)
+        if obstacle != NO_OBSTACLE:
+            return obstacle
         if self.meter is not None and not self.meter.charge(route.quota_owner, request.size):
             return QUOTA_EXCEEDED
-        self.send(request, route, &layout)
+        self.send(request, route, sink, &layout)
         return NO_OBSTACLE
 
     cdef object find(self, DecodedRequest* request):
@@ -419,22 +424,8 @@ cdef class PublishCall(InlineRequestHandler):
         """Choose the subject and the inbox of a message, and compute its size."""
         layout.stream = self.number if route is self.sent else self.number_of(route)
         layout.waits = not self.silent and request.policy != POLICY_NONE
-        layout.subject_length = len(route.subject)
-        if request.partition and not route.shares_subject:
-            layout.subject_length += 1 + decimal_size(request.partition)
-        if request.inbox_length or (self.unary and not layout.waits):
-            layout.inbox_length = request.inbox_length
-        else:  # even with ack policy NONE, the leader needs an inbox for a negative ack
-            layout.inbox_length = len(self.inbox) + 1 + decimal_size(layout.stream)
-            if layout.waits:
-                layout.inbox_length += 1 + decimal_size(self.unacked.next_number())
-        layout.size = (
-            ENVELOPE_HEADER + number_size(<uint64_t> request.expected_offset) + field_size(request.key_length)
-            + field_size(request.value_length) + field_size(request.stream_length) + field_size(layout.subject_length)
-            + request.headers_size + field_size(layout.inbox_length) + field_size(request.correlation_length)
-            + number_size(<uint64_t> request.policy) + numbered_size(&request.numbered) + append_size(&request.append)
-        )
-        layout.plain_size = 0 if route.marks is None else plain_copies(NULL, request, route)
+        self.put_address(request, route, layout)
+        measure_envelope(request, route, layout)
         return 0
 
     cdef Py_ssize_t number_of(self, StreamRoute route) except -1:
@@ -459,112 +450,99 @@ cdef class PublishCall(InlineRequestHandler):
         self.count += 1
         return self.count - 1
 
-    cdef int send(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1:
-        """Encode the request as a NATS PUB command. On the direct path, store it and queue the command as a copy."""
-        cdef PartitionSink sink = route.sinks.get(request.partition) if route.sinks else None
-        # The direct path reopens when a message sent through NATS reaches the partition, which recognizes it by its ack
-        # inbox. The inbox must be unique, and one that the client chose may not be.
-        cdef bint traceable = layout.waits and not request.inbox_length
-        cdef bint direct = (
-            sink is not None and sink.path.is_open and not request.inbox_length
-            and self.goes_directly(sink, layout.size)
-        )
-        cdef ByteBuffer* b = &self.table.copies.data if direct else &self.publishes
-        cdef size_t length = layout.size + (MARK_BYTES if direct else 0)
-        cdef size_t start, payload
-        cdef bytes prefix = b""
-        # Send the plain copy (plain.pxi) before the envelope, so that NATS has it by the time the envelope arrives.
-        if layout.plain_size:
-            plain_copies(b, request, route)
-            for _ in range(max(request.append.events, 1) if direct else 0):
-                self.table.copies.added()
-            prefix = route.prefixes[0] if route.plain is None else route.plain.prefix
-        if bytes_reserve(b, length + len(prefix) + layout.subject_length + PUB_OVERHEAD) < 0:
+    cdef int put_address(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1:
+        cdef ByteBuffer* b = &self.address
+        b.length = 0
+        if bytes_reserve(b, len(route.subject) + len(self.inbox) + PUB_OVERHEAD) < 0:
             raise MemoryError
-        put(b, b"PUB ", 4)
-        if route.plain is not None:
-            route.plain.put_prefix(b, request.partition)
-        else:
-            put(b, PyBytes_AS_STRING(prefix), len(prefix))
-        start = b.length
         put(b, PyBytes_AS_STRING(route.subject), len(route.subject))
         if request.partition and not route.shares_subject:
             put_byte(b, 46)
             put_decimal(b, <size_t> request.partition)
-        put_byte(b, 32)
-        put_decimal(b, length)
-        put(b, b"\r\n", 2)
-        payload = b.length
-        if direct:
-            sink.path.put_mark(b, sink.mark)
-        else:
-            put(b, MAGIC, 4)
-            put(b, b"\x00\x08\x00\x00", 4)
-        put_number(b, 1, <uint64_t> request.expected_offset)
-        put_field(b, 2, request.key, request.key_length)
-        put_field(b, 3, request.value, request.value_length)
-        put_field(b, 5, request.stream, request.stream_length)
-        put_field(b, 7, b.data + start, layout.subject_length)
-        put_request_headers(b, request)
-        self.put_inbox(b, request, layout)
-        if sink is not None and not direct:
-            if traceable:
-                sink.path.await_arrival(b.data + b.length - layout.inbox_length, layout.inbox_length, length)
-            else:
-                sink.path.close()
-        put_field(b, 11, request.correlation, request.correlation_length)
-        put_number(b, 12, <uint64_t> request.policy)
-        put_numbered(b, &request.numbered)
-        if self.appends:
-            put_append(b, &request.append)
-        put(b, b"\r\n", 2)
-        if route.prefixes is not None:
-            repeat_command(b, start, route.prefixes[1:])
-        self.sent = route
-        self.number = layout.stream
-        if layout.waits:
-            self.unacked.add(request, layout.stream, 0 if direct else length, self.batch)
-        elif self.batch is not None:
-            self.batch.unanswered -= 1
-        if direct:
-            self.table.copies.added()
-            sink.ttl = TTL_NONE
-            sink.header_size = 0
-            self.full = sink.add(b.data + start, layout.subject_length, NULL, 0, b.data + payload, length, self.now)
-            if self.full:
-                self.store()
-        return 0
-
-    cdef void put_inbox(self, ByteBuffer* b, DecodedRequest* request, EnvelopeLayout* layout) noexcept:
-        if request.inbox_length or not layout.inbox_length:
-            put_field(b, 10, request.inbox, request.inbox_length)
-            return
-        put_byte(b, (10 << 3) | 2)
-        put_varint(b, layout.inbox_length)
+        layout.subject, layout.subject_length = b.data, b.length
+        if request.inbox_length or (self.unary and not layout.waits):
+            layout.inbox, layout.inbox_length = request.inbox, request.inbox_length
+            return 0
+        # Even with ack policy NONE, the leader needs an inbox for a negative ack.
         put(b, PyBytes_AS_STRING(self.inbox), len(self.inbox))
         put_byte(b, 45)
         put_decimal(b, layout.stream)
         if layout.waits:
             put_byte(b, 45)
             put_decimal(b, <size_t> self.unacked.next_number())
+        layout.inbox, layout.inbox_length = b.data + layout.subject_length, b.length - layout.subject_length
+        return 0
 
-    cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1:
-        """Return whether a message of this size may bypass NATS (direct.pxi). If so, call `store` later."""
-        cdef DirectPublishState path = sink.path
-        if self.publishes.length:
-            return False  # this message's NATS copy would overtake the unsent ones in `publishes`
-        if self.filled is None:
-            self.now = time.time_ns()
-        if not path.takes(size, self.now):
-            return False
-        if not path.admitted:
-            if not sink.owner.admits():
-                return False
-            path.admitted = True
+    cdef int choose_path(
+        self, DecodedRequest* request, StreamRoute route, PartitionSink sink, EnvelopeLayout* layout,
+    ) except -1:
+        """Decide whether a message bypasses NATS (direct.pxi), and return what it has to wait for in either case."""
+        cdef NatsRepublishBuffer copies = self.table.copies
+        cdef bint has_waited = self.arrival_awaited
+        layout.direct = self.arrival_awaited = False
+        if copies is None or not copies.enabled:
+            return NO_OBSTACLE
+        if sink is not None and not request.inbox_length:
+            if not self.now:
+                self.now = time.time_ns()
+            if sink.path.is_open:
+                layout.direct = (
+                    (not route.is_copied or sink.path.delivers(layout.size, self.now))
+                    and layout.size + MARK_BYTES <= self.upstream.max_message and self.admit(sink)
+                )
+            elif not self.unary and sink.path.is_worth_waiting(self.now):
+                if not has_waited and sink.owner.admits():
+                    return MESSAGES_IN_FLIGHT
+                sink.path.note_futile_wait()
+        if not route.is_copied:
+            return NO_OBSTACLE
+        # A plain copy needs the echo too, because another stream on this server may record its subject.
+        if (not layout.direct or layout.plain_size) and not copies.require_echo():
+            return COPIES_UNCONFIRMED
+        return NO_OBSTACLE if not layout.direct or copies.has_room(layout.size + MARK_BYTES) else COPIES_UNCONFIRMED
+
+    cdef bint admit(self, PartitionSink sink) except -1:
+        """Return whether the leader takes messages directly until the next call of `store`."""
+        if not sink.path.admitted and sink.owner.admits():
+            sink.path.admitted = True
             if self.filled is None:
                 self.filled = []
             self.filled.append(sink)
-        return True
+        return sink.path.admitted
+
+    cdef int send(
+        self, DecodedRequest* request, StreamRoute route, PartitionSink sink, EnvelopeLayout* layout,
+    ) except -1:
+        """Send a message through NATS, or store it directly and queue its copy."""
+        self.sent, self.number = route, layout.stream
+        if layout.waits:
+            self.unacked.add(request, layout.stream, 0 if layout.direct else layout.size, self.batch)
+        elif self.batch is not None:
+            self.batch.unanswered -= 1
+        if not layout.direct:
+            put_commands(&self.publishes, request, route, layout, None)
+            if sink is None:
+                return 0
+            # The direct path reopens when the partition recognizes this message by its ack inbox. The inbox must be
+            # unique, and one that the client chose may not be.
+            if layout.waits and not request.inbox_length:
+                return sink.path.await_arrival(layout.inbox, layout.inbox_length, layout.size)
+            sink.path.close()
+            return 0
+        if route.is_copied:
+            self.send_publishes()  # the copy must not overtake them
+            for _ in range(put_commands(&self.table.copies.data, request, route, layout, sink)):
+                self.table.copies.added()
+        self.full = store_directly(sink, request, layout, self.now)
+        return self.store() if self.full else 0
+
+    cdef inline int send_publishes(self) except -1:
+        if self.publishes.length:
+            if self.table.copies is not None:
+                self.table.copies.send()
+            self.upstream.send(self.publishes.data, self.publishes.length)
+            bytes_clear(&self.publishes)
+        return 0
 
     cdef int flush(self) except -1:
         """Send or store the messages of a batch of requests. Their acks may arrive before this returns."""
@@ -573,12 +551,7 @@ cdef class PublishCall(InlineRequestHandler):
         self.store()
         while self.unacked.count - self.unacked.head > MAX_MESSAGES_AFTER_UNACKED:
             self.forget_oldest()
-        if self.publishes.length:
-            if self.table.copies is not None:
-                self.table.copies.send()
-            self.upstream.send(self.publishes.data, self.publishes.length)
-            bytes_clear(&self.publishes)
-        return 0
+        return self.send_publishes()
 
     cdef int store(self) except -1:
         """Ask the owners of the sinks in `filled` to append the messages that were added directly.
@@ -591,6 +564,7 @@ cdef class PublishCall(InlineRequestHandler):
         cdef bint at_once
         cdef PartitionSink sink
         cdef list filled = self.filled
+        self.now = 0
         if filled is None:
             return 0
         self.filled = None
@@ -833,42 +807,3 @@ cdef class PublishCall(InlineRequestHandler):
         if self.batches:
             return self.fail(self.unacked.first, ACK_MISSING)
         return self.unacked.take(self.unacked.first)
-
-
-cdef Py_ssize_t plain_copies(ByteBuffer* b, const DecodedRequest* request, StreamRoute route) except -2:
-    """Append the plain copy of a message, or of each event of an append, unless `b` is NULL.
-
-    Returns the size of the largest copy, or -1 if NATS cannot represent a header.
-    """
-    cdef PlainMessage plain = PlainMessage(request.start, request.end, 5, request.value, request.value_length)
-    cdef ProtoField event, field
-    cdef const uint8_t* p = request.start
-    cdef const uint8_t* inner
-    cdef Py_ssize_t block, largest = 0
-    for _ in range(max(request.append.events, 1)):
-        if request.append.events:
-            p = next_event(&request.append, p, &event)
-            plain, inner = PlainMessage(event.data, p, 9, p, 0), event.data
-            while inner < p and (inner := get_field(inner, p, &field)) != NULL:
-                if field.number == 3 and field.wire == 2:
-                    plain.value, plain.value_length = field.data, field.length
-        block = plain_block_size(&plain, len(route.marks))
-        if block < 0:
-            return -1
-        if b != NULL:
-            put_plain(b, route.subject, route.marks, &plain, block)
-        largest = max(largest, block + <Py_ssize_t> plain.value_length)
-    return largest
-
-
-cdef int repeat_command(ByteBuffer* b, size_t start, list prefixes) except -1:
-    """Repeat the last PUB command, whose subject begins at `start`, with each of these prefixes before the subject."""
-    cdef size_t length = b.length - start
-    cdef bytes prefix
-    for prefix in prefixes:
-        if bytes_reserve(b, 4 + len(prefix) + length) < 0:
-            raise MemoryError
-        put(b, b"PUB ", 4)
-        put(b, PyBytes_AS_STRING(prefix), len(prefix))
-        put(b, b.data + start, length)
-    return 0

@@ -17,7 +17,9 @@ cdef class StreamRoute:
     cdef readonly bint check_offsets  # optimistic concurrency control, which requires publishes to request an ack
     cdef readonly bint internal  # whether clients are refused, because only servers publish to the stream
     cdef readonly dict sinks  # of the partitions that this server leads, for the direct path
-    cdef readonly PlainNatsRoute plain  # if set, subscribers get plain copies and envelopes go to private subjects
+    cdef readonly PlainNatsRoute plain  # if set, subscribers get plain copies instead of envelopes
+    cdef PlainNatsRoute private  # if set, envelopes go to private subjects
+    cdef readonly bint is_copied  # whether subscribers get the messages at all
     cdef bytes marks  # for plain copies; None if subscribers get envelopes
     cdef list prefixes  # for a subject route with `marks`: the prefixes of the private subjects
     cdef str quota_owner

@@ -5,16 +5,17 @@
 cdef class StreamRoute:
     """The route of publishes to a stream.
 
-    A route with an empty name stands for a NATS subject, regardless of the streams that record it.
+    A route with an empty name stands for a NATS subject, regardless of the streams that record it. `plain` is given
+    for a stream with `nats-plain`, and `private` for one without `nats-copies`.
     """
 
     def __init__(
         self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False,
-        PlainNatsRoute plain=None, bint keyed=False, bint shares_subject=False,
+        PlainNatsRoute plain=None, bint keyed=False, bint shares_subject=False, PlainNatsRoute private=None,
     ):
         self.keyed, self.shares_subject = keyed, shares_subject
-        self.plain = plain
-        self.marks = None if plain is None else plain.mark
+        self.plain, self.private, self.is_copied = plain, private or plain, private is None
+        self.marks = plain.mark if plain is not None and self.is_copied else None
         self.name = name
         self.quota_owner = name.decode()
         self.subject = subject

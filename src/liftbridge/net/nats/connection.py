@@ -122,6 +122,7 @@ class NatsConnection:
         pace: called after every read. If it returns an awaitable, the next read waits for that.
         ping_interval: the seconds between keepalive PINGs.
         read_cycle: pass this to share read cycles with other connections.
+        echo: whether the connection's subscriptions receive what it publishes itself.
 
     Attributes:
         writer: the send buffer. Callers may write to it directly after checking that it has room.
@@ -146,7 +147,9 @@ class NatsConnection:
         pace: Callable[[], Awaitable[None] | None] | None = None,
         ping_interval: float = PING_INTERVAL,
         read_cycle: ReadCycle | None = None,
+        echo: bool = True,
     ) -> None:
+        self._echo = echo
         self._servers = [NatsAddress(url) for url in servers]
         self._discovered: list[NatsAddress] = []
         self._name = f"{name}.{purpose}"
@@ -473,7 +476,12 @@ class NatsConnection:
 
     async def _open(self, servers: Sequence[NatsAddress]) -> EstablishedConnection:
         return await open_connection(
-            servers, self._name, self._credentials, CONNECT_TIMEOUT, read_cycle=self._read_cycle
+            servers,
+            self._name,
+            self._credentials,
+            CONNECT_TIMEOUT,
+            echo=self._echo,
+            read_cycle=self._read_cycle,
         )
 
     async def _use(self, links: trio.Nursery, opened: EstablishedConnection) -> None:

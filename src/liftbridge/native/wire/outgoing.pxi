@@ -1,0 +1,135 @@
+# Converts an accepted publish request to NATS commands, or to a message for a partition on this server.
+#
+# Invariant: `store_directly` gives a sink what it would have decoded from the envelope of `put_commands`.
+#
+# Uses: bytes, ttl, appends, envelope, plain, request, direct, incoming, partition, routes
+
+cdef inline int measure_envelope(const DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1:
+    layout.size = (
+        ENVELOPE_HEADER + number_size(<uint64_t> request.expected_offset) + field_size(request.key_length)
+        + field_size(request.value_length) + field_size(request.stream_length) + field_size(layout.subject_length)
+        + request.headers_size + field_size(layout.inbox_length) + field_size(request.correlation_length)
+        + number_size(<uint64_t> request.policy) + numbered_size(&request.numbered) + append_size(&request.append)
+    )
+    layout.plain_size = 0 if route.marks is None else plain_copies(NULL, request, route)
+    return 0
+
+
+cdef int put_commands(
+    ByteBuffer* b, const DecodedRequest* request, StreamRoute route, const EnvelopeLayout* layout,
+    PartitionSink stored_in,
+) except -1:
+    cdef size_t start, length = layout.size + (0 if stored_in is None else MARK_BYTES)
+    cdef bytes prefix = b""
+    # Send the plain copy (plain.pxi) before the envelope, so that NATS has it by the time the envelope arrives.
+    if layout.plain_size:
+        plain_copies(b, request, route)
+    if route.private is not None:
+        prefix = route.private.prefix
+    elif route.prefixes is not None:
+        prefix = route.prefixes[0]
+    if bytes_reserve(b, length + len(prefix) + layout.subject_length + PUB_OVERHEAD) < 0:
+        raise MemoryError
+    put(b, b"PUB ", 4)
+    if route.private is not None:
+        route.private.put_prefix(b, request.partition)
+    else:
+        put(b, PyBytes_AS_STRING(prefix), len(prefix))
+    start = b.length
+    put(b, layout.subject, layout.subject_length)
+    put_byte(b, 32)
+    put_decimal(b, length)
+    put(b, b"\r\n", 2)
+    if stored_in is None:
+        put(b, MAGIC, 4)
+        put(b, b"\x00\x08\x00\x00", 4)
+    else:
+        stored_in.path.put_mark(b, stored_in.mark)
+    put_number(b, 1, <uint64_t> request.expected_offset)
+    put_field(b, 2, request.key, request.key_length)
+    put_field(b, 3, request.value, request.value_length)
+    put_field(b, 5, request.stream, request.stream_length)
+    put_field(b, 7, layout.subject, layout.subject_length)
+    put_request_headers(b, request)
+    put_field(b, 10, layout.inbox, layout.inbox_length)
+    put_field(b, 11, request.correlation, request.correlation_length)
+    put_number(b, 12, <uint64_t> request.policy)
+    put_numbered(b, &request.numbered)
+    if request.append.events:
+        put_append(b, &request.append)
+    put(b, b"\r\n", 2)
+    if route.prefixes is not None:
+        repeat_command(b, start, route.prefixes[1:])
+    return 1 + (max(request.append.events, 1) if layout.plain_size else 0)
+
+
+cdef int store_directly(
+    PartitionSink sink, const DecodedRequest* request, const EnvelopeLayout* layout, int64_t now,
+) except -1:
+    cdef IncomingMessage message
+    cdef Envelope* envelope = &message.envelope
+    cdef const uint8_t* p = request.start
+    cdef ProtoField field
+    message.subject, message.subject_length = layout.subject, layout.subject_length
+    message.reply, message.reply_length = layout.subject, 0
+    message.size, message.timestamp, message.enveloped, message.has_conditions = layout.size, now, True, False
+    envelope.key, envelope.key_length = request.key, <Py_ssize_t> request.key_length or -1
+    envelope.value, envelope.value_length = request.value, request.value_length
+    if not request.value_length:
+        envelope.value = NULL
+    envelope.inbox, envelope.inbox_length = layout.inbox, layout.inbox_length
+    envelope.correlation, envelope.correlation_length = request.correlation, request.correlation_length
+    envelope.stream, envelope.stream_length = request.stream, request.stream_length
+    envelope.expected_offset, envelope.policy = request.expected_offset, request.policy
+    envelope.numbered = request.numbered
+    envelope.append = request.append
+    envelope.headers, envelope.headers_refused, envelope.ttl = 0, False, TTL_NONE
+    envelope.json, envelope.relayed, envelope.mark = False, True, NULL
+    sink.headers.length = 0
+    while request.headers_size and p < request.end:
+        p = get_field(p, request.end, &field)
+        if field.number == 5 and field.wire == 2:
+            if decode_header(field.data, field.length, envelope, &sink.headers) < 0:
+                raise MemoryError  # the request was checked, so nothing else can fail
+    if envelope.append.events and decode_events(envelope, &sink.headers) < 0:
+        raise MemoryError
+    return sink.store(&message) if sink.accept(&message) else False
+
+
+cdef Py_ssize_t plain_copies(ByteBuffer* b, const DecodedRequest* request, StreamRoute route) except -2:
+    """Append the plain copy of a message, or of each event of an append, unless `b` is NULL.
+
+    Returns the size of the largest copy, or -1 if NATS cannot represent a header.
+    """
+    cdef PlainMessage plain = PlainMessage(request.start, request.end, 5, request.value, request.value_length)
+    cdef ProtoField event, field
+    cdef const uint8_t* p = request.start
+    cdef const uint8_t* inner
+    cdef Py_ssize_t block, largest = 0
+    for _ in range(max(request.append.events, 1)):
+        if request.append.events:
+            p = next_event(&request.append, p, &event)
+            plain, inner = PlainMessage(event.data, p, 9, p, 0), event.data
+            while inner < p and (inner := get_field(inner, p, &field)) != NULL:
+                if field.number == 3 and field.wire == 2:
+                    plain.value, plain.value_length = field.data, field.length
+        block = plain_block_size(&plain, len(route.marks))
+        if block < 0:
+            return -1
+        if b != NULL:
+            put_plain(b, route.subject, route.marks, &plain, block)
+        largest = max(largest, block + <Py_ssize_t> plain.value_length)
+    return largest
+
+
+cdef int repeat_command(ByteBuffer* b, size_t start, list prefixes) except -1:
+    """Repeat the last PUB command, whose subject begins at `start`, with each of these prefixes before the subject."""
+    cdef size_t length = b.length - start
+    cdef bytes prefix
+    for prefix in prefixes:
+        if bytes_reserve(b, 4 + len(prefix) + length) < 0:
+            raise MemoryError
+        put(b, b"PUB ", 4)
+        put(b, PyBytes_AS_STRING(prefix), len(prefix))
+        put(b, b.data + start, length)
+    return 0
