@@ -12,12 +12,13 @@ from liftbridge.proto import queue_pb2 as pb
 
 
 class Leader:
-    """A queue on a log without gaps, with a clock and a store."""
+    """A queue with a log, a clock and a store."""
 
     def __init__(self, end: int, parts: dict[str, bytes] | None = None, max_open: int = 100_000) -> None:
         self.now, self.parts = ClockReading(0, 0), dict(parts or {})
         self.dues: dict[int, int] = {}
         self.offsets_read = 0
+        self.keys = ""  # a letter for each offset: "-" for a job without a key, " " for a removed message
         state = decode(self.parts, self.now) if parts else QueueState()
         self.queue = QueueStateMachine(state, max_open, end, self.now)
         self._sequences = itertools.count(1)
@@ -25,6 +26,7 @@ class Leader:
     def successor(self):
         """The next leader, with what this one has stored."""
         new = Leader(0)
+        new.keys = self.keys
         new.now, new.parts, new.dues, new.offsets_read = (
             self.now,
             dict(self.parts),
@@ -54,10 +56,11 @@ class Leader:
     def deliver(self):
         delivered = {}
         while wanted := self.queue.wanted():
-            offsets = list(range(*wanted))
+            offsets = [offset for offset in range(*wanted) if self.keys[offset : offset + 1] != " "]
+            keys = [ord(key) - ord("-") for key in self.keys[slice(*wanted)] if key != " "]
             dues = {offset: self.dues[offset] for offset in offsets if offset in self.dues}
             self.offsets_read += len(offsets)
-            for share in self.queue.offer(*wanted, offsets, dues, self.now):
+            for share in self.queue.offer(*wanted, offsets, dues, self.now, keys):
                 delivered.setdefault(share.call.worker.id, []).extend(share.offsets)
         return delivered
 

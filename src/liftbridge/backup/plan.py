@@ -300,7 +300,18 @@ class RestorePlanner:
                 f"stream {planned.name} has {answer.replication_factor} replicas, not "
                 f"{definition.replicationFactor}"
             )
+        if not answer.queues_refusal and not answer.takes_ordered_queues:
+            self._leave_out_ordered_queues(planned)
         return answer.queues_refusal
+
+    def _leave_out_ordered_queues(self, planned: PlannedStream) -> None:
+        items = planned.source.items
+        planned.source.items = [each for each in items if not each.queue.ordered]
+        for group in sorted({each.name for each in items if each.queue.ordered}):
+            self._reporter.note(
+                f"the ordered queue {group!r} of stream {planned.name} is left out, so its workers will get "
+                "finished jobs again. To keep it, first upgrade the cluster to 0.6 and finish that upgrade"
+            )
 
     def _report_changes(self, planned: PlannedStream) -> None:
         description = planned.source.description

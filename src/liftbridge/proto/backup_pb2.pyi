@@ -57,18 +57,20 @@ class Stream(_message.Message):
     def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ..., in_effect: _Optional[bytes] = ..., has_all_state: bool = ..., state_time: _Optional[int] = ...) -> None: ...
 
 class State(_message.Message):
-    __slots__ = ("partition", "name", "cursor", "queue", "erasures")
+    __slots__ = ("partition", "name", "cursor", "queue", "erasures", "ordered_queue")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     ERASURES_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_QUEUE_FIELD_NUMBER: _ClassVar[int]
     partition: int
     name: str
     cursor: int
     queue: Queue
     erasures: Erasures
-    def __init__(self, partition: _Optional[int] = ..., name: _Optional[str] = ..., cursor: _Optional[int] = ..., queue: _Optional[_Union[Queue, _Mapping]] = ..., erasures: _Optional[_Union[Erasures, _Mapping]] = ...) -> None: ...
+    ordered_queue: Queue
+    def __init__(self, partition: _Optional[int] = ..., name: _Optional[str] = ..., cursor: _Optional[int] = ..., queue: _Optional[_Union[Queue, _Mapping]] = ..., erasures: _Optional[_Union[Erasures, _Mapping]] = ..., ordered_queue: _Optional[_Union[Queue, _Mapping]] = ...) -> None: ...
 
 class States(_message.Message):
     __slots__ = ("stream", "items")
@@ -79,7 +81,7 @@ class States(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., items: _Optional[_Iterable[_Union[State, _Mapping]]] = ...) -> None: ...
 
 class Queue(_message.Message):
-    __slots__ = ("parts", "partitions", "reach", "has_letters", "letters_end", "continues")
+    __slots__ = ("parts", "partitions", "reach", "has_letters", "letters_end", "continues", "ordered")
     class PartsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -93,13 +95,15 @@ class Queue(_message.Message):
     HAS_LETTERS_FIELD_NUMBER: _ClassVar[int]
     LETTERS_END_FIELD_NUMBER: _ClassVar[int]
     CONTINUES_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_FIELD_NUMBER: _ClassVar[int]
     parts: _containers.ScalarMap[str, bytes]
     partitions: int
     reach: int
     has_letters: bool
     letters_end: int
     continues: bool
-    def __init__(self, parts: _Optional[_Mapping[str, bytes]] = ..., partitions: _Optional[int] = ..., reach: _Optional[int] = ..., has_letters: bool = ..., letters_end: _Optional[int] = ..., continues: bool = ...) -> None: ...
+    ordered: bool
+    def __init__(self, parts: _Optional[_Mapping[str, bytes]] = ..., partitions: _Optional[int] = ..., reach: _Optional[int] = ..., has_letters: bool = ..., letters_end: _Optional[int] = ..., continues: bool = ..., ordered: bool = ...) -> None: ...
 
 class Erasures(_message.Message):
     __slots__ = ("offsets", "forgotten", "ids", "keys")

@@ -828,16 +828,18 @@ class DescribeReadersResponse(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., cursors: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., incomplete: _Optional[_Iterable[str]] = ..., queues: _Optional[_Iterable[_Union[QueueReader, _Mapping]]] = ...) -> None: ...
 
 class ExportStreamRequest(_message.Message):
-    __slots__ = ("stream", "after", "partial", "all_state")
+    __slots__ = ("stream", "after", "partial", "all_state", "ordered_queues")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
     ALL_STATE_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_QUEUES_FIELD_NUMBER: _ClassVar[int]
     stream: str
     after: bytes
     partial: bool
     all_state: bool
-    def __init__(self, stream: _Optional[str] = ..., after: _Optional[bytes] = ..., partial: bool = ..., all_state: bool = ...) -> None: ...
+    ordered_queues: bool
+    def __init__(self, stream: _Optional[str] = ..., after: _Optional[bytes] = ..., partial: bool = ..., all_state: bool = ..., ordered_queues: bool = ...) -> None: ...
 
 class StreamCursor(_message.Message):
     __slots__ = ("cursor_id", "partition", "offset")
@@ -944,16 +946,18 @@ class PlanRestoreRequest(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., description: _Optional[bytes] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., has_cursors: bool = ..., has_queues: bool = ...) -> None: ...
 
 class PlanRestoreResponse(_message.Message):
-    __slots__ = ("definition", "replication_factor", "max_request_bytes", "queues_refusal")
+    __slots__ = ("definition", "replication_factor", "max_request_bytes", "queues_refusal", "takes_ordered_queues")
     DEFINITION_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
     MAX_REQUEST_BYTES_FIELD_NUMBER: _ClassVar[int]
     QUEUES_REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    TAKES_ORDERED_QUEUES_FIELD_NUMBER: _ClassVar[int]
     definition: bytes
     replication_factor: int
     max_request_bytes: int
     queues_refusal: str
-    def __init__(self, definition: _Optional[bytes] = ..., replication_factor: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., queues_refusal: _Optional[str] = ...) -> None: ...
+    takes_ordered_queues: bool
+    def __init__(self, definition: _Optional[bytes] = ..., replication_factor: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., queues_refusal: _Optional[str] = ..., takes_ordered_queues: bool = ...) -> None: ...
 
 class RestoreStateRequest(_message.Message):
     __slots__ = ("stream", "restore_id", "created", "state")

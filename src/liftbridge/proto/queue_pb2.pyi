@@ -45,7 +45,7 @@ class WorkRequest(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., open: _Optional[_Union[Open, _Mapping]] = ..., start: _Optional[_Iterable[int]] = ..., done: _Optional[_Iterable[int]] = ..., retry: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., reject: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., release: _Optional[_Iterable[int]] = ..., credit: _Optional[int] = ..., extend: bool = ..., unhurried: bool = ...) -> None: ...
 
 class Open(_message.Message):
-    __slots__ = ("stream", "partition", "group", "worker", "lease_ms", "working", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "new_only")
+    __slots__ = ("stream", "partition", "group", "worker", "lease_ms", "working", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "new_only", "ordered")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +56,7 @@ class Open(_message.Message):
     RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     MAX_RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     NEW_ONLY_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     group: str
@@ -66,7 +67,8 @@ class Open(_message.Message):
     retry_delay_ms: int
     max_retry_delay_ms: int
     new_only: bool
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., group: _Optional[str] = ..., worker: _Optional[str] = ..., lease_ms: _Optional[int] = ..., working: _Optional[_Iterable[_Union[Started, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., new_only: bool = ...) -> None: ...
+    ordered: bool
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., group: _Optional[str] = ..., worker: _Optional[str] = ..., lease_ms: _Optional[int] = ..., working: _Optional[_Iterable[_Union[Started, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., new_only: bool = ..., ordered: bool = ...) -> None: ...
 
 class Started(_message.Message):
     __slots__ = ("offset", "delivery")
@@ -105,14 +107,16 @@ class WorkResponse(_message.Message):
     def __init__(self, jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., deliveries: _Optional[_Iterable[int]] = ..., opened: _Optional[_Union[Opened, _Mapping]] = ..., received: _Optional[int] = ..., confirmed: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., limit: _Optional[str] = ...) -> None: ...
 
 class Opened(_message.Message):
-    __slots__ = ("lease_ms", "reserve_ms", "max_deliver")
+    __slots__ = ("lease_ms", "reserve_ms", "max_deliver", "ordered")
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     RESERVE_MS_FIELD_NUMBER: _ClassVar[int]
     MAX_DELIVER_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_FIELD_NUMBER: _ClassVar[int]
     lease_ms: int
     reserve_ms: int
     max_deliver: int
-    def __init__(self, lease_ms: _Optional[int] = ..., reserve_ms: _Optional[int] = ..., max_deliver: _Optional[int] = ...) -> None: ...
+    ordered: bool
+    def __init__(self, lease_ms: _Optional[int] = ..., reserve_ms: _Optional[int] = ..., max_deliver: _Optional[int] = ..., ordered: bool = ...) -> None: ...
 
 class Job(_message.Message):
     __slots__ = ("offset", "key", "value", "timestamp", "stream", "partition", "subject", "replySubject", "headers")
@@ -218,7 +222,7 @@ class QueueDescription(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., group: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[QueuePartition, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., dead_stream: _Optional[str] = ...) -> None: ...
 
 class QueuePartition(_message.Message):
-    __slots__ = ("partition", "leader", "error", "waiting", "in_progress", "delayed", "dead", "oldest_timestamp", "workers", "limit", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "open_jobs", "paused", "suspects", "lost", "longest_delay_ms")
+    __slots__ = ("partition", "leader", "error", "waiting", "in_progress", "delayed", "dead", "oldest_timestamp", "workers", "limit", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "open_jobs", "paused", "suspects", "lost", "longest_delay_ms", "ordered")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
@@ -240,6 +244,7 @@ class QueuePartition(_message.Message):
     SUSPECTS_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     LONGEST_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_FIELD_NUMBER: _ClassVar[int]
     partition: int
     leader: str
     error: str
@@ -261,7 +266,8 @@ class QueuePartition(_message.Message):
     suspects: int
     lost: int
     longest_delay_ms: int
-    def __init__(self, partition: _Optional[int] = ..., leader: _Optional[str] = ..., error: _Optional[str] = ..., waiting: _Optional[int] = ..., in_progress: _Optional[int] = ..., delayed: _Optional[int] = ..., dead: _Optional[int] = ..., oldest_timestamp: _Optional[int] = ..., workers: _Optional[_Iterable[str]] = ..., limit: _Optional[str] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., open_jobs: _Optional[_Iterable[_Union[OpenJob, _Mapping]]] = ..., paused: bool = ..., suspects: _Optional[int] = ..., lost: _Optional[int] = ..., longest_delay_ms: _Optional[int] = ...) -> None: ...
+    ordered: bool
+    def __init__(self, partition: _Optional[int] = ..., leader: _Optional[str] = ..., error: _Optional[str] = ..., waiting: _Optional[int] = ..., in_progress: _Optional[int] = ..., delayed: _Optional[int] = ..., dead: _Optional[int] = ..., oldest_timestamp: _Optional[int] = ..., workers: _Optional[_Iterable[str]] = ..., limit: _Optional[str] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., open_jobs: _Optional[_Iterable[_Union[OpenJob, _Mapping]]] = ..., paused: bool = ..., suspects: _Optional[int] = ..., lost: _Optional[int] = ..., longest_delay_ms: _Optional[int] = ..., ordered: bool = ...) -> None: ...
 
 class OpenJob(_message.Message):
     __slots__ = ("offset", "deliveries", "worker", "due")

@@ -34,7 +34,7 @@ class Fence(_message.Message):
     def __init__(self, name: _Optional[_Union[Name, _Mapping]] = ..., stream_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., run: _Optional[int] = ..., number: _Optional[int] = ..., partitions: _Optional[int] = ...) -> None: ...
 
 class Head(_message.Message):
-    __slots__ = ("next", "plain", "ahead", "started", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "absent", "origin", "copied_end", "dead_stream_id", "dead_from", "dead_until", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "dead", "log_epoch", "paused", "lost", "lost_at", "longest_delays")
+    __slots__ = ("next", "plain", "ahead", "started", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "absent", "origin", "copied_end", "dead_stream_id", "dead_from", "dead_until", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "dead", "log_epoch", "paused", "lost", "lost_at", "longest_delays", "ordered")
     NEXT_FIELD_NUMBER: _ClassVar[int]
     PLAIN_FIELD_NUMBER: _ClassVar[int]
     AHEAD_FIELD_NUMBER: _ClassVar[int]
@@ -60,6 +60,7 @@ class Head(_message.Message):
     LOST_FIELD_NUMBER: _ClassVar[int]
     LOST_AT_FIELD_NUMBER: _ClassVar[int]
     LONGEST_DELAYS_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_FIELD_NUMBER: _ClassVar[int]
     next: int
     plain: _containers.RepeatedScalarFieldContainer[int]
     ahead: _containers.RepeatedScalarFieldContainer[int]
@@ -85,7 +86,8 @@ class Head(_message.Message):
     lost: int
     lost_at: int
     longest_delays: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, next: _Optional[int] = ..., plain: _Optional[_Iterable[int]] = ..., ahead: _Optional[_Iterable[int]] = ..., started: _Optional[_Iterable[_Union[Held, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., absent: _Optional[int] = ..., origin: _Optional[bytes] = ..., copied_end: _Optional[int] = ..., dead_stream_id: _Optional[bytes] = ..., dead_from: _Optional[int] = ..., dead_until: _Optional[int] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., dead: _Optional[int] = ..., log_epoch: _Optional[int] = ..., paused: bool = ..., lost: _Optional[int] = ..., lost_at: _Optional[int] = ..., longest_delays: _Optional[_Iterable[int]] = ...) -> None: ...
+    ordered: bool
+    def __init__(self, next: _Optional[int] = ..., plain: _Optional[_Iterable[int]] = ..., ahead: _Optional[_Iterable[int]] = ..., started: _Optional[_Iterable[_Union[Held, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., absent: _Optional[int] = ..., origin: _Optional[bytes] = ..., copied_end: _Optional[int] = ..., dead_stream_id: _Optional[bytes] = ..., dead_from: _Optional[int] = ..., dead_until: _Optional[int] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., dead: _Optional[int] = ..., log_epoch: _Optional[int] = ..., paused: bool = ..., lost: _Optional[int] = ..., lost_at: _Optional[int] = ..., longest_delays: _Optional[_Iterable[int]] = ..., ordered: bool = ...) -> None: ...
 
 class Held(_message.Message):
     __slots__ = ("worker", "offsets")
@@ -164,6 +166,14 @@ class Span(_message.Message):
     earliest: int
     latest: int
     def __init__(self, first: _Optional[int] = ..., end: _Optional[int] = ..., count: _Optional[int] = ..., after: _Optional[int] = ..., earliest: _Optional[int] = ..., latest: _Optional[int] = ...) -> None: ...
+
+class Backlog(_message.Message):
+    __slots__ = ("words", "bits")
+    WORDS_FIELD_NUMBER: _ClassVar[int]
+    BITS_FIELD_NUMBER: _ClassVar[int]
+    words: _containers.RepeatedScalarFieldContainer[int]
+    bits: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, words: _Optional[_Iterable[int]] = ..., bits: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Dying(_message.Message):
     __slots__ = ("offset", "reason", "since")

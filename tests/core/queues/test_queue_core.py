@@ -225,7 +225,7 @@ def test_stored_messages_become_the_field_jobs():
         api_pb2.Message(offset=5, timestamp=9, headers={"LIFTBRIDGE-DELAY": b""}),
     ]
     frames = b"".join(message_frame(each.SerializeToString()) for each in messages)
-    encoded, offsets, positions, delays = jobs_in(frames)
+    encoded, offsets, positions, delays, _ = jobs_in(frames)
     assert (offsets, delays) == ([0, 5], [(5, 9, None, b"")])
     assert len(pb.WorkResponse.FromString(encoded).jobs[0].value) == 300_000
     assert [job.offset for job in pb.WorkResponse.FromString(encoded[positions[1] : positions[2]]).jobs] == [

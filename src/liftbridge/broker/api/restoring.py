@@ -51,7 +51,7 @@ from liftbridge.broker.stream_state.description import (
     subjects_of,
     with_settings,
 )
-from liftbridge.broker.stream_state.kinds import KINDS, ConsumerStateStoreSet
+from liftbridge.broker.stream_state.kinds import KINDS, ConsumerStateStoreSet, without_ordered_queues
 from liftbridge.broker.stream_state.state import import_state, read_page
 from liftbridge.core.metadata.features import FOLLOWING_LEVEL, check_usable
 from liftbridge.core.metadata.mirrors import refuse_mirror
@@ -64,6 +64,7 @@ from liftbridge.core.metadata.model import (
 from liftbridge.core.metadata.operations import SetStreamReadonlyOperation
 from liftbridge.core.metadata.pausing import no_such_partition
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
+from liftbridge.core.queues.stored import ORDER_LEVEL
 from liftbridge.log import LogError
 from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
@@ -108,6 +109,8 @@ class RestoreHandler:
         )
         if request.all_state:
             page = await read_page(self._stores, stream, request.after)
+            if not request.ordered_queues:
+                page = without_ordered_queues(page)
             response.description = description.SerializeToString()
             response.state.extend(item.SerializeToString() for item in page.items)
         else:
@@ -158,6 +161,7 @@ class RestoreHandler:
             definition=definition.SerializeToString(),
             replication_factor=self._replicas(definition),
             max_request_bytes=self._config.limits.request_max_bytes,
+            takes_ordered_queues=self._controller.state.in_effect(ORDER_LEVEL),
         )
         if request.has_queues:
             state = self._controller.state
@@ -304,6 +308,8 @@ class RestoreHandler:
                     raise no_such_partition(stream, item.partition)
             if any(item.HasField("queue") for item in items):
                 await self._controller.require_level(FOLLOWING_LEVEL, "restoring work queues")
+            if any(item.queue.ordered for item in items):
+                await self._controller.require_level(ORDER_LEVEL, "restoring ordered queues")
             await import_state(self._stores, stream, items)
         except DecodeError as error:
             raise invalid(f"the state cannot be decoded: {error}") from error

@@ -51,6 +51,7 @@ from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperati
 from liftbridge.core.metadata.mirrors import edit_for
 from liftbridge.core.metadata.model import OWN_SUBJECTS, MirrorSyncState, StreamRecord, StreamSettings
 from liftbridge.core.metadata.validation import CURSORS_STREAM, check_more_subjects
+from liftbridge.core.queues.stored import ORDER_LEVEL
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -177,6 +178,9 @@ class MirrorStateCopier:
             failures.append(error)
         ends = await self._services.ends.of(self._stream()) if exported.items or self._imported else {}
         state_ns, complete = await self._import(stores, exported, ends, with_letters=not failures)
+        if not all(map(self._can_store, exported.items)):
+            advice = "run `liftbridge cluster upgrade finish`"
+            failures.append(_permanent("this cluster cannot store its ordered queues yet", advice))
         if exported.problem:
             failures.append(_stale(f"source {source.source.name} cannot read all of it: {exported.problem}"))
         if complete and not failures:
@@ -190,6 +194,9 @@ class MirrorStateCopier:
         if not complete:
             raise _stale("a partition of the mirror is paused, has no leader, or has stopped copying")
         self._check_limits(exported)
+
+    def _can_store(self, item: State) -> bool:
+        return not item.queue.ordered or self._controller.state.in_effect(ORDER_LEVEL)
 
     def _followed(self, exported: ExportedStream) -> MirrorSyncState:
         """Return the mirror's stored `MirrorSyncState`, updated with the source's subjects and capabilities.
@@ -245,7 +252,7 @@ class MirrorStateCopier:
                 continue
             is_unknown = item.partition in partitions and item.partition not in known
             complete = complete and not is_unknown
-            if is_unknown or (item.queue.has_letters and not with_letters):
+            if is_unknown or (item.queue.has_letters and not with_letters) or not self._can_store(item):
                 if key in before:
                     wanted[key] = before[key]
                 continue

@@ -54,11 +54,11 @@ async def _state_of(queue: RunningQueue, offset: int) -> pb.JobState:
     """Return the current state of a job. A dead job whose dead letter is stored counts as finished."""
     core = queue.core
     queue.tick()
-    while not core.was_read(offset):
+    while commands.is_unopened(core, offset):
         if offset >= core.end:
             return pb.FINISHED
         found = read_jobs((await queue.read(offset, offset + 1))[0])
-        if not core.was_read(offset):
+        if commands.is_unopened(core, offset):
             due = found.dues.get(offset, 0)
             is_delayed = isinstance(due, int) and due > now().wall
             return pb.FINISHED if offset not in found.offsets else pb.DELAYED if is_delayed else pb.WAITING

@@ -60,7 +60,13 @@ async def describe(state: QueueState, partition: PartitionReplica, limit: str = 
     overdue = {
         span.first: span.count if span.latest <= wall else 1 for span in state.spans if span.earliest <= wall
     }
-    due = len(jobs.ready) + len(jobs.suspects) + len(jobs.deferred) + sum(overdue.values())
+    due = (
+        len(jobs.ready)
+        + len(jobs.suspects)
+        + len(jobs.deferred)
+        + sum(overdue.values())
+        + state.order.waiting
+    )
     held = [offsets for worker in workers for offsets in (worker.reserve, worker.started) if offsets]
     # These offsets are in the unread range, but their jobs are finished or already counted above.
     ahead = sum(offset >= unread for offset in state.ahead.difference(partition.model.erasures.offsets))
@@ -71,6 +77,7 @@ async def describe(state: QueueState, partition: PartitionReplica, limit: str = 
         in_progress=sum(len(worker.started) for worker in workers),
         delayed=len(jobs.delayed) + state.spans.count - sum(overdue.values()),
         paused=state.paused,
+        ordered=state.ordered,
         suspects=sum(job.crashes > 0 and offset not in jobs.dying for offset, job in jobs.tracked.items()),
         longest_delay_ms=longest_delay(state, wall) // MILLISECOND,
         workers=sorted(worker.id for worker in workers if worker.call is not None or worker.started),
@@ -78,9 +85,8 @@ async def describe(state: QueueState, partition: PartitionReplica, limit: str = 
         **vars(state.counts),
     )
     described.dead += len(jobs.dying)
-    oldest = max(
-        start, min((unread, *jobs.ready[:1], *jobs.suspects[:1], *jobs.deferred, *overdue, *map(min, held)))
-    )
+    firsts = (*jobs.ready[:1], *jobs.suspects[:1], *jobs.deferred, *overdue, *state.order.first_in_lines())
+    oldest = max(start, min((unread, *firsts, *map(min, held))))
     described.waiting = max(0, described.waiting + await count_unread(partition, unread, end))
     if (described.waiting or described.in_progress) and data.is_open:
         async with aclosing(scan(partition, oldest, end)) as messages:

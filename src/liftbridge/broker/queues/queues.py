@@ -132,7 +132,9 @@ class QueueManager:
             state = await trio.to_thread.run_sync(decode, answer.parts, now(), overlap)
         elif create:
             state = await _new_state(partition, new_only=new_only and not answer.added)
-            state.paused = answer.added and await self._is_paused(partition, key[2])
+            if answer.added:
+                head = await self._first_head(partition, key[2])
+                state.paused, state.ordered = head.paused, head.ordered
         else:
             return
         if self._stopping:
@@ -168,12 +170,12 @@ class QueueManager:
         answer = await self.store.ask(Request(kind=Request.READ, fence=fence))
         return HEAD in answer.parts and not is_copy(answer.parts)
 
-    async def _is_paused(self, added: PartitionReplica, group: str) -> bool:
-        """Return whether a queue is paused in partition 0. A newly added partition inherits that state."""
+    async def _first_head(self, added: PartitionReplica, group: str) -> pb.Head:
+        """Return the stored head of a queue in partition 0, from which a newly added partition inherits."""
         fence = fence_of(added, group)
         fence.name.partition = 0
         parts = (await self.store.ask(Request(kind=Request.READ, fence=fence))).parts
-        return pb.Head.FromString(parts.get(HEAD, b"")).paused
+        return pb.Head.FromString(parts.get(HEAD, b""))
 
     async def _reserve_workers(self, key: QueueKey, poll: pb.IsolationPoll) -> list[str]:
         if (queue := await self.get(key, create=False)) is None:

@@ -38,9 +38,9 @@ from liftbridge.broker.queues.leaders import deposed
 from liftbridge.broker.queues.store import QueueStateStore
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import shown
-from liftbridge.core.queues.core import MAX_DELAYED, QueueStateMachine
+from liftbridge.core.queues.core import MAX_BEHIND_KEYS, MAX_DELAYED, QueueStateMachine
 from liftbridge.core.queues.delays import SECOND, due_time
-from liftbridge.core.queues.jobs import NO_LETTER, between
+from liftbridge.core.queues.jobs import NO_LETTER
 from liftbridge.core.queues.state import ClockReading, WorkerCallState
 from liftbridge.core.queues.stored import FORMAT_LEVEL
 from liftbridge.core.queues.table import Answer, Request
@@ -87,14 +87,32 @@ class JobBatch(NamedTuple):
     positions: list[int]
     dues: dict[int, int | str]
     delays: list[tuple[int, int]]  # (duration, due time) of each job with a valid delay header
+    keys: list[int]  # the hash of each job's key, if they were asked for
 
 
-def read_jobs(frames: bytes) -> JobBatch:
+def read_jobs(frames: bytes, *, with_keys: bool = False) -> JobBatch:
     """Convert the frames of a log read to jobs."""
-    encoded, offsets, positions, headers = jobs_in(frames)
+    encoded, offsets, positions, headers, keys = jobs_in(frames, with_keys)
     dues = {offset: due_time(timestamp, at, delay) for offset, timestamp, at, delay in headers}
     delays = [(due - each[1], due) for each in headers if isinstance(due := dues[each[0]], int)]
-    return JobBatch(encoded, offsets, positions, dues, delays)
+    return JobBatch(encoded, offsets, positions, dues, delays, keys)
+
+
+def _why_blocked(core: QueueStateMachine) -> str:
+    jobs, order = core.state.jobs, core.state.order
+    if awaited := core.awaited_jobs():
+        return (
+            f"job {awaited[0]} has no place in the order, because it was delivered before the queue became "
+            "ordered or its message was removed; `liftbridge queue drop` ends the wait for it"
+        )
+    if order.waiting >= MAX_BEHIND_KEYS:
+        return f"{order.waiting} jobs wait for earlier jobs of their keys, which is the maximum for a queue"
+    if len(jobs.delayed) >= MAX_DELAYED:
+        return f"{len(jobs.delayed)} jobs wait for a retry or a delay, which is the maximum for a queue"
+    return (
+        f"it has {len(jobs) - len(jobs.delayed)} open jobs that are not delayed, and "
+        "queues.max.open.jobs is the limit"
+    )
 
 
 class RunningQueue:
@@ -290,27 +308,28 @@ class RunningQueue:
         while True:
             await self._to_read.wait()
             while self.runs and self._leased and (wanted := core.wanted()) is not None:
-                redeliveries = self._due(*wanted)
+                redeliveries = core.to_read(*wanted)
                 try:
                     frames, following = await self.read(*wanted, redeliveries)
                 except DeadLettersUnavailableError as error:
                     core.postpone(error.offsets, time.time_ns() + int(RETRY_DELAY * SECOND))
+                    if core.state.order.unidentified:  # no job can be delivered without the keys of these
+                        await trio.sleep(RETRY_DELAY)
                 else:
                     # A dead job may have been retried during the read, and its message may survive only as a
                     # dead letter. Repeat the read in that case, or the job would be counted as removed.
-                    late = set(self._with_letters(self._due(wanted[0], following))).difference(redeliveries)
+                    late = set(self._with_letters(core.to_read(wanted[0], following))).difference(
+                        redeliveries
+                    )
                     if self.runs and self._leased and not late:
                         self._deliver(wanted[0], following, frames)
                 self.step()
                 await trio.lowlevel.checkpoint()
             self._reading = False
 
-    def _due(self, first: int, limit: int) -> list[int]:
-        jobs = self.core.state.jobs
-        return between(jobs.ready, first, limit) + between(jobs.suspects, first, limit)
-
     def _with_letters(self, offsets: Iterable[int]) -> list[int]:
-        return [offset for offset in offsets if self.core.letter_of(offset) != NO_LETTER]
+        tracked = self.core.state.jobs.tracked.keys() & offsets
+        return [offset for offset in tracked if self.core.letter_of(offset) != NO_LETTER]
 
     async def read(self, first: int, limit: int, offsets: Sequence[int] = ()) -> tuple[bytes, int]:
         """Read a range of messages, and return their frames and the next offset. Raises RpcFailedError.
@@ -332,10 +351,11 @@ class RunningQueue:
 
     def _deliver(self, first: int, following: int, frames: bytes) -> None:
         core, data = self.core, self.partition.data
-        (encoded, offsets, positions, dues, delays), moment = read_jobs(frames), now()
+        encoded, offsets, positions, dues, delays, keys = read_jobs(frames, with_keys=core.state.ordered)
+        moment = now()
         if delays and first == core.state.next:
             core.state.longest_delays.add(delays, moment.wall)
-        for call, part, deliveries in core.offer(first, following, offsets, dues, moment):
+        for call, part, deliveries in core.offer(first, following, offsets, dues, moment, keys):
             begin = bisect_left(offsets, part[0])
             stop = begin + len(part)
             if offsets[stop - 1] == part[-1]:
@@ -380,17 +400,10 @@ class RunningQueue:
             self._removed, self._removed_at = removed, time.monotonic()
 
     def _note_limit(self) -> None:
-        core, jobs, congestion = self.core, self.core.state.jobs, self.core.congestion
+        core, jobs = self.core, self.core.state.jobs
+        congestion = 1 if core.awaited_jobs() else core.congestion
         if not self.limit and congestion >= 1:
-            if len(jobs.delayed) >= MAX_DELAYED:
-                reason = (
-                    f"{len(jobs.delayed)} jobs wait for a retry or a delay, which is the maximum for a queue"
-                )
-            else:
-                reason = (
-                    f"it has {len(jobs) - len(jobs.delayed)} open jobs that are not delayed, and "
-                    "queues.max.open.jobs is the limit"
-                )
+            reason = _why_blocked(core)
             self.limit = f"{self} is blocked, and takes no further messages until jobs finish: {reason}"
             if jobs.dying and self.dead_jobs.problem:
                 self.limit += f"; {len(jobs.dying)} cannot become dead letters: {self.dead_jobs.problem}"

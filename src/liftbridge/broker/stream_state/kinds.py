@@ -217,6 +217,15 @@ class QueueStateHandler(StreamStateHandler):
             await stores.ask_queues(transfer.copy_request(fence, item.queue, _dead_stream_id(stores, stream)))
 
 
+def without_ordered_queues(page: StreamStateExportPage) -> StreamStateExportPage:
+    """Adapt a page to an older program, which would drop the order and the jobs that wait for their key."""
+    if not (groups := sorted({item.name for item in page.items if item.queue.ordered})):
+        return page
+    problem = f"queue {groups[0]!r} is ordered, and only liftbridge 0.6 or later can copy it; upgrade first"
+    items = [item for item in page.items if not item.queue.ordered]
+    return StreamStateExportPage(items, page.after, page.problem or problem)
+
+
 def _dead_stream_id(stores: ConsumerStateSource, stream: StreamRecord) -> bytes:
     dead = stores.metadata.streams.get(stream.name + DEAD_LETTER_SUFFIX)
     return b"" if dead is None else dead.stream_id.bytes

@@ -235,6 +235,8 @@ def state_blocks(stream: str, items: Sequence[State]) -> Iterator[backup_pb2.Blo
         ]
         yield backup_pb2.Block(cursors={"stream": stream, "cursors": cursors})
     for item in items:
+        if item.queue.ordered:
+            item = State(partition=item.partition, name=item.name, ordered_queue=item.queue)
         if not item.HasField("cursor"):
             yield backup_pb2.Block(states=backup_pb2.States(stream=stream, items=[item]))
 
@@ -243,4 +245,11 @@ def items_in(block: backup_pb2.Block) -> tuple[str, Sequence[State]] | None:
     """Return the stream name and items of a block from `state_blocks`, or None for any other block."""
     if block.HasField("cursors"):
         return block.cursors.stream, [_cursor_item(each) for each in block.cursors.cursors]
-    return (block.states.stream, block.states.items) if block.HasField("states") else None
+    if not block.HasField("states"):
+        return None
+    return block.states.stream, [
+        State(partition=each.partition, name=each.name, queue=each.ordered_queue)
+        if each.HasField("ordered_queue")
+        else each
+        for each in block.states.items
+    ]

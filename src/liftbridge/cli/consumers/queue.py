@@ -152,9 +152,11 @@ async def _list(options: argparse.Namespace, client: lc.Client, output: CommandO
     for queue in queues:
         output.document({name: value for name, value in _document(queue).items() if name != "partitions"})
     rows = [(queue.stream, queue.group, *_counts(queue)) for queue in queues]
-    output.table(
-        ("STREAM", "GROUP", *_COUNT_HEADINGS), rows, "There are no queues. The first worker creates one."
-    )
+    headings = ["STREAM", "GROUP", *_COUNT_HEADINGS]
+    if any(queue.ordered for queue in queues):
+        headings.append("ORDERED")
+        rows = [(*row, "yes" if queue.ordered else "no") for row, queue in zip(rows, queues, strict=True)]
+    output.table(headings, rows, "There are no queues. The first worker creates one.")
     for queue in queues:
         _note_problems(output, queue)
 
@@ -185,6 +187,7 @@ def _summary(queue: QueueDescription) -> str:
     fields = {
         "stream": queue.stream,
         "group": queue.group,
+        "ordered": "yes, by key" if queue.ordered else "no",
         "deliveries": f"up to {queue.max_deliver} of a job, with delays from {first} to {longest}",
         "dead letters": f"{queue.dead_letters} so far, in stream {queue.dead_stream}",
         "suspects": f"{counted(queue.suspects, 'job')}, retried in isolation after the death of a worker",
@@ -222,6 +225,8 @@ def _note_problems(output: CommandOutput, queue: QueueDescription) -> None:
         place = f"group {queue.group!r} in partition {each.partition} of stream {queue.stream!r}"
         if each.error:
             output.note(f"the jobs of {place} are not counted: {each.error}")
+        if queue.ordered and each.workers and not each.ordered:
+            output.note(f"{place} is not ordered; a worker has to ask for that in every partition")
         if each.limit:
             output.note(f"{place} takes no further jobs: {each.limit}")
 

@@ -59,6 +59,8 @@ class RestorePlan:
     max_request_bytes: int
     queues_refusal: str
     """Why the cluster cannot restore work queues now, or empty if it can."""
+    takes_ordered_queues: bool = False
+    """Whether the cluster can also restore ordered work queues."""
 
 
 class ClusterBackupMixin(ClusterMixinBase):
@@ -85,7 +87,7 @@ class ClusterBackupMixin(ClusterMixinBase):
             NotFoundError: The stream does not exist.
         """
         request = cluster_pb2.ExportStreamRequest(
-            stream=name, after=after, partial=partial, all_state=all_state
+            stream=name, after=after, partial=partial, all_state=all_state, ordered_queues=True
         )
         found = await self._call("ExportStream", request, timeout)
         cursors = tuple(StreamCursor(each.cursor_id, each.partition, each.offset) for each in found.cursors)

@@ -72,6 +72,8 @@ class _JobCounts:
     dead_letters: int
     paused: bool = field(default=False, kw_only=True)
     """Whether `pause_queue` has paused this partition. For a whole queue, whether any partition is paused."""
+    ordered: bool = field(default=False, kw_only=True)
+    """Whether the jobs of each key run one at a time. For a whole queue, whether they do in any partition."""
     suspects: int = field(default=0, kw_only=True)
     """The number of open jobs that were running when a worker died, and are retried in isolation."""
     lost: int = field(default=0, kw_only=True)
@@ -324,6 +326,7 @@ def _queue_of(found: Any) -> QueueDescription:
         max_retry_delay=found.max_retry_delay_ms / 1000,
         oldest_timestamp=min(filter(None, (each.oldest_timestamp for each in partitions)), default=0),
         paused=any(each.paused for each in partitions),
+        ordered=any(each.ordered for each in partitions),
         longest_delay=max((each.longest_delay for each in partitions), default=0.0),
         workers=tuple(sorted({worker for each in partitions for worker in each.workers})),
         **{name: sum(getattr(each, name) for each in partitions) for name in _SUMMED_FIELDS},

@@ -136,13 +136,14 @@ class ReconnectingWorkerCall:
             call.max_silence = self._options.timeout  # the leader may have to load the queue first
             if connection.maybe_proxied:  # the proxy may have chosen a dead server
                 call.max_silence = min(call.max_silence, (retries + 1) * response_limit(self._options, 0))
-            call.on_messages = partial(self._on_messages, call)
             fault = None
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(protected(self._send), connection, call)
                 try:
                     while messages := await call.receive():
                         self._on_messages(call, messages)
+                        # The first response may raise an error, so only later ones are handled inline.
+                        call.on_messages = partial(self._on_messages, call)
                 except RpcError as error:
                     fault = error  # raised below, because the task group would wrap it in an exception group
                 tasks.cancel_scope.cancel()
@@ -183,6 +184,8 @@ class ReconnectingWorkerCall:
         return True
 
     def _note_opened(self, response: queue_pb2.WorkResponse) -> None:
+        if self.opening.ordered and not response.opened.ordered:
+            raise UnsupportedError.of(Reason.UNIMPLEMENTED, "the leader has ignored `ordered`")
         self.live = True
         self.holdings.reserve_seconds = response.opened.reserve_ms / 1000
         response.received = response.received or 1
@@ -208,7 +211,7 @@ class ReconnectingWorkerCall:
         """Raise `error` if it is permanent, and warn if a temporary outage lasts long."""
         outage = math.inf if self._served_at is None else monotonic() - self._served_at
         if isinstance(error, UnsupportedError):
-            raise no_queues(error) from None
+            raise no_queues(error, ordered=self.opening.ordered) from None
         if isinstance(error, UnauthenticatedError):
             temporary = self._router.renews_token and outage < TOKEN_RENEWAL_TIMEOUT
         elif isinstance(error, NotFoundError):
@@ -233,6 +236,7 @@ class ReconnectingWorkerCall:
             return False
 
 
-def no_queues(error: UnsupportedError) -> UnsupportedError:
-    """Return the error for a server that does not implement work queues."""
-    return error.reworded(UnsupportedError, "this server has no work queues: it is of an earlier version")
+def no_queues(error: UnsupportedError, *, ordered: bool = False) -> UnsupportedError:
+    """Return the error for a server that does not implement work queues, or ordered ones."""
+    kind = "ordered" if ordered else "work"
+    return error.reworded(UnsupportedError, f"this server has no {kind} queues: it is of an earlier version")

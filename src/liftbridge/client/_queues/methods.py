@@ -81,6 +81,7 @@ class ClientWorkQueueMixin:
         lease: float = 10.0,
         reserve: int = 1000,
         start: Literal["earliest", "new"] = "earliest",
+        ordered: bool = False,
     ) -> None:
         """Run a worker that calls a handler for each job, until it is stopped.
 
@@ -109,6 +110,7 @@ class ClientWorkQueueMixin:
             lease=lease,
             reserve=reserve,
             start=start,
+            ordered=ordered,
         )
         with SIGTERM.caught():
             async with block as jobs:
@@ -133,6 +135,7 @@ class ClientWorkQueueMixin:
         lease: float = 10.0,
         reserve: int = 1000,
         start: Literal["earliest", "new"] = "earliest",
+        ordered: bool = False,
     ) -> AsyncIterator[Queue]:
         """Take jobs in your own loop: `async with client.queue("s", group="g") as jobs`.
 
@@ -153,11 +156,14 @@ class ClientWorkQueueMixin:
                 lease, so this does not limit the duration of a job.
             reserve: The maximum number of prefetched jobs. With slow jobs, fewer or none are prefetched.
             start: Whether a new queue includes the stored messages ("earliest") or only later ones ("new").
+            ordered: Run the jobs of each key one at a time, in offset order. The queue then stays ordered,
+                also for workers that do not ask for it.
 
         Raises:
             NotFoundError: The stream does not exist, or the stream or the queue was deleted.
-            UnsupportedError: The server does not support work queues.
-            RpcError: With FAILED_PRECONDITION, if cursors are disabled or a server is too old.
+            UnsupportedError: The server does not support work queues, or ordered ones.
+            RpcError: With FAILED_PRECONDITION, if cursors are disabled, a server is too old, or `ordered`
+                needs an upgrade to be finished.
             ValueError: A number is out of range.
         """
         check_numbers(max_deliver=max_deliver, retry_delay=retry_delay, max_retry_delay=max_retry_delay)
@@ -173,6 +179,7 @@ class ClientWorkQueueMixin:
             retry_delay_ms=milliseconds_of(retry_delay or 0),
             max_retry_delay_ms=milliseconds_of(max_retry_delay or 0),
             new_only=start == "new",
+            ordered=ordered,
         )
         intake = WorkerJobFetcher(self._router, self._options, self.partition_watch, opening, reserve)
         async with intake.opened():

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from liftbridge.core.queues.core import QueueStateMachine
 from liftbridge.proto import queue_pb2 as pb
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 
 def purge(queue: QueueStateMachine) -> int:
@@ -17,9 +19,9 @@ def purge(queue: QueueStateMachine) -> int:
     state, jobs = queue.state, queue.state.jobs
     dropped = (jobs.plain | jobs.tracked.keys()) - jobs.dying.keys()
     queue.revoke(dropped)
-    count = len(dropped) + _clear_spans(queue) + queue.advance(max(queue.end, state.next), 0)
-    state.counts.purged += count
-    queue.changed = True
+    count = len(dropped) + _clear_spans(queue) + queue.drop_backlog(0, state.next)
+    count += queue.advance(max(queue.end, state.next), 0)
+    _count_dropped(queue, count)
     return count
 
 
@@ -43,6 +45,7 @@ def count_below(queue: QueueStateMachine, offset: int) -> int:
     """Count the open jobs below `offset`, leaving out any range of delayed jobs that extends past it."""
     state, jobs = queue.state, queue.state.jobs
     below = sum(each < offset and each not in jobs.dying for each in (*jobs.plain, *jobs.tracked))
+    below += state.order.count_below(offset)
     return below + sum(span.count for span in state.spans if span.end <= offset)
 
 
@@ -58,9 +61,14 @@ def seek(queue: QueueStateMachine, offset: int, *, dropped: int, absent: int) ->
     state, jobs = queue.state, queue.state.jobs
     queue.revoke((jobs.plain | jobs.tracked.keys()) - {each for each in jobs.dying if each < offset})
     _clear_spans(queue)
+    queue.drop_backlog(0, state.next)
     state.next, state.absent, state.ahead = offset, absent, set()
-    state.counts.purged += dropped
-    queue.changed = True
+    _count_dropped(queue, dropped)
+
+
+def is_unopened(queue: QueueStateMachine, offset: int) -> bool:
+    """Return whether a job is unread or in the backlog of its key, so only its message tells its state."""
+    return not queue.was_read(offset) or offset in queue.state.order.backlog
 
 
 def state_of(queue: QueueStateMachine, offset: int) -> pb.JobState:
@@ -69,7 +77,7 @@ def state_of(queue: QueueStateMachine, offset: int) -> pb.JobState:
     The result is not valid for delayed jobs that are stored only as an offset range (`spans.py`).
     """
     jobs = queue.state.jobs
-    if not queue.was_read(offset):
+    if is_unopened(queue, offset):
         return pb.WAITING
     if offset not in jobs:
         return pb.FINISHED
@@ -84,13 +92,20 @@ def state_of(queue: QueueStateMachine, offset: int) -> pb.JobState:
 def make_due(queue: QueueStateMachine, offset: int) -> None:
     """Make a job deliverable now, even if it is delayed or has not been read from the log yet.
 
-    A job that is about to be dead-lettered is reset to a new job.
+    A job that is about to be dead-lettered is reset to a new job. Raises MetadataError.
     """
     state, jobs = queue.state, queue.state.jobs
+    if state.ordered and is_unopened(queue, offset):
+        raise MetadataError(
+            Reason.FAILED_PRECONDITION,
+            f"the queue is ordered, and has not reached job {offset} yet; retry it when a worker is "
+            "connected and the earlier jobs of its key have ended",
+        )
     if not queue.was_read(offset):
         state.ahead.add(offset)
     elif offset in jobs.dying:
         queue.revoke({offset})
+        queue.enter_order((offset,))
     jobs.withdraw({offset})
     jobs.change(offset).due = 0
     jobs.make_ready((offset,))
@@ -99,12 +114,20 @@ def make_due(queue: QueueStateMachine, offset: int) -> None:
 
 def drop(queue: QueueStateMachine, offset: int) -> None:
     """Drop one unfinished job. If it has not been read from the log yet, it will be skipped."""
-    if queue.was_read(offset):
+    if offset in queue.state.order.backlog:
+        queue.drop_backlog(offset, offset + 1)
+    elif queue.was_read(offset):
         queue.revoke({offset})
     else:
         queue.state.ahead.add(offset)
-    queue.state.counts.purged += 1
+    _count_dropped(queue, 1)
+
+
+def _count_dropped(queue: QueueStateMachine, count: int) -> None:
+    queue.state.counts.purged += count
     queue.changed = True
+    if queue.state.ordered:  # otherwise a new leader could run a dropped job after a later one of its key
+        queue.store_before_delivering()
 
 
 def _clear_spans(queue: QueueStateMachine) -> int:

@@ -7,7 +7,7 @@ step it sends responses to the calls in `news`.
 
 Invariants:
 - A job's dead letter is written only after the stored queue state marks the job for dead-lettering.
-- Delayed jobs do not count towards `max_open`.
+- Delayed jobs, and those that wait for their key (`order.py`), do not count towards `max_open`.
 - A delayed job is delivered only after its removal from its span (`spans.py`) has been stored.
 
 Tests: tests/core/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
@@ -22,8 +22,9 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import NamedTuple
 
-from liftbridge.core.queues.jobs import NO_LETTER, between
+from liftbridge.core.queues.jobs import NO_LETTER, between, remove_sorted
 from liftbridge.core.queues.leases import JobLeaseTracker
+from liftbridge.core.queues.order import NO_KEY
 from liftbridge.core.queues.spans import LEAD_TIME, DelayedJobOffsetRange
 from liftbridge.core.queues.state import ClockReading, QueueState, WorkerCallState
 
@@ -32,6 +33,10 @@ MAX_UNCONFIRMED = 20_000
 RECENTLY_DEAD = 256
 # Reading stops while this many delayed jobs are tracked individually in memory, at about 400 bytes each.
 MAX_DELAYED = 1_000_000
+# Reading also stops while this many jobs wait for their key.
+MAX_BEHIND_KEYS = 1_000_000
+# One read looks up the keys of at most this many jobs.
+KEYS_PER_READ = 4096
 # Jobs to be redelivered are fetched in one read if their offsets are at most this far apart.
 MAX_READ_GAP = 64
 
@@ -61,26 +66,29 @@ class QueueStateMachine(JobLeaseTracker):
         self.use_spans = True
         self._read_factor = 1  # multiplies the read size; grows while reads find nothing to deliver
         self._begin = self._purged = 0
-        self._awaited_write = 0  # no job is delivered until the state write with this number completes
+        # Unidentified jobs that workers hold, but that cannot own a key. Either the message is gone, or the
+        # queue became ordered while another job of the key was running. Deliveries wait for these jobs.
+        self._unordered: set[int] = set()
 
     # -- delivering --------------------------------------------------------------------------------------
 
     @property
     def vacancies(self) -> int:
-        """How many more jobs may be read from the log before the limit on open or delayed jobs is reached."""
-        delayed = len(self._jobs.delayed)
-        return max(0, min(self.max_open - len(self._jobs) + delayed, MAX_DELAYED - delayed))
+        """How many more jobs may be read from the log before one of the limits is reached."""
+        delayed, order = len(self._jobs.delayed), self._order
+        counted = len(self._jobs) - delayed - len(order.parked)
+        return max(0, min(self.max_open - counted, MAX_DELAYED - delayed, MAX_BEHIND_KEYS - order.waiting))
 
     @property
     def congestion(self) -> float:
-        """The fraction in use of the tighter job limit. At 1 or more, no new jobs are read from the log.
+        """The fraction in use of the tightest job limit. At 1 or more, no new jobs are read from the log.
 
-        One limit applies to jobs that workers hold or that await their dead letter, the other to delayed
-        jobs.
+        One limit applies to jobs that workers hold or that await their dead letter, one to delayed jobs, and
+        one to jobs that wait for their key.
         """
-        jobs = self._jobs
-        stuck = len(jobs) - len(jobs.delayed) - len(jobs.ready) - len(jobs.deferred)
-        fullest = max(stuck / self.max_open, len(jobs.delayed) / MAX_DELAYED)
+        jobs, order = self._jobs, self._order
+        stuck = len(jobs) - len(jobs.delayed) - len(jobs.ready) - len(jobs.deferred) - len(order.parked)
+        fullest = max(stuck / self.max_open, len(jobs.delayed) / MAX_DELAYED, order.waiting / MAX_BEHIND_KEYS)
         return fullest if self.state.next < self.end else 0
 
     @property
@@ -94,25 +102,43 @@ class QueueStateMachine(JobLeaseTracker):
     def wanted(self) -> tuple[int, int] | None:
         """Return the offset range to read next, or None if no job can be delivered now."""
         jobs, spans, first = self._jobs, self.state.spans, self.state.next
+        if self._order.unidentified:
+            unread = self._next_unidentified() if self._delivers and self._workers else []
+            return _nearby(unread) if unread else None
         if jobs.suspects or self.isolation.trials:
             self.isolation.advance(self._available, self._ticked.steady)
             if self._delivers and (batch := self.isolation.next_batch(self.written)) is not None:
                 return _nearby(batch[1])
-        if not (jobs.ready or first < self.end or jobs.deferred or spans.count) or not (room := self._room()):
+        has_jobs = jobs.ready or first < self.end or jobs.deferred or spans.count or self._order.unlined
+        if not has_jobs or not (room := self._room()):
             return None
         span = spans.next_due(self._ticked.wall) if self.vacancies else None
         if jobs.deferred and not jobs.ready and span is None:
             jobs.undefer(first if first < self.end and self.vacancies else math.inf)
         if jobs.ready:
             return _nearby(jobs.ready[:room])
+        if self._order.unlined:
+            return _nearby(self._order.unlined[:KEYS_PER_READ])
         if span is not None:
             return span.first, span.end
         if first >= self.end or not self.vacancies:
             return None
         return first, min(self.end, first + room * self._read_factor)
 
+    def to_read(self, first: int, stop: int) -> list[int]:
+        """Return the open jobs in a range whose messages `offer` needs."""
+        if self._order.unidentified:
+            return between(self._order.unidentified, first, stop)
+        return between(self._jobs.ready, first, stop) + between(self._jobs.suspects, first, stop)
+
     def offer(
-        self, first: int, following: int, offsets: list[int], dues: Mapping[int, int | str], now: ClockReading
+        self,
+        first: int,
+        following: int,
+        offsets: list[int],
+        dues: Mapping[int, int | str],
+        now: ClockReading,
+        keys: Sequence[int] = (),
     ) -> list[JobAssignment]:
         """Assign the messages of a read to workers. The queue may have changed since `wanted` was called.
 
@@ -120,8 +146,21 @@ class QueueStateMachine(JobLeaseTracker):
             first, following: the range that was read.
             offsets: the offsets of all messages in the range, in ascending order.
             dues: the result of `delays.due_time` for each message with a delay header.
+            keys: in an ordered queue, the hash of each message's key, or NO_KEY.
         """
-        jobs, room = self._jobs, self._room()
+        jobs, order = self._jobs, self._order
+        if order.unidentified:
+            if self._delivers:
+                self._identify(first, following, dict(zip(offsets, keys, strict=True)))
+            return []
+        if order.unlined and first <= order.unlined[0] < following and self._delivers:
+            self._rebuild_lines(following, dict(zip(offsets, keys, strict=True)))
+        if dues and self.state.ordered:
+            self._apply_late_delays(between(jobs.ready, first, following), dues, now)
+        if self._taken_back and not self._taken_back.keys().isdisjoint(self.to_read(first, following)):
+            # A new leader would let the previous worker keep the job, beside the one that gets it now.
+            self.store_before_delivering()
+        room = self._room()
         if jobs.suspects and (shares := self._offer_suspects(first, following, offsets)) is not None:
             return shares
         if (span := self.state.spans.starting_at(first)) is not None:
@@ -137,10 +176,13 @@ class QueueStateMachine(JobLeaseTracker):
             redelivery = not self._released.issuperset(chosen)
             self._released.difference_update(chosen)
             return self._assign(chosen, redelivery=redelivery)
-        if first != self.state.next or not room:
+        if first != self.state.next or not room or order.unlined:
             return []
-        chosen = self._open_new_jobs(following, offsets, dues, room, now)
+        chosen = self._open_new_jobs(following, offsets, keys, dues, room, now)
         self._read_factor = 1 if chosen else min(self._read_factor * 4, 4096)
+        if not self._delivers:  # the read has skipped removed jobs of an ordered queue
+            self._open_ready(chosen)
+            return []
         return self._assign(chosen, redelivery=False)
 
     def _offer_suspects(self, first: int, following: int, offsets: list[int]) -> list[JobAssignment] | None:
@@ -173,18 +215,22 @@ class QueueStateMachine(JobLeaseTracker):
         taken, missing = self.state.spans.take(span, following, dues, until)
         self._count_removed(missing, lost=missing if self._purged <= span.first < self._begin else 0)
         due_now = {offset for offset, due in taken.items() if due <= now.wall}
-        self._jobs.plain |= due_now
-        self._released |= due_now
-        self._jobs.make_ready(due_now)
+        self._open_ready(due_now)
         for offset in taken.keys() - due_now:
             self._jobs.delay(offset, taken[offset])
         # Deliver nothing until the removal of these jobs from the span is stored. Otherwise, after a
         # failover, the new leader would still find them in the span and deliver them a second time.
-        self._awaited_write = self.begun + 1
-        self.changed = self.urgent = True
+        self.store_before_delivering()
+        self.enter_order(taken.keys())
 
     def _open_new_jobs(
-        self, following: int, offsets: list[int], dues: Mapping[int, int | str], room: int, now: ClockReading
+        self,
+        following: int,
+        offsets: list[int],
+        keys: Sequence[int],
+        dues: Mapping[int, int | str],
+        room: int,
+        now: ClockReading,
     ) -> list[int]:
         """Turn newly read messages into jobs until `room` of them are deliverable, and return those."""
         jobs, state, vacancies = self._jobs, self.state, self.vacancies
@@ -196,13 +242,16 @@ class QueueStateMachine(JobLeaseTracker):
                     count = index
                     break
                 due, known = dues.get(offset, 0), offset in state.ahead
+                key = keys[index] if state.ordered else NO_KEY
                 if due and isinstance(due, int):
                     # A small number of delayed jobs is cheaper to keep in memory than to read again.
                     many = self.use_spans and len(jobs.delayed) >= self.max_open // 10
-                    if state.spans.offer(offset, due, now.wall, wanted=many and not known):
+                    if state.spans.offer(offset, due, now.wall, wanted=many and not known and key == NO_KEY):
                         continue
                 if known:
                     state.ahead.remove(offset)
+                elif key != NO_KEY and not self._order.admit([(offset, key)], 1)[0]:
+                    continue
                 elif isinstance(due, str):
                     self._mark_dying(offset, due)
                     vacancies -= 1
@@ -210,11 +259,17 @@ class QueueStateMachine(JobLeaseTracker):
                     jobs.delay(offset, due)
                 else:
                     chosen.append(offset)
+        elif state.ordered:
+            chosen, behind = self._order.admit(zip(offsets, keys, strict=True), min(room, vacancies))
+            count = len(chosen) + behind
         else:
             chosen = offsets[: min(room, vacancies)]
             count = len(chosen)
         jobs.plain.update(chosen)
-        self._counts.removed += self.advance(offsets[count] if count < len(offsets) else following, count)
+        self.urgent = self.urgent or self._order.awaits_write
+        self._count_removed(
+            self.advance(offsets[count] if count < len(offsets) else following, count), lost=0
+        )
         return chosen
 
     def advance(self, following: int, read: int) -> int:
@@ -259,6 +314,54 @@ class QueueStateMachine(JobLeaseTracker):
                 )
         return shares
 
+    # -- order -------------------------------------------------------------------------------------------
+
+    def awaited_jobs(self) -> list[int]:
+        """Return the jobs outside of the order that have to end before an ordered queue delivers again."""
+        return sorted(self._unordered & self._held_unidentified()) if self._unordered else []
+
+    def _held_unidentified(self) -> set[int]:
+        held = (offset for worker in self._workers.values() for offset in worker.started | worker.reserve)
+        return set(filter(self._order.is_unidentified, held))
+
+    def _next_unidentified(self) -> list[int]:
+        """Return the open jobs that get their keys next. Those that workers hold come first."""
+        held = self._held_unidentified()
+        self._unordered &= held
+        return sorted(held - self._unordered) if held else self._order.unidentified[:KEYS_PER_READ]
+
+    def _identify(self, first: int, following: int, keys: Mapping[int, int]) -> None:
+        """Make the unidentified jobs of a read the owners of their keys, or park them."""
+        jobs, order, unread = self._jobs, self._order, self._next_unidentified()
+        if not unread or unread[0] < first:
+            return
+        found = between(unread, first, following)
+        others = {each for each in found if each not in keys or not order.acquire(each, keys[each])}
+        self._unordered |= others & self._held_unidentified()
+        remove_sorted(order.unidentified, set(found) - self._unordered)
+        waiting = others - self._unordered - jobs.dying.keys()
+        jobs.withdraw(waiting)
+        for offset in sorted(waiting & keys.keys()):
+            order.park(offset, keys[offset])
+        self._note_removed(waiting - keys.keys())
+
+    def _rebuild_lines(self, following: int, keys: Mapping[int, int]) -> None:
+        free, missing = self._order.rebuild_lines(following, keys)
+        self._open_ready(free)
+        self._count_removed(len(missing), lost=0)
+        self.urgent = self.urgent or self._order.awaits_write
+
+    def _apply_late_delays(self, ready: list[int], dues: Mapping[int, int | str], now: ClockReading) -> None:
+        """Apply the delay headers of jobs that have waited for their key, since a line has only offsets."""
+        for offset in sorted(dues.keys() & ready & self._jobs.plain):
+            if isinstance(due := dues[offset], str):
+                self._jobs.withdraw({offset})
+                self._mark_dying(offset, due)
+            elif due > now.wall:
+                self._jobs.withdraw({offset})
+                self._jobs.delay(offset, due)
+                self.changed = True
+
     # -- removed messages --------------------------------------------------------------------------------
 
     def trim(self, begin: int, purged: int = 0) -> None:
@@ -277,6 +380,9 @@ class QueueStateMachine(JobLeaseTracker):
         for span in [each for each in state.spans if each.end <= begin]:
             state.spans.remove(span)
             self._count_removed(span.count, lost=span.count if span.end > purged else 0)
+        self._count_removed(self.drop_backlog(0, min(begin, purged)), lost=0)
+        count = self.drop_backlog(0, begin)
+        self._count_removed(count, lost=count)
         if state.next < min(begin, purged):
             self._count_removed(self.advance(min(begin, purged), 0), lost=0)
         if state.next < begin:
@@ -298,7 +404,7 @@ class QueueStateMachine(JobLeaseTracker):
             return False
         lost = {offset for offset in (*jobs.plain, *jobs.tracked) if offset >= kept}
         self.revoke(lost)
-        count = len(lost)
+        count = len(lost) + self.drop_backlog(kept, state.next)
         for span in [each for each in state.spans if each.end > kept]:
             state.spans.remove(span)
             # At most this many delayed jobs remain. The count is corrected when the range is read again.
@@ -327,12 +433,14 @@ class QueueStateMachine(JobLeaseTracker):
 
     def _note_removed(self, offsets: set[int]) -> None:
         self._jobs.withdraw(offsets)
-        self._jobs.finish(offsets)
+        self._finish(offsets)
         self._count_removed(len(offsets), lost=sum(self._purged <= each < self._begin for each in offsets))
 
     def _count_removed(self, count: int, *, lost: int) -> None:
         self._counts.removed += count
         self.changed |= bool(count)
+        if count and self.state.ordered:  # the next leader may still have these messages
+            self.store_before_delivering()
         if lost:
             self._counts.lost += lost
             self.state.lost_at = self._ticked.wall
@@ -374,7 +482,7 @@ class QueueStateMachine(JobLeaseTracker):
             oldest = next(iter(letters.recent))
             del letters.recent[oldest]
             letters.unknown_below = max(letters.unknown_below, oldest + 1)
-        self._jobs.finish(set(stored))
+        self._finish(set(stored))
         self._note_removed(set(removed))
         letters.until = max(letters.until, until)
         self._counts.dead += len(stored)
@@ -389,11 +497,12 @@ class QueueStateMachine(JobLeaseTracker):
         `found` maps job offsets to dead-letter offsets. The caller then passes the latter to
         `skip_letters` or `settle_letters`.
         """
-        revived = [offset for offset in found if self.was_read(offset) and offset not in self._jobs]
+        revived = [offset for offset in found if self.has_ended(offset)]
         for offset in revived:
             self._jobs.change(offset).letter = found[offset]
             self.state.letters.recent.pop(offset, None)
         self._jobs.make_ready(revived)
+        self.enter_order(revived)
         self._counts.dead = max(0, self._counts.dead - len(revived))
         self._dead_changed = self.changed = True
         return len(revived)
@@ -421,7 +530,7 @@ class QueueStateMachine(JobLeaseTracker):
         return count
 
 
-def _nearby(offsets: list[int]) -> tuple[int, int]:
+def _nearby(offsets: Sequence[int]) -> tuple[int, int]:
     """Return an offset range that covers the sorted `offsets` up to the first gap above `MAX_READ_GAP`."""
     last = offsets[0]
     for offset in offsets[1:]:

@@ -7,7 +7,7 @@ is handled by set operations without a Python loop. A job that is delayed or has
 Invariants:
 - An open job is either in `plain` or in `tracked`.
 - An open job is either held by one worker, or in one of `ready`, `suspects`, `deferred`,
-  `delayed` and `dying`.
+  `delayed` and `dying`, or parked behind another job of its key (`order.py`).
 """
 
 from __future__ import annotations
@@ -121,9 +121,9 @@ class OpenJobTable:
         """Make open jobs available for delivery."""
         tracked = self.tracked
         if suspects := {offset for offset in tracked.keys() & offsets if tracked[offset].crashes}:
-            _insert(self.suspects, suspects)
+            insert_sorted(self.suspects, suspects)
             offsets = set(offsets) - suspects
-        _insert(self.ready, offsets)
+        insert_sorted(self.ready, offsets)
 
     def undefer(self, position: float) -> None:
         """Make ready the jobs that were sent to the back of the queue and whose turn has come.
@@ -143,8 +143,8 @@ class OpenJobTable:
 
     def withdraw(self, offsets: set[int]) -> None:
         """Remove jobs from the ready, suspect, deferred and delayed lists. The jobs stay open."""
-        _remove(self.ready, offsets)
-        _remove(self.suspects, offsets)
+        remove_sorted(self.ready, offsets)
+        remove_sorted(self.suspects, offsets)
         for offset in self.deferred.keys() & offsets:
             del self.deferred[offset]
         self.delayed -= offsets
@@ -172,7 +172,8 @@ def between(rising: list[int], first: int, stop: int) -> list[int]:
     return rising[bisect_left(rising, first) : bisect_left(rising, stop)]
 
 
-def _insert(rising: list[int], offsets: Collection[int]) -> None:
+def insert_sorted(rising: list[int], offsets: Collection[int]) -> None:
+    """Add offsets to an ascending list."""
     if len(offsets) > 16:
         rising += offsets
         rising.sort()
@@ -181,9 +182,11 @@ def _insert(rising: list[int], offsets: Collection[int]) -> None:
         insort(rising, offset)
 
 
-def _remove(rising: list[int], offsets: set[int]) -> None:
+def remove_sorted(rising: list[int], offsets: set[int]) -> None:
+    """Remove offsets from an ascending list, if it has them."""
     if len(offsets) > 16:
-        rising[:] = [offset for offset in rising if offset not in offsets]
+        inside = slice(bisect_left(rising, min(offsets)), bisect_left(rising, max(offsets) + 1))
+        rising[inside] = [offset for offset in rising[inside] if offset not in offsets]
         return
     for offset in offsets:
         index = bisect_left(rising, offset)

@@ -11,6 +11,7 @@ Invariants:
 - A worker gets jobs only while the stored state marks it as active.
 - Reserved jobs are taken back only when the worker may no longer start them, and do not count as delivered.
 - A worker's death counts as a failed delivery of a job only if the worker cannot have been running any other.
+- In an ordered queue, a job that a worker may be running is not taken back before the worker's lease ends.
 
 Tests: tests/core/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
 """
@@ -18,7 +19,7 @@ Tests: tests/core/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from liftbridge.core.metadata.validation import shown
 from liftbridge.core.queues.isolation import BATCHES, PoisonJobIsolator
@@ -64,6 +65,8 @@ class JobLeaseTracker:
         self.changed = self.urgent = False
         self.begun = self.written = 0
         self._jobs, self._counts, self._workers = state.jobs, state.counts, state.workers
+        self._order = state.order
+        self._awaited_write = 0  # no job is delivered until the state write with this number completes
         self._workers_changed = self._dead_changed = False
         self._inherited = sum(worker.inherited for worker in self._workers.values())
         self._available: dict[WorkerState, None] = {}  # workers with room, least recently served first
@@ -75,6 +78,8 @@ class JobLeaseTracker:
         self._ticked = now
         # Ready jobs that were given back or never delivered, so sending them does not count as a redelivery.
         self._released: set[int] = set()
+        # In an ordered queue: jobs that workers no longer hold, with the number of the write that says so.
+        self._taken_back: dict[int, int] = {}
         self._reused_from: int | None = None
         # The queue positions of deferred jobs are not stored, so put them all after the current log end.
         self._jobs.deferred = dict.fromkeys(self._jobs.deferred, end)
@@ -87,8 +92,12 @@ class JobLeaseTracker:
         self._end_call(worker, "a newer call has the same worker id; each run of a worker needs its own")
         call = worker.call = WorkerCallState(worker)
         worker.active = False  # forces a state write, which fails if this leader has been deposed
+        inherited = worker.inherited
         self._end_reserve(worker, keep={each.offset for each in request.working})
-        call.lost = self._claim(worker, request.working)
+        call.lost = self._claim(worker, request.working, inherited=inherited)
+        if request.ordered and not self.state.ordered:
+            self.state.ordered = True
+            self.enter_order([*self._jobs.plain, *self._jobs.tracked])
         settings = self.state.settings
         for name in vars(settings):
             setattr(settings, name, getattr(request, name) or getattr(settings, name))
@@ -103,7 +112,7 @@ class JobLeaseTracker:
         """
         worker = self._worker(request.worker, request.lease_ms, now)
         if worker.call is None:
-            return self._claim(worker, request.working)
+            return self._claim(worker, request.working, inherited=worker.inherited)
         # The worker also has an open `Work` call, on which newer results may have overtaken this request.
         # The request's list of running jobs may thus be stale, so do not assign those jobs to the worker.
         working = {each.offset for each in request.working}
@@ -123,7 +132,7 @@ class JobLeaseTracker:
             self._start(worker, self._own(call, request.start) - worker.started)
         if request.done:
             done = self._take(worker, self._own(call, request.done))
-            self._jobs.finish(done)
+            self._finish(done)
             self._counts.done += len(done)
         if request.retry or request.reject:
             self._handle_failures(call, request, now)
@@ -171,7 +180,7 @@ class JobLeaseTracker:
             if frozen > FREEZE_THRESHOLD:
                 worker.heard = min(now.steady, worker.heard + frozen)
                 worker.asked = max(worker.asked, min(now.steady, worker.asked + frozen))
-            if worker.active and now.steady - worker.asked > worker.reserve_ms * MILLISECOND * 4 // 3:
+            if worker.active and self._has_reserve_expired(worker, now.steady):
                 worker.lost_reserve = not worker.reserve <= worker.flagged
                 if worker.call is not None and worker.reserve:
                     worker.call.lost |= worker.reserve
@@ -190,6 +199,14 @@ class JobLeaseTracker:
             self._counts.lost, self.changed = 0, True
         if not self._jobs.ready:
             self._released.clear()
+
+    def _has_reserve_expired(self, worker: WorkerState, now: int) -> bool:
+        """Return whether the prefetched jobs of a worker may be given to others."""
+        expiry = worker.asked + worker.reserve_ms * MILLISECOND * 4 // 3
+        if self.state.ordered and (worker.reserve or worker.inherited) and worker.heard <= expiry:
+            # The notice of a start may have been lost, and no later `Extend` has listed the running jobs.
+            expiry = max(worker.asked, worker.heard) + worker.lease_ms * MILLISECOND
+        return now > expiry
 
     def _worker(self, name: str, lease_ms: int, now: ClockReading) -> WorkerState:
         worker, lease_ms = self._workers.get(name), lease_ms or DEFAULT_LEASE_MS
@@ -216,13 +233,14 @@ class JobLeaseTracker:
 
     def _end_reserve(self, worker: WorkerState, keep: set[int]) -> None:
         """Take back all of a worker's jobs except `keep`, without counting them as failed deliveries."""
-        self._give_back(worker, (worker.reserve | worker.started) - keep)
+        self._note_taken_back(self._give_back(worker, (worker.reserve | worker.started) - keep))
         self._inherited -= worker.inherited
         worker.inherited = False
 
     def _remove(self, worker: WorkerState, reason: str, now: ClockReading, *, died: bool) -> None:
         self._end_reserve(worker, keep=worker.started)
         started = sorted(self._take(worker, set(worker.started)))
+        self._note_taken_back(started)
         alone = len(started) == 1 and not worker.lost_reserve and self.isolation.had_nothing_else(worker)
         for offset in started:
             job = self._jobs.change(offset)
@@ -255,8 +273,51 @@ class JobLeaseTracker:
         for offset in self._jobs.dying.keys() & offsets:
             del self._jobs.dying[offset]
         self._jobs.withdraw(offsets)
-        self._jobs.finish(offsets)
+        self._finish(offsets)
         self.changed |= bool(offsets)
+
+    # -- order -------------------------------------------------------------------------------------------
+
+    def enter_order(self, offsets: Collection[int]) -> None:
+        """In an ordered queue, have the keys of these newly opened jobs read before the next delivery."""
+        if self.state.ordered:
+            self._order.add_unidentified(offsets)
+            self.store_before_delivering()
+
+    def drop_backlog(self, first: int, stop: int) -> int:
+        """Drop the jobs in a range that wait for their key and are not open, and return how many."""
+        if count := self._order.discard(first, stop):
+            self.store_before_delivering()
+        return count
+
+    def _finish(self, offsets: set[int]) -> None:
+        self._jobs.finish(offsets)
+        if self.state.ordered:
+            if not self._order.finish(offsets):
+                self.store_before_delivering()
+            self.urgent = self.urgent or self._order.awaits_write
+
+    def _note_taken_back(self, offsets: Collection[int]) -> None:
+        if self.state.ordered and offsets:
+            self._taken_back.update(dict.fromkeys(offsets, self.begun + 1))
+            self.changed = True
+
+    def _open_ready(self, offsets: Collection[int]) -> None:
+        """Open jobs whose messages have to be read again for their first delivery."""
+        self._jobs.plain.update(offsets)
+        self._released.update(offsets)
+        self._jobs.make_ready(offsets)
+        self.changed |= bool(offsets)
+
+    def _pass_keys(self) -> None:
+        opened, unparked = self._order.end_write()
+        self._open_ready(opened)
+        for offset in unparked:
+            job = self._jobs.tracked.get(offset)
+            if job is not None and job.due > self._ticked.wall:
+                self._jobs.delay(offset, job.due)
+            else:
+                self._jobs.make_ready((offset,))
 
     # -- results -----------------------------------------------------------------------------------------
 
@@ -275,6 +336,10 @@ class JobLeaseTracker:
         """Return whether the queue has already read the message at `offset` from the log."""
         return offset < self.state.next or offset in self.state.ahead
 
+    def has_ended(self, offset: int) -> bool:
+        """Return whether a job is done, dead or dropped. This is also true for delayed jobs in spans."""
+        return self.was_read(offset) and offset not in self._jobs and offset not in self._order.backlog
+
     def _is_done(self, offset: int) -> bool:
         """Return whether a job is permanently finished.
 
@@ -282,7 +347,7 @@ class JobLeaseTracker:
         """
         letters = self.state.letters
         may_be_dead = offset < letters.unknown_below or offset in letters.recent
-        return self.was_read(offset) and offset not in self._jobs and not may_be_dead
+        return self.has_ended(offset) and not may_be_dead
 
     def _start(self, worker: WorkerState, offsets: set[int]) -> None:
         if offsets:
@@ -318,6 +383,7 @@ class JobLeaseTracker:
         for offset in sorted(offsets & worker.started):
             job = jobs.change(offset)
             job.releases += 1
+            self._note_taken_back((offset,))
             if job.releases >= DEFERRING_RELEASES:
                 worker.started.remove(offset)
                 jobs.deferred[offset] = self.end
@@ -329,6 +395,7 @@ class JobLeaseTracker:
             if self._take(call.worker, self._own(call, (failure.offset,))):
                 after_ms = failure.after_ms if failure.HasField("after_ms") else None
                 self._jobs.change(failure.offset).crashes = 0
+                self._note_taken_back((failure.offset,))
                 self._fail(failure.offset, failure.reason or "the job has failed", after_ms, now)
         for failure in request.reject:
             if self._take(call.worker, self._own(call, (failure.offset,))):
@@ -359,27 +426,33 @@ class JobLeaseTracker:
         self._jobs.dying[offset] = self.begun + 1
         self.changed = self.urgent = True
 
-    def _claim(self, worker: WorkerState, working: Iterable[pb.Started]) -> set[int]:
+    def _claim(self, worker: WorkerState, working: Iterable[pb.Started], *, inherited: bool) -> set[int]:
         """Give a worker back the jobs that it reports as running, for example after a reconnect.
+
+        `inherited` is whether the worker may hold jobs that an earlier leader delivered without storing that.
 
         Returns the unfinished jobs that cannot be given back, such as those that another worker now holds.
         """
         deliveries = {each.offset: each.delivery for each in working}
         self._start(worker, worker.reserve & deliveries.keys())
         asked = {offset for offset in deliveries.keys() - worker.started if not self._is_done(offset)}
-        jobs, ahead = self._jobs, self.state.ahead
+        jobs, order = self._jobs, self._order
         free = asked - jobs.dying.keys()
         if self._reused_from is not None:
             free = {offset for offset in free if offset < self._reused_from}
         for other in self._workers.values() if free else ():
             free = free - other.reserve - other.started
-        won = set()
-        for offset in sorted(free):
-            if not self.was_read(offset) and offset < self.end and len(ahead) < self.max_open:
-                ahead.add(offset)
-                jobs.plain.add(offset)
-            if offset in jobs and jobs.failures(offset) <= deliveries[offset]:
-                won.add(offset)
+        if inherited or not self.state.ordered:
+            self._open_claimed(sorted(free))
+            # If the failure of this delivery is stored, the earlier leader may have begun the next one.
+            free -= {
+                each
+                for each in free
+                if order.is_unidentified(each) and jobs.failures(each) == deliveries[each] > 0
+            }
+        else:  # the claim is stale, so it may not be this job's turn
+            free = {each for each in free if each not in order.parked and not order.is_unidentified(each)}
+        won = {offset for offset in free if offset in jobs and jobs.failures(offset) <= deliveries[offset]}
         jobs.withdraw(won)
         for offset in won:
             if offset in jobs.tracked and jobs.tracked[offset].crashes:
@@ -396,7 +469,25 @@ class JobLeaseTracker:
         self.changed |= bool(won)
         return asked - won
 
+    def _open_claimed(self, offsets: list[int]) -> None:
+        """Open the jobs that a worker is running although the stored state says that they still wait."""
+        ahead = self.state.ahead
+        for offset in offsets:
+            if offset in self._order.backlog:
+                self.drop_backlog(offset, offset + 1)
+            elif not self.was_read(offset) and offset < self.end and len(ahead) < self.max_open:
+                ahead.add(offset)
+            else:
+                continue
+            self._jobs.plain.add(offset)
+            self.enter_order((offset,))
+
     # -- storing -----------------------------------------------------------------------------------------
+
+    def store_before_delivering(self) -> None:
+        """Deliver nothing until the current state is stored, because a new leader must not undo a change."""
+        self._awaited_write = self.begun + 1
+        self.changed = self.urgent = True
 
     def begin_write(self) -> dict[str, bytes]:
         """Start the next write of the queue state, and return its changed parts. Writes must not overlap."""
@@ -404,6 +495,7 @@ class JobLeaseTracker:
         parts = encode(self.state, workers=self._workers_changed, dead=self._dead_changed)
         self._jobs.changed_pages.clear()
         self.state.spans.changed_parts.clear()
+        self._order.begin_write()
         self._workers_changed = self._dead_changed = self.changed = self.urgent = False
         self._confirming, self._unconfirmed = self._unconfirmed, {}
         self._results_writing, self._results = self._results, 0
@@ -417,6 +509,8 @@ class JobLeaseTracker:
             call.confirmed = sequence
             self.news[call] = None
         self._confirming = {}
+        self._taken_back = {job: write for job, write in self._taken_back.items() if write > self.written}
+        self._pass_keys()
         for worker in self._workers.values():
             if worker.known_from == self.written:
                 self._note_room(worker)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from liftbridge.core.queues.delays import LongestJobDelayTracker
 from liftbridge.core.queues.jobs import OpenJobTable
+from liftbridge.core.queues.order import KeyOrder
 from liftbridge.core.queues.spans import DelayedJobRangeIndex
 
 MILLISECOND = 1_000_000
@@ -153,6 +154,7 @@ class QueueState:
         absent: how many offsets from `next` on had no message when the queue was created.
         ahead: offsets from `next` on that an earlier leader has delivered. They are open or finished.
         log_epoch: an upper bound on the leader epochs of the messages that were read.
+        ordered: whether the jobs of each key run one at a time, in offset order. Once set, it stays set.
         lost_at: when retention last removed one of the queue's jobs, in ns since the epoch.
     """
 
@@ -161,10 +163,12 @@ class QueueState:
     absent: int = 0
     log_epoch: int = 0
     paused: bool = False
+    ordered: bool = False
     lost_at: int = 0
     ahead: set[int] = field(default_factory=set)
     jobs: OpenJobTable = field(default_factory=OpenJobTable)
     spans: DelayedJobRangeIndex = field(default_factory=DelayedJobRangeIndex)
+    order: KeyOrder = field(default_factory=KeyOrder)
     longest_delays: LongestJobDelayTracker = field(default_factory=LongestJobDelayTracker)
     workers: dict[str, WorkerState] = field(default_factory=dict)
     settings: RetrySettings = field(default_factory=RetrySettings)

@@ -15,6 +15,7 @@ from itertools import chain
 
 from liftbridge.core.queues.delays import LongestJobDelayTracker
 from liftbridge.core.queues.jobs import DEFERRING_RELEASES, OpenJobTable
+from liftbridge.core.queues.order import KeyOrder
 from liftbridge.core.queues.spans import DelayedJobOffsetRange
 from liftbridge.core.queues.state import (
     ClockReading,
@@ -26,10 +27,12 @@ from liftbridge.core.queues.state import (
 )
 from liftbridge.proto import queue_state_pb2 as pb
 
-HEAD, WORKERS, DEAD, PAGE, SPAN = "head", "workers", "dead", "page", "span"
+HEAD, WORKERS, DEAD, PAGE, SPAN, BACKLOG = "head", "workers", "dead", "page", "span", "backlog"
 # The feature level required to store ranges of delayed jobs, the paused flag, and individually retried or
 # dropped dead letters. Older servers would ignore these fields.
 FORMAT_LEVEL = 5
+# The feature level of ordered queues. Older servers would ignore the order, and skip the jobs in the backlog.
+ORDER_LEVEL = 7
 # The placeholder that is stored for a job's failure reason. The real reason may contain message content,
 # which must stay out of the queue state because erasing the message would not remove it there.
 UNKNOWN_REASON = "the reason is unknown: the leader changed before the dead letter was stored"
@@ -69,6 +72,7 @@ def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
         absent=state.absent,
         log_epoch=state.log_epoch,
         paused=state.paused,
+        ordered=state.ordered,
         lost_at=state.lost_at,
         longest_delays=chain(*state.longest_delays.pairs),
         plain=ranges_of(jobs.plain),
@@ -102,6 +106,9 @@ def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
         parts[f"{SPAN}{number}"] = pb.Spans(
             spans=[pb.Span(**asdict(span)) for span in spans]
         ).SerializeToString()
+    for number in state.order.backlog.changed_parts:
+        words = state.order.backlog.parts.get(number, {})
+        parts[f"{BACKLOG}{number}"] = pb.Backlog(words=words, bits=words.values()).SerializeToString()
     return parts
 
 
@@ -134,6 +141,8 @@ def decode(parts: Mapping[str, bytes], now: ClockReading, overlap: int = 0) -> Q
         absent=head.absent,
         log_epoch=head.log_epoch,
         paused=head.paused,
+        ordered=head.ordered,
+        order=_decode_order(parts),
         lost_at=head.lost_at,
         longest_delays=LongestJobDelayTracker(
             zip(head.longest_delays[::2], head.longest_delays[1::2], strict=True)
@@ -176,9 +185,20 @@ def decode(parts: Mapping[str, bytes], now: ClockReading, overlap: int = 0) -> Q
     back = [offset for offset in due - jobs.plain if jobs.tracked[offset].releases >= DEFERRING_RELEASES]
     jobs.deferred = dict.fromkeys(sorted(back), state.next)
     jobs.make_ready(due.difference(back))
+    if state.ordered:
+        state.order.add_unidentified([*jobs.plain, *jobs.tracked])
     jobs.changed_pages.clear()
     state.spans.changed_parts.clear()
     return state
+
+
+def _decode_order(parts: Mapping[str, bytes]) -> KeyOrder:
+    backlog = {}
+    for name, part in parts.items():
+        if name.startswith(BACKLOG) and part:
+            stored = pb.Backlog.FromString(part)
+            backlog[int(name.removeprefix(BACKLOG))] = dict(zip(stored.words, stored.bits, strict=True))
+    return KeyOrder(backlog)
 
 
 def _add_page(jobs: OpenJobTable, page: pb.Page, started: set[int], now: ClockReading) -> None:

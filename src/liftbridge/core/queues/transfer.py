@@ -49,6 +49,7 @@ def exported(parts: Mapping[str, bytes], dead_stream_id: bytes) -> backup_pb2.Qu
         partitions=fence.partitions,
         reach=max(head.next, sum(head.ahead)),
         has_letters=has_letters,
+        ordered=head.ordered,
         letters_end=head.dead_until if has_letters else 0,
     )
     if head.HasField("copied_end"):

@@ -5,12 +5,16 @@
 #
 # Uses: bytes, grpc, delays
 
-def jobs_in(bytes frames not None):
+cdef extern from "native/shared/crc32c.h" nogil:
+    uint64_t job_key_hash "xxh64"(const uint8_t* data, size_t length)
+
+
+def jobs_in(bytes frames not None, bint with_keys=False):
     """Convert gRPC messages of type Message to encoded jobs. Raises ValueError if they are malformed.
 
-    Returns (encoded, offsets, positions, delays). `positions` has the start of each job in `encoded`, and the end of
-    the last. `delays` has (offset, timestamp, Liftbridge-Deliver-At, Liftbridge-Delay) for each delayed job, with None
-    for a missing header.
+    Returns (encoded, offsets, positions, delays, keys). `positions` has the start of each job in `encoded`, and the end
+    of the last. `delays` has (offset, timestamp, Liftbridge-Deliver-At, Liftbridge-Delay) for each delayed job, with
+    None for a missing header. With `with_keys`, `keys` has a hash of each job's key, which is 0 only without a key.
     """
     cdef size_t size = len(frames), at = 0, length
     cdef bytes encoded = PyBytes_FromStringAndSize(NULL, size)
@@ -20,7 +24,8 @@ def jobs_in(bytes frames not None):
     cdef ProtoField field, value
     cdef int64_t offset, timestamp
     cdef int kind
-    cdef list offsets = [], positions = [0], delays = []
+    cdef list offsets = [], positions = [0], delays = [], keys = []
+    cdef uint64_t key
     memcpy(data, PyBytes_AS_STRING(frames), size)
     while at < size:
         if size - at < GRPC_PREFIX:
@@ -31,6 +36,7 @@ def jobs_in(bytes frames not None):
         p = data + at + GRPC_PREFIX
         end = p + length
         offset = timestamp = 0
+        key = 0
         deliver_at = delay = None
         while p < end:
             p = get_field(p, end, &field)
@@ -40,6 +46,8 @@ def jobs_in(bytes frames not None):
                 offset = <int64_t> field.value
             elif field.wire == 0 and field.number == 4:
                 timestamp = <int64_t> field.value
+            elif field.wire == 2 and field.number == 2 and with_keys and field.length:
+                key = job_key_hash(field.data, field.length) or 1
             elif field.wire == 2 and field.number == 9:
                 kind = timing_header(&field, &value)
                 if kind == DELIVER_AT_HEADER:
@@ -54,6 +62,8 @@ def jobs_in(bytes frames not None):
         at += GRPC_PREFIX + length
         offsets.append(offset)
         positions.append(at)
+        if with_keys:
+            keys.append(key)
         if deliver_at is not None or delay is not None:
             delays.append((offset, timestamp, deliver_at, delay))
-    return encoded, offsets, positions, delays
+    return encoded, offsets, positions, delays, keys

@@ -1,4 +1,4 @@
-"""A work queue in a simulated cluster: its leader, its workers, and the checks of J-23 and J-24.
+"""A work queue in a simulated cluster: its leader, its workers, and the checks of J-23 to J-25.
 
 `SimulatedQueueLeader` drives the real queue core as `broker/queues/` does. The jobs are the committed records
 of a replica. The stored state is a real `QueueStateTable`, and the dead letters are a list. Both live on a
@@ -37,6 +37,11 @@ _BAD, _FLAKY = 17, 7  # jobs at multiples of `_BAD` always fail, those at multip
 # the job in a range of offsets instead of individually (`core/queues/spans.py`).
 _DELAYS = {13: 50 * MILLISECOND, 11: 1500 * MILLISECOND}
 _FAULT_PROBABILITY = 0.01  # the probability of each worker fault per step
+
+
+def _key_of(offset: int) -> int:
+    """Return the key of a job, which it shares with three nearby ones."""
+    return offset // 16 * 4 + offset % 4 + 1
 
 
 class OrderedPipe:
@@ -170,7 +175,8 @@ class SimulatedQueueLeader:
         while leased and (wanted := core.wanted()) is not None:
             now, offsets = self._now(), list(range(*wanted))
             dues = {offset: due * _NS for offset in offsets if (due := self.queue.due(offset))}
-            for call, part, deliveries in core.offer(*wanted, offsets, dues, now):
+            keys = [_key_of(offset) for offset in offsets]
+            for call, part, deliveries in core.offer(*wanted, offsets, dues, now, keys):
                 self._respond(call, leased, [*zip(part, deliveries or [1] * len(part), strict=True)])
         news, core.news = core.news, {}
         for call in news:
@@ -229,6 +235,8 @@ class SimulatedQueue:
         self.reserve = self.lease_ms * MILLISECOND * 3 // 4
         self.is_cut: bool = self.rng.random() < 0.5
         self.faulty = True
+        self.ordered = cluster.world.seed % 3 == 0
+        self._last_started: dict[int, int] = {}  # the offset, by key
         self.table: QueueStateTable = QueueStateTable()
         self.letters: list[int] = []
         self.succeeded: set[int] = set()
@@ -237,8 +245,7 @@ class SimulatedQueue:
         self._cluster = cluster
         self._history = cluster.checks.histories[where]
         self._leaders: dict[str, SimulatedQueueLeader] = {}
-        for number in range(self.rng.choice((2, 3))):
-            SimulatedWorker(self, number)
+        self._workers = [SimulatedWorker(self, number) for number in range(self.rng.choice((2, 3)))]
 
     def delay(self) -> int:
         """Return a random network delay."""
@@ -267,9 +274,23 @@ class SimulatedQueue:
         return None
 
     def started(self, worker: str, offset: int) -> None:
-        """Check that a job that a worker starts has not been confirmed already."""
+        """Check that a job that a worker starts has not been confirmed already, and that it is its turn."""
         if offset in self.confirmed and not self._history.unclean:
             self._cluster.checks.fail(f"J-23: a confirmed job is delivered again: {offset} to {worker}")
+        if self.ordered and not self._history.unclean:
+            key = _key_of(offset)
+            if offset < (last := self._last_started.get(key, 0)):
+                self._cluster.checks.fail(
+                    f"J-25: job {offset} starts at {worker} after job {last} of its key"
+                )
+            if beside := [job for each in self._workers for job in each.leased_jobs() if _key_of(job) == key]:
+                self._cluster.checks.fail(f"J-25: job {offset} starts at {worker} beside {beside} of its key")
+            self._last_started[key] = offset
+
+    def taken_early(self, worker: str, offsets: set[int]) -> None:
+        """Report that a worker has lost running jobs within its lease, so their keys can run elsewhere."""
+        if not self._history.unclean:
+            self._cluster.checks.fail(f"J-25: {worker} loses the running jobs {sorted(offsets)}")
 
     def went_back(self) -> None:
         """Check that the queue's read position is rewound only after an unclean election."""
@@ -294,7 +315,7 @@ class SimulatedQueue:
     def is_finished(self) -> bool:
         """Whether the leader has no open jobs and no unread messages."""
         core = self._core()
-        if core is None or len(core.state.jobs) or core.state.spans.count:
+        if core is None or len(core.state.jobs) or core.state.spans.count or core.state.order.waiting:
             return False
         return core.state.next >= core.end
 
@@ -338,7 +359,15 @@ class SimulatedWorker:
         """Whether the worker's process is suspended."""
         return self._queue.scheduler.now < self._frozen_until
 
+    def leased_jobs(self) -> list[int]:
+        """Return the running jobs, without those during which the worker's lease may have ended."""
+        if self._queue.scheduler.now >= self._leased_until:
+            self._leased.clear()
+        return sorted(self._leased)
+
     def _restart(self) -> None:
+        self._leased: set[int] = set()
+        self._leased_until = 0
         self._runs += 1
         self._id = f"w{self._number}.{self._runs}"
         self._running: dict[int, int] = {}
@@ -370,7 +399,7 @@ class SimulatedWorker:
                 return
             self._connection, self._sent, self._heard = WorkerConnection(self, leader), [], now
             request.credit = queue.rng.choice((20, 100)) if queue.faulty else 500
-            request.open.MergeFrom(pb.Open(worker=self._id, lease_ms=queue.lease_ms))
+            request.open.MergeFrom(pb.Open(worker=self._id, lease_ms=queue.lease_ms, ordered=queue.ordered))
             self._running |= {offset: result[0] for offset, result in self._results.items()}
             request.open.working.extend(pb.Started(offset=o, delivery=d) for o, d in self._running.items())
         self._sent.append(now)
@@ -378,6 +407,7 @@ class SimulatedWorker:
         speed = 0.1 if queue.faulty and self._pace == 1 else 0.8  # the chance that a job ends in this step
         for offset in [each for each in self._running if each in self._results or queue.rng.random() < speed]:
             delivery = self._running.pop(offset)
+            self._leased.discard(offset)
             succeeds = bool(offset % _BAD and (offset % _FLAKY or delivery > 1))
             self._results[offset] = delivery, succeeds, request.sequence
             if succeeds:
@@ -390,6 +420,7 @@ class SimulatedWorker:
                 queue.started(self._id, offset)
                 self._running[offset] = self._reserve.pop(offset)
                 request.start.append(offset)
+                self._leased.add(offset)
         self._connection.up.send(self._connection.leader.receive, self._connection, request)
 
     def receive(
@@ -403,7 +434,10 @@ class SimulatedWorker:
         """Handle a response."""
         if connection is not self._connection:
             return
+        if taken := self._queue.ordered and lost.intersection(self.leased_jobs()):
+            self._queue.taken_early(self._id, taken)
         for offset in lost:
+            self._leased.discard(offset)
             for held in (self._reserve, self._running, self._results):
                 held.pop(offset, None)
         for offset in [each for each, result in self._results.items() if result[2] <= confirmed]:
@@ -413,6 +447,8 @@ class SimulatedWorker:
             self._results.pop(offset, None)  # a redelivery shows that the leader has seen the failure
         self._reserve.update(jobs)
         if received:
+            # A tenth of the lease allows for the drift of the leader's clock.
+            self._leased_until = self._sent[received - 1] + self._queue.lease_ms * MILLISECOND * 9 // 10
             self._fresh_until, self._heard = (
                 self._sent[received - 1] + self._queue.reserve,
                 self._queue.scheduler.now,
