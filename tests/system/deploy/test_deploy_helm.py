@@ -262,6 +262,25 @@ def test_the_server_accepts_its_configuration(rendered, tmp_path):
     assert ("PodDisruptionBudget", "logs-liftbridge") in rendered
 
 
+@pytest.mark.parametrize(
+    ("limit", "size", "pending"),
+    [
+        ("1Gi", 1 << 30, 128 << 20),
+        ("1.5G", 1_500_000_000, 187_500_000),
+        (2_000_000_000, 2_000_000_000, 250_000_000),
+        ("16Gi", 16 << 30, 512 << 20),
+        (None, None, 512 << 20),
+    ],
+)
+def test_buffers_of_nats_follow_its_memory_limit(limit, size, pending):
+    objects = render({"nats": {"resources": limit and {"limits": {"memory": limit}}}})
+    text = objects["ConfigMap", "logs-liftbridge-nats"]["data"]["nats-server.conf"]
+    assert f"max_pending: {pending}" in text.splitlines()
+    pods = objects["StatefulSet", "logs-liftbridge-nats"]["spec"]["template"]["spec"]
+    variables = {each["name"]: each.get("value") for each in pods["containers"][0]["env"]}
+    assert variables.get("GOMEMLIMIT") == (size and str(size * 4 // 5))
+
+
 # As a piece of configuration, these are a number, two words, a comment, a variable, the start of a text, ...
 PASSWORDS = (
     "73120946285517",

@@ -89,6 +89,10 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- with include "liftbridge.natsMemory" . | int64 }}
+            # Otherwise Go lets garbage double the heap.
+            - {name: GOMEMLIMIT, value: "{{ div (mul . 4) 5 }}"}
+            {{- end }}
             {{- with .Values.nats.existingSecret }}
             # NATS reads a variable as a piece of its configuration, where only a text in quotes is always a text.
             - name: LOGIN_USER
@@ -187,14 +191,25 @@ spec:
 {{- end }}
 {{- end }}
 
+{{/* The memory limit of a NATS server in bytes, or 0 if it has none. */}}
+{{- define "liftbridge.natsMemory" -}}
+{{- $limit := ((.Values.nats.resources).limits).memory | default 0 | toString }}
+{{- $unit := regexFind "[A-Za-z]*$" $limit }}
+{{- $units := dict "" 1 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- mulf (trimSuffix $unit $limit) (get $units $unit) | int64 }}
+{{- end }}
+
 {{- define "liftbridge.natsConfig" -}}
+{{- $maxPending := mul 512 1024 1024 }}
+{{- with include "liftbridge.natsMemory" . | int64 }}{{ $maxPending = min $maxPending (div . 8) }}{{ end }}
 {{- $name := include "liftbridge.natsName" . -}}
 server_name: $POD_NAME
 port: 4222
 http_port: 8222
 pid_file: /tmp/nats.pid
 # Bursts wait for the log servers, and slow ones are disconnected after a minute.
-max_pending: 512MB
+# The limit is per connection, and several can be slow at once.
+max_pending: {{ $maxPending }}
 write_deadline: "60s"
 lame_duck_grace_period: "5s"
 lame_duck_duration: "30s"
