@@ -3,7 +3,7 @@ name: liftbridge
 
 services:
   nats:
-    image: nats:2.12-alpine
+    image: nats:2.15-alpine
     command: [--http_port, "8222"]
     ports: ["127.0.0.1:4222:4222"]
     healthcheck:

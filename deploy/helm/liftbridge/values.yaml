@@ -55,7 +55,8 @@ nats:
   # and accepts no other NATS servers. It takes all characters but " and \.
   existingSecret: ""
   replicas: 3
-  image: nats:2.12-alpine
+  image: nats:2.15-alpine
+  # NATS buffers an eighth of the memory limit for each slow connection, up to 512 MiB, and then disconnects it.
   resources:
     requests: {cpu: 250m, memory: 256Mi}
     limits: {memory: 1Gi}

@@ -504,7 +504,7 @@ HELLO = b'INFO {"version": "2.10.0", "max_payload": 1048576}\r\n'
 
 
 @pytest.mark.parametrize(
-    ("version", "warnings"), [("2.9.30", 1), ("2.10.25", 1), ("2.10.26", 0), ("2.11.0-RC.1", 0), ("dev", 0)]
+    ("version", "warnings"), [("2.9.30", 1), ("2.14.2", 1), ("2.14.3", 0), ("2.15.0-RC.1", 0), ("dev", 0)]
 )
 async def test_outdated_server_is_reported_once(log, caplog, nursery, version, warnings):
     peer = Peer(HELLO.replace(b"2.10.0", version.encode()), b"PONG\r\n", b"garbage\r\n", close=False)
@@ -512,7 +512,7 @@ async def test_outdated_server_is_reported_once(log, caplog, nursery, version, w
     async with running(peer.url) as connection:
         connection.on_gap = lambda _: None  # as on the connection that receives the messages of streams
         await log.wait("lost the connection to NATS", times=3)
-    assert caplog.text.count("upgrade it to 2.10.26 or later") == warnings
+    assert caplog.text.count("upgrade it to 2.14.3 or later") == warnings
 
 
 @pytest.mark.parametrize(

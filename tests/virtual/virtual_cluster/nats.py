@@ -46,7 +46,7 @@ class Nats:
     INFO: ClassVar = {
         "server_id": "VIRTUAL",
         "server_name": "nats",
-        "version": "2.10.26",
+        "version": "2.15.1",
         "max_payload": 1 << 20,
     }
     NO_RESPONDERS = b"NATS/1.0 503\r\n\r\n"

@@ -36,8 +36,8 @@ FLUSH_TIMEOUT = 10.0  # seconds without any data from the NATS server
 SILENT_PINGS = 2
 LOST_PINGS = 30
 READ_BYTES = 512 * 1024
-# From this version on, slow subscribers delay the routing of a message by at most 10 ms, not by seconds.
-MIN_VERSION = (2, 10, 26)
+# Any client can crash an older server that requires no login (GHSA-q59r-vq66-pxc2). See also pyproject.toml.
+MIN_VERSION = (2, 14, 3)
 
 
 class NatsLinkCallbacks(Protocol):
