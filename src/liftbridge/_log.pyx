@@ -153,6 +153,16 @@ cdef extern from "native/log/filter.h" nogil:
     int64_t record_timestamp(const record_ref* ref)
     int64_t record_previous(const record_ref* ref)
 
+cdef extern from "native/log/frames.h" nogil:
+    ctypedef struct frame_format:
+        const uint8_t* prefix
+        size_t prefix_len
+        size_t batch_bytes
+        bint reverse
+
+    size_t frames_size(const record_list* found, const frame_format* form)
+    void frames_write(uint8_t* out, const record_list* found, const frame_format* form)
+
 cdef extern from "native/log/segment.h" nogil:
     const size_t WINDOW_AHEAD
 
@@ -195,12 +205,11 @@ cdef extern from "native/log/segment.h" nogil:
     int window_follows(window* w, uint64_t position, const batch_info* info)
     const uint8_t* window_records(window* w, const uint8_t* batch, const batch_info* info)
     int collect_forward(
-        window* w, uint64_t position, int64_t first, int64_t limit, size_t prefix_len, size_t soft,
+        window* w, uint64_t position, int64_t first, int64_t limit, const frame_format* form, size_t soft,
         size_t hard, record_list* found, size_t* total, int64_t* next_offset)
     int collect_reverse(
-        window* w, uint64_t position, uint64_t stop, int64_t floor, int64_t last, size_t prefix_len,
+        window* w, uint64_t position, uint64_t stop, int64_t floor, int64_t last, const frame_format* form,
         size_t hard, record_list* found, size_t* total, int64_t* next_offset)
-    void write_frames(uint8_t* out, const record_list* found, int reverse, const uint8_t* prefix, size_t size)
     uint64_t find_batch_from(window* w, uint64_t start, int64_t next_offset)
 
 crc32c_init()
@@ -537,6 +546,22 @@ cdef const uint8_t* open_body(window* w, const uint8_t* batch, const batch_info*
     w.reason = NULL
     bodies.opened.append(body)
     return <const uint8_t*> PyBytes_AS_STRING(body)
+
+
+cdef frame_format frame_format_of(framing, bint reverse) except *:
+    """Convert a `Framing`, which the caller keeps alive."""
+    if isinstance(framing, bytes):
+        return frame_format(<const uint8_t*> PyBytes_AS_STRING(framing), len(<bytes> framing), 0, reverse)
+    assert framing > 0, framing
+    return frame_format(NULL, 0, framing, reverse)
+
+
+cdef bytes encode_frames(const record_list* found, const frame_format* form):
+    cdef bytes frames = PyBytes_FromStringAndSize(NULL, frames_size(found, form))
+    cdef uint8_t* out = <uint8_t*> PyBytes_AS_STRING(frames)
+    with nogil:
+        frames_write(out, found, form)
+    return frames
 
 
 cdef int _raise_for(window* w, path) except -1:
@@ -1198,7 +1223,7 @@ cdef class LogSegment:
         return floor
 
     def read_frames(
-        self, int64_t offset, int64_t limit, const uint8_t[::1] prefix not None, size_t max_bytes=262144,
+        self, int64_t offset, int64_t limit, framing, size_t max_bytes=262144,
         bint nowait=False, int64_t now=0, RecordFilter only=None, ClockSkewPeriodTable clock=None,
         ErasedKeys erased=None,
     ):
@@ -1207,7 +1232,7 @@ cdef class LogSegment:
         Arguments:
             offset: the first offset. If no record has this offset, the read begins at the next record.
             limit: the read ends before this offset.
-            prefix: encoded fields of Message that every message gets.
+            framing: how the records are encoded; see `Framing` in log/reader.py.
             max_bytes: approximate size of the result. It has at least one record, and usually whole batches.
             nowait: raise BlockingIOError instead of waiting for the disk.
             now: omit records that have expired at this time (ns). 0 means the current time.
@@ -1220,8 +1245,8 @@ cdef class LogSegment:
         """
         cdef window w
         cdef record_list found
-        cdef const uint8_t* prefix_data = &prefix[0] if prefix.shape[0] else NULL
-        cdef size_t prefix_len = prefix.shape[0], total = 0, soft = max_bytes if max_bytes else 1
+        cdef frame_format form = frame_format_of(framing, False)
+        cdef size_t total = 0, soft = max_bytes if max_bytes else 1
         cdef int64_t next_offset
         cdef uint64_t position
         cdef int rc
@@ -1238,7 +1263,7 @@ cdef class LogSegment:
             return b"", limit
         next_offset = offset
         bodies = _SegmentReadContext(self.codec, clock)
-        self._open_window(&w, self.end, soft, nowait, bodies)
+        self._open_window(&w, self.end, self._read_size(offset, limit, soft), nowait, bodies)
         position = self._begin_at(&w, self._entry_at(offset))
         w.now = now
         if erased is not None:
@@ -1250,16 +1275,24 @@ cdef class LogSegment:
         try:
             with nogil:
                 rc = collect_forward(
-                    &w, position, offset, limit, prefix_len, soft, soft * HARD_LIMIT_FACTOR,
+                    &w, position, offset, limit, &form, soft, soft * HARD_LIMIT_FACTOR,
                     &found, &total, &next_offset)
             if rc < 0:
                 _raise_for(&w, self.path)
             if only is not None:
                 only._note(&found, next_offset, False)
-            return self._frames(&found, total, False, prefix_data, prefix_len), next_offset
+            return encode_frames(&found, &form), next_offset
         finally:
             free(w.data)
             free(found.refs)
+
+    cdef size_t _read_size(self, int64_t offset, int64_t limit, size_t most) noexcept:
+        """Choose how many bytes to read at a time, so that no part of a large batch is copied from the file in vain."""
+        cdef size_t entry = self._entry_at(offset), last = self._entry_at(limit - 1)
+        cdef uint64_t start = self.index[entry].position
+        while entry < last and self._stop_of(entry + 1) - start <= most:
+            entry += 1
+        return self._stop_of(entry) - start
 
     def read_batches(self, int64_t offset, uint64_t epoch, size_t max_bytes, bint nowait=False):
         """Return whole batches for another replica. See `LogReader.read_batches`."""
@@ -1341,7 +1374,7 @@ cdef class LogSegment:
         return plain
 
     def read_frames_reverse(
-        self, int64_t offset, int64_t floor, const uint8_t[::1] prefix not None, size_t max_bytes=262144,
+        self, int64_t offset, int64_t floor, framing, size_t max_bytes=262144,
         bint nowait=False, int64_t now=0, RecordFilter only=None, ClockSkewPeriodTable clock=None,
         ErasedKeys erased=None,
     ):
@@ -1351,8 +1384,8 @@ cdef class LogSegment:
         """
         cdef window w
         cdef record_list found
-        cdef const uint8_t* prefix_data = &prefix[0] if prefix.shape[0] else NULL
-        cdef size_t prefix_len = prefix.shape[0], total = 0, soft = max_bytes if max_bytes else 1
+        cdef frame_format form = frame_format_of(framing, True)
+        cdef size_t total = 0, soft = max_bytes if max_bytes else 1
         cdef size_t last, first
         cdef int64_t next_offset
         cdef uint64_t position, stop
@@ -1389,7 +1422,7 @@ cdef class LogSegment:
                 position = self._begin_at(&w, first)
                 with nogil:
                     rc = collect_reverse(
-                        &w, position, stop, floor, offset, prefix_len, soft * HARD_LIMIT_FACTOR,
+                        &w, position, stop, floor, offset, &form, soft * HARD_LIMIT_FACTOR,
                         &found, &total, &next_offset)
                 if rc == 0 or w.reason == NULL or first == last:
                     break
@@ -1405,7 +1438,7 @@ cdef class LogSegment:
                 next_offset = floor - 1
             if only is not None:
                 only._note(&found, next_offset, True)
-            return self._frames(&found, total, True, prefix_data, prefix_len), next_offset
+            return encode_frames(&found, &form), next_offset
         finally:
             free(w.data)
             free(found.refs)
@@ -1432,15 +1465,6 @@ cdef class LogSegment:
             stop = self.index[last].position
             last -= 1
         return last
-
-    cdef object _frames(
-        self, const record_list* found, size_t total, bint reverse, const uint8_t* prefix, size_t prefix_len
-    ):
-        cdef bytes frames = PyBytes_FromStringAndSize(NULL, total)
-        cdef uint8_t* out = <uint8_t*>PyBytes_AS_STRING(frames)
-        with nogil:
-            write_frames(out, found, reverse, prefix, prefix_len)
-        return frames
 
     def offset_at_or_after(self, int64_t timestamp):
         """Return the offset of the first record that is not older than a time (ns), or -1 if all are older.

@@ -63,6 +63,7 @@ METHODS = {
     "PauseStream": ("unary_unary", "PauseStreamRequest", "PauseStreamResponse"),
     "SetStreamReadonly": ("unary_unary", "SetStreamReadonlyRequest", "SetStreamReadonlyResponse"),
     "Subscribe": ("unary_stream", "SubscribeRequest", "Message"),
+    "SubscribeBatches": ("unary_stream", "SubscribeRequest", "RecordBatch"),
     "FetchMetadata": ("unary_unary", "FetchMetadataRequest", "FetchMetadataResponse"),
     "FetchPartitionMetadata": (
         "unary_unary",
@@ -71,6 +72,7 @@ METHODS = {
     ),
     "Publish": ("unary_unary", "PublishRequest", "PublishResponse"),
     "PublishAsync": ("stream_stream", "PublishRequest", "PublishResponse"),
+    "PublishBatches": ("stream_stream", "PublishBatchRequest", "PublishBatchResponse"),
     "PublishToSubject": ("unary_unary", "PublishToSubjectRequest", "PublishToSubjectResponse"),
     "Append": ("unary_unary", "AppendRequest", "PublishResponse"),
     "FetchKey": ("unary_unary", "FetchKeyRequest", "FetchKeyResponse"),

@@ -55,6 +55,10 @@ from liftbridge.log.writer import LogWriter
 
 DEFAULT_READ_BYTES = 262144
 
+Framing = bytes | int
+"""How a read encodes its records. With bytes, each is a `Message` that also has these encoded fields (stream,
+partition). With a number, they are in `RecordBatch`es of at most that size, or of a single record."""
+
 
 class LogReader:
     """The read operations of one log.
@@ -145,7 +149,7 @@ class LogReader:
         self,
         offset: int,
         limit: int,
-        prefix: bytes,
+        framing: Framing,
         max_bytes: int = DEFAULT_READ_BYTES,
         nowait: bool = False,
         only: RecordFilter | None = None,
@@ -155,7 +159,7 @@ class LogReader:
         Arguments:
             offset: the first offset. If it was removed, the read starts at the first record of the log.
             limit: the read ends before this offset.
-            prefix: encoded fields of Message that every message gets (stream, partition).
+            framing: how the records are encoded.
             max_bytes: approximate size of the result. It has at least one record, if there is any.
             only: return only records that pass this filter. The read then examines at most a few times
                 `max_bytes`, in one segment, so it is short even if no record passes.
@@ -180,7 +184,16 @@ class LogReader:
                 continue
             clock = self._clock.certain_errors
             read = methodcaller(
-                "read_frames", offset, end, prefix, max_bytes, nowait, 0, only, clock, self._state.erased_keys
+                "read_frames",
+                offset,
+                end,
+                framing,
+                max_bytes,
+                nowait,
+                0,
+                only,
+                clock,
+                self._state.erased_keys,
             )
             frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
             assert following > offset, "a read must make progress"
@@ -192,7 +205,7 @@ class LogReader:
         self,
         offset: int,
         floor: int,
-        prefix: bytes,
+        framing: Framing,
         max_bytes: int = DEFAULT_READ_BYTES,
         nowait: bool = False,
         only: RecordFilter | None = None,
@@ -221,7 +234,7 @@ class LogReader:
                 "read_frames_reverse",
                 offset,
                 lowest,
-                prefix,
+                framing,
                 max_bytes,
                 nowait,
                 0,

@@ -22,7 +22,7 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from liftbridge._log import UNKNOWN_OFFSET, CorruptBatchError, KeyTable, RecordFilter
-from liftbridge.log.reader import DEFAULT_READ_BYTES, LogReader
+from liftbridge.log.reader import DEFAULT_READ_BYTES, Framing, LogReader
 from liftbridge.log.summaries import CandidateOffsetRanges
 
 _LINKED_READ_BYTES = 16384
@@ -53,7 +53,7 @@ class FilteredLogReader:
         reader: LogReader,
         offset: int,
         bound: int,
-        prefix: bytes,
+        framing: Framing,
         max_bytes: int = DEFAULT_READ_BYTES,
         *,
         reverse: bool = False,
@@ -70,14 +70,14 @@ class FilteredLogReader:
                 if nowait:
                     raise BlockingIOError("following the links of keys may take long")
                 self._linked = _follow_links(reader, table, self._keys, wanted)
-            return self._search(reader, offset, bound, prefix, max_bytes, reverse, nowait)
+            return self._search(reader, offset, bound, framing, max_bytes, reverse, nowait)
         if offset != self._previous and UNKNOWN_OFFSET != (newest := table.newest(self._keys[0])) <= offset:
             offset = self._previous = newest
         if offset == self._previous:
             read = reader.read_frames_reverse
-            frames, following = read(offset, bound, prefix, _LINKED_READ_BYTES, nowait, self._only)
+            frames, following = read(offset, bound, framing, _LINKED_READ_BYTES, nowait, self._only)
         else:
-            frames, following = self._search(reader, offset, bound, prefix, max_bytes, reverse, nowait)
+            frames, following = self._search(reader, offset, bound, framing, max_bytes, reverse, nowait)
         if frames and self._only.previous != UNKNOWN_OFFSET:
             following = self._previous = self._only.previous
         return frames, following
@@ -87,7 +87,7 @@ class FilteredLogReader:
         reader: LogReader,
         offset: int,
         bound: int,
-        prefix: bytes,
+        framing: Framing,
         max_bytes: int,
         reverse: bool,
         nowait: bool,
@@ -101,12 +101,12 @@ class FilteredLogReader:
         is_known = offset in wanted and offset in self._forecast.known
         if reverse:
             start = max(bound, self._last_admitted(offset)) if is_known else offset
-            frames, following = reader.read_frames_reverse(start, bound, prefix, max_bytes, nowait, only)
+            frames, following = reader.read_frames_reverse(start, bound, framing, max_bytes, nowait, only)
         else:
             part = self._next_admitted(offset) if is_known else wanted
             start = min(part.start, bound - 1) if is_known else offset
             frames, following = reader.read_frames(
-                start, min(part.stop, bound), prefix, max_bytes, nowait, only
+                start, min(part.stop, bound), framing, max_bytes, nowait, only
             )
         self._found_nothing = self._skips and not frames and following in wanted
         return frames, following

@@ -9,6 +9,7 @@ import pytest
 from calls import TIMEOUT, RequestQueue, create, drain, publish, read_all, refused, subscribe, until
 from harness import METHODS, Server
 from queue_calls import Worker
+from record_batches import subscribe_batches
 from secured import Files
 
 from liftbridge.broker.api.client_servicer import ApiServicer
@@ -205,11 +206,12 @@ def test_new_policy_applies_to_the_next_message_of_an_open_call(files, server, a
 def test_subscription_ends_when_its_right_is_revoked(files, server, admin):
     set_policy(files, server, *ADMIN, "p, joe, s1, Subscribe")
     his, mine = subscribe(files.api(server, "joe"), "s1"), subscribe(admin, "s1")
+    batches = subscribe_batches(files.api(server, "joe"), "s1")
     set_policy(files, server, *ADMIN, "p, joe, s1, Subscribe", "p, eve, s1, Subscribe")
     publish(admin, "s1", b"one")
-    assert next(his).value == next(mine).value == b"one"
+    assert next(his).value == next(mine).value == next(batches).records[0].value == b"one"
     set_policy(files, server, *ADMIN)
-    assert drain(his) == ([], grpc.StatusCode.PERMISSION_DENIED)
+    assert drain(his) == drain(batches) == ([], grpc.StatusCode.PERMISSION_DENIED)
     publish(admin, "s1", b"two")
     assert next(mine).value == b"two"
     mine.cancel()

@@ -16,6 +16,7 @@ from calls import (
     NatsClient,
     RequestQueue,
     create,
+    drain,
     fresh,
     partition_metadata,
     publish,
@@ -29,6 +30,7 @@ from calls import (
 )
 from harness import Server, run_command
 from queue_calls import Worker
+from record_batches import subscribe_batches
 from secured import MODEL, Files
 
 from liftbridge.client import AckPolicy, sync
@@ -222,6 +224,19 @@ def test_stored_messages_are_read_within_the_quota(api, nats, fields):
     with slowed(40_000, READ_BYTES):
         found = [each.value for each in take(subscribe(api, stream, **fields), 41)]
     assert found == (VALUES[::-1] if "reverse" in fields else VALUES)
+
+
+def test_batches_are_cut_to_the_quota(api, nats):
+    stream = create(api)
+    nats.publish(stream, *VALUES[:-1])
+    publish(api, stream, VALUES[-1])
+    with slowed(40_000, READ_BYTES):
+        call = subscribe_batches(
+            api, stream, startPosition=api_pb2.EARLIEST, stopPosition=api_pb2.STOP_LATEST
+        )
+        batches, _ = drain(call)
+    assert [each.value for batch in batches for each in batch.records] == VALUES
+    assert max(batch.ByteSize() for batch in batches) < READ_BYTES
 
 
 def test_new_messages_are_read_within_the_quota(api, nats):

@@ -39,6 +39,7 @@ from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaStat
 from liftbridge.broker.partitions.resumption import response_headers, with_reader_state
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import (
+    Delivery,
     SubscriptionRange,
     confirm_leader,
     deliver,
@@ -54,6 +55,7 @@ from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import PartitionRecord, settings_of_request, subjects_of_request
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.log import LogError
+from liftbridge.log.reader import Framing
 from liftbridge.net.rpc import (
     AdmissionPendingException,
     EncodedGrpcMessages,
@@ -68,6 +70,7 @@ from liftbridge.protocol.keys import MAX_KEY_BYTES, partition_of_key
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GAPS_HEADER
 from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.record_batches import SUBSCRIBE_BATCHES, max_batch_bytes
 
 # How long CreateStream waits for the partition leaders to subscribe to NATS.
 LEADER_TIMEOUT = 5.0
@@ -249,6 +252,9 @@ class ApiServicer(PublishServicer):
         local = partial(self._subscribe, input_message, request)
         await self.forwarder.subscription(request, input_message, local, where)
 
+    async def SubscribeBatches(self, input_message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
+        await self.Subscribe(input_message, request)
+
     async def _subscribe(self, input_message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
         consumer = input_message.consumer
         if consumer.groupId:
@@ -330,10 +336,14 @@ class ApiServicer(PublishServicer):
     ) -> AsyncGenerator[EncodedGrpcMessages, None]:
         """Return the responses for a range, subject to the client's quota and its consumer group."""
         throttle = self._quotas.reader(request)
-        sending = wanted, self._frame_cache, throttle or request.outlet
+        framing: Framing = partition.prefix
+        if request.context.method == SUBSCRIBE_BATCHES:
+            limit = max_batch_bytes(input_message.maxBatchBytes)
+            framing = limit if throttle is None else min(limit, throttle.slice_bytes)
+        delivery = Delivery(framing, throttle or request.outlet, self._frame_cache)
         is_per_key = input_message.startPosition == api_pb2.LATEST_PER_KEY
-        values = current_values(partition, input_message, *sending) if is_per_key else None
-        responses = deliver(partition, *sending, values)
+        values = current_values(partition, input_message, wanted, delivery) if is_per_key else None
+        responses = deliver(partition, wanted, delivery, values)
         if throttle is not None:
             responses = throttle.paced(responses)
         if input_message.consumer.groupId:

@@ -1,7 +1,7 @@
 """Serves a call here if possible, and otherwise relays it to the responsible server.
 
-Responses are relayed as whole buffers and are never decoded. The next buffer is read only when the client
-has accepted the previous one, so back-pressure reaches the responsible server. Deadlines and
+Responses are relayed as whole buffers, and only `older_leaders.py` decodes any. The next buffer is read only
+when the client has accepted the previous one, so back-pressure reaches the responsible server. Deadlines and
 cancellations are propagated.
 
 Until the first response, a leader change is hidden from the client: the call is retried, locally or at the
@@ -35,12 +35,13 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding.callers import FORWARDED, ForwardedIdentityVerifier, metadata_value
 from liftbridge.broker.forwarding.errors import CutOffError, WrongServerError
 from liftbridge.broker.forwarding.go_subscriptions import GoClientSubscriptionRegistry
+from liftbridge.broker.forwarding.older_leaders import as_batches
 from liftbridge.broker.forwarding.redirects import RedirectPolicy
 from liftbridge.broker.forwarding.upstreams import UpstreamConnectionPool
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.relays import UNREACHABLE
-from liftbridge.client.errors import RpcError
+from liftbridge.client.errors import RpcError, UnsupportedError
 from liftbridge.native._wire import whole_messages
 from liftbridge.net.rpc import (
     CallContext,
@@ -50,9 +51,12 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.net.rpc import Metadata as CallMetadata
 from liftbridge.net.rpc.errors import relayed_error
+from liftbridge.proto import api_pb2
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.names import API_SERVICE
 from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.record_batches import SUBSCRIBE_BATCHES, max_batch_bytes
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -106,14 +110,20 @@ class RpcForwarder:
         return await self._serve(request, local, partial(_relay_unary, request, message), waits=waits)
 
     async def subscription(
-        self, request: RpcRequest, message: Message, local: Callable[[], Awaitable[None]], partition: Hashable
+        self,
+        request: RpcRequest,
+        message: api_pb2.SubscribeRequest,
+        local: Callable[[], Awaitable[None]],
+        partition: Hashable,
     ) -> None:
         """Serve a subscription with `local`, or relay it from the responsible server."""
 
         async def relay(call: GrpcClientCall) -> None:
             with self.go_subscriptions.forwarding(request):
                 await call.send(message_frame(message.SerializeToString()), last=True)
-                await _relay_responses(request, call, await call.receive_bytes())
+                converts = request.context.method == SUBSCRIBE_BATCHES and call.method == "Subscribe"
+                batch_bytes = max_batch_bytes(message.maxBatchBytes) if converts else 0
+                await _relay_responses(request, call, await call.receive_bytes(), batch_bytes)
 
         # A context manager would cost each open subscription nearly a kilobyte.
         await self.go_subscriptions.admit(request)
@@ -202,6 +212,15 @@ class RpcForwarder:
         if hop != server:
             # Ask the server in the middle as a client does that cannot reach the responsible one.
             context = replace(context, metadata=((UNREACHABLE, server), *context.metadata))
+        if context.method == SUBSCRIBE_BATCHES:
+            with suppress(UnsupportedError):
+                return await self._call(hop, context, relay)
+            context = replace(context, method=API_SERVICE + "Subscribe")
+        return await self._call(hop, context, relay)
+
+    async def _call(
+        self, hop: str, context: CallContext, relay: Callable[[GrpcClientCall], Awaitable[T]]
+    ) -> T:
         async with self.upstreams.call(hop, context) as call:
             self._total += 1
             self._running += 1
@@ -286,15 +305,21 @@ async def _relay_requests(requests: AsyncIterator[EncodedGrpcMessages], call: Gr
         await call.send(b"", last=True)
 
 
-async def _relay_responses(request: RpcRequest, call: GrpcClientCall, received: bytearray) -> None:
-    """Relay the responses of a call, starting with the bytes in `received`. Raises RpcError."""
+async def _relay_responses(
+    request: RpcRequest, call: GrpcClientCall, received: bytearray, batch_bytes: int = 0
+) -> None:
+    """Relay the responses of a call, starting with the bytes in `received`. Raises RpcError.
+
+    With `batch_bytes`, messages are converted to batches of at most that size.
+    """
     request.begin_response(_own_metadata(call.leading))
     pending = received
     while received:
         end = whole_messages(pending, _LARGEST_MESSAGE)[0]
         if end:
             whole, pending = memoryview(pending)[:end], pending[end:]
-            await request.send(EncodedGrpcMessages(whole))
+            for frames in as_batches(whole, batch_bytes) if batch_bytes else (whole,):
+                await request.send(EncodedGrpcMessages(frames))
         received = await call.receive_bytes()
         if pending:
             pending += received

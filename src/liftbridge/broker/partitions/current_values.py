@@ -20,11 +20,11 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.partitions.frame_cache import EncodedMessageCache
 from liftbridge.broker.partitions.key_reads import check_keyed
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.scans import FilteredScan, scan_of
 from liftbridge.broker.partitions.subscriptions import (
+    Delivery,
     SubscriptionRange,
     check_running,
     forward,
@@ -32,7 +32,8 @@ from liftbridge.broker.partitions.subscriptions import (
     wait_committed,
 )
 from liftbridge.log import Log
-from liftbridge.net.rpc import EncodedGrpcMessages, NonblockingResponseSender, rpc_error
+from liftbridge.log.reader import Framing
+from liftbridge.net.rpc import EncodedGrpcMessages, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
@@ -69,18 +70,17 @@ async def current_values(
     partition: PartitionReplica,
     request: api_pb2.SubscribeRequest,
     wanted: SubscriptionRange,
-    shared: EncodedMessageCache,
-    outlet: NonblockingResponseSender,
+    delivery: Delivery,
 ) -> AsyncIterator[EncodedGrpcMessages]:
     """Yield the current values, the report that the reader has caught up, and later messages."""
 
     def changes(start: int, stop: int | None) -> AsyncIterator[EncodedGrpcMessages]:
         due = None if wanted.due is None else start
-        return forward(partition, replace(wanted, start=start, stop=stop, due=due), shared, outlet)
+        return forward(partition, replace(wanted, start=start, stop=stop, due=due), delivery)
 
     log = partition.data.log
     end = log.next_offset
-    async for frames in _values_below(end, partition, request.keys, wanted):
+    async for frames in _values_below(end, partition, request.keys, wanted, delivery.framing):
         yield frames
     caught_up = log.next_offset
     async for frames in changes(max(end, wanted.start), caught_up - 1):
@@ -94,7 +94,11 @@ async def current_values(
 
 
 async def _values_below(
-    end: int, partition: PartitionReplica, keys: Collection[bytes], wanted: SubscriptionRange
+    end: int,
+    partition: PartitionReplica,
+    keys: Collection[bytes],
+    wanted: SubscriptionRange,
+    framing: Framing,
 ) -> AsyncIterator[EncodedGrpcMessages]:
     log = partition.data.log
     offsets = await _newest_offsets(log, keys, wanted.start, end)
@@ -109,7 +113,9 @@ async def _values_below(
         wanted.sent.noted = offsets[at]
         part = offsets[at : bisect_left(offsets, offsets[at] + _OFFSETS_PER_READ)]
         scan.only.keep_offsets(part)
-        frames, next_offset = await read_batch(partition, part[0], part[-1] + 1, scan, reverse=False)
+        frames, next_offset = await read_batch(
+            partition, part[0], part[-1] + 1, scan, reverse=False, framing=framing
+        )
         scan.only.keep_offsets(None)
         if frames:
             partition.data.sent.add(scan.only.passed, len(frames), time.monotonic())

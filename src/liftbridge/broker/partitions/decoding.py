@@ -8,6 +8,13 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 
 
+def first_offset(frames: bytes) -> int:
+    """Return the offset of the first record that a read has returned, with any framing."""
+    # A `Message` is also a valid `RecordBatch`, with the same offset and without records.
+    first = api_pb2.RecordBatch.FromString(frames[PREFIX_SIZE : PREFIX_SIZE + PREFIX.unpack_from(frames)[1]])
+    return first.records[0].offset if first.records else first.offset
+
+
 def messages_in(frames: bytes) -> Iterator[api_pb2.Message]:
     """Yield the messages in a buffer of length-prefixed messages."""
     at = 0

@@ -5,9 +5,9 @@ together replay the same old ones. Without the cache, each would read and encode
 bytes that are sent to clients, up to a limit for the whole process. The least recently used entries are
 removed first. If one subscriber reads from the disk, others that need the same messages wait for the result.
 
-The key of a read is its first offset and the `log_version` of the partition. Compaction and truncation
-change existing messages, so they assign a new version. Stale entries then no longer match, and need not
-be removed explicitly.
+The key of a read is its first offset, its framing and the `log_version` of the partition. Compaction and
+truncation change existing messages, so they assign a new version. Stale entries then no longer match, and
+need not be removed explicitly.
 
 A partition with a single subscriber does not use the cache, because its entries would only evict those that
 several subscribers share.
@@ -50,19 +50,19 @@ class EncodedMessageCache:
         self._reading: dict[tuple[object, int], trio.Event] = {}
 
     async def read(
-        self, log_version: object, offset: int, limit: int, read: Callable[[], Awaitable[Read]]
+        self, content: object, offset: int, limit: int, read: Callable[[], Awaitable[Read]]
     ) -> Read:
         """Return the frames from `offset` up to `limit`, and the next offset.
 
         Arguments:
-            log_version: identifies the current content of the partition.
+            content: identifies the current version of the log, and the framing.
             read: reads the frames if they are not in the cache.
 
         Raises the errors of `read`.
         """
         if not self.max_bytes:
             return await read()
-        key = (log_version, offset)
+        key = (content, offset)
         while True:
             found = self._find(key, limit)
             if found is not None:
@@ -82,12 +82,12 @@ class EncodedMessageCache:
         self._keep(key, result)
         return result
 
-    def read_at_once(self, log_version: object, offset: int, limit: int, read: Callable[[], Read]) -> Read:
+    def read_at_once(self, content: object, offset: int, limit: int, read: Callable[[], Read]) -> Read:
         """Read like `read`, but synchronously. Raises BlockingIOError if another subscriber is
         reading the frames."""
         if not self.max_bytes:
             return read()
-        key = (log_version, offset)
+        key = (content, offset)
         found = self._find(key, limit)
         if found is not None:
             return found

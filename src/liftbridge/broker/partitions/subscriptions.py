@@ -2,7 +2,8 @@
 
 A subscription moves through a log in large reads. Each read returns a buffer of complete gRPC messages, which
 is sent without changes. Only committed messages are delivered. At the end of the log, commits send new
-messages directly while the task of the subscription sleeps (`_LiveMessageSender`).
+messages directly while the task of the subscription sleeps (`_LiveMessageSender`). `Subscribe` and
+`SubscribeBatches` differ only in the `Framing` of these reads.
 
 Retention or a purge may remove messages before a subscriber gets them. The subscription continues at the
 oldest message. A client that sends the metadata `liftbridge-gaps` is notified by an empty message, followed
@@ -33,12 +34,13 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.forwarding.errors import CutOffError, not_leader
-from liftbridge.broker.partitions.decoding import messages_in
+from liftbridge.broker.partitions.decoding import first_offset
 from liftbridge.broker.partitions.frame_cache import EncodedMessageCache, Read
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.scans import FilteredScan, scan_of
 from liftbridge.core.metadata.deletions import may_have_missed
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
+from liftbridge.log.reader import Framing
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     NonblockingResponseSender,
@@ -103,6 +105,20 @@ class SubscriptionRange:
     for_copy: bool = False
     reader: ReaderState | None = None
     sent: DeliveryPosition = field(default_factory=DeliveryPosition, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """How the messages of a subscription reach its client.
+
+    Attributes:
+        outlet: sends newly committed messages directly while the subscription's task sleeps.
+        cache: the reads that the subscribers of this server share.
+    """
+
+    framing: Framing
+    outlet: NonblockingResponseSender
+    cache: EncodedMessageCache
 
 
 async def confirm_leader(partition: PartitionReplica, *, established: bool = False) -> None:
@@ -300,15 +316,12 @@ async def refuse_paused(partition: PartitionReplica) -> AsyncIterator[EncodedGrp
 async def deliver(
     partition: PartitionReplica,
     wanted: SubscriptionRange,
-    shared: EncodedMessageCache,
-    outlet: NonblockingResponseSender,
+    delivery: Delivery,
     batches: AsyncIterator[EncodedGrpcMessages] | None = None,
 ) -> AsyncGenerator[EncodedGrpcMessages, None]:
     """Yield the handshake and then the messages of a range. Always end with an RpcFailedError.
 
-    Arguments:
-        outlet: sends newly committed messages directly while the caller is waiting for the next frames.
-        batches: the messages, if they are not simply those of the range.
+    `batches` has the messages, if they are not simply those of the range.
     """
     partition.subscribers += 1
     try:
@@ -319,7 +332,9 @@ async def deliver(
             raise rpc_error(Reason.STOP_REACHED, "there is nothing to deliver")
         if batches is None:
             batches = (
-                _backward(partition, wanted) if wanted.reverse else forward(partition, wanted, shared, outlet)
+                _backward(partition, wanted, delivery.framing)
+                if wanted.reverse
+                else forward(partition, wanted, delivery)
             )
         async for frames in batches:
             yield frames
@@ -337,15 +352,14 @@ async def deliver(
 async def forward(
     partition: PartitionReplica,
     wanted: SubscriptionRange,
-    shared: EncodedMessageCache,
-    outlet: NonblockingResponseSender,
+    delivery: Delivery,
 ) -> AsyncIterator[EncodedGrpcMessages]:
     """Yield the messages of a range in ascending order, and wait for those that are not committed yet."""
     offset = wanted.start if wanted.due is None else wanted.due
     scan = wanted.scan
     tail = None
     if wanted.stop is None and not (scan is not None and scan.slow):
-        tail = wanted.sent.tail = _LiveMessageSender(partition, shared, outlet, wanted)
+        tail = wanted.sent.tail = _LiveMessageSender(partition, wanted, delivery)
     while True:
         wanted.sent.noted = offset
         if scan is not None and scan.deadline <= trio.current_time():
@@ -376,9 +390,11 @@ async def forward(
             else:
                 offset = await tail.follow(offset)
             continue
-        first, read = offset, partial(read_batch, partition, offset, limit, scan, reverse=False)
+        first = offset
+        read = partial(read_batch, partition, offset, limit, scan, reverse=False, framing=delivery.framing)
         if scan is None and _shareable(partition, offset):
-            data, next_offset = await shared.read(partition.data.log_version, offset, limit, read)
+            content = partition.data.log_version, delivery.framing
+            data, next_offset = await delivery.cache.read(content, offset, limit, read)
         else:
             data, next_offset = await read()
         check_deletions(partition, wanted.reader, offset)
@@ -422,7 +438,7 @@ def _first_read(frames: bytes, next_offset: int, scan: FilteredScan | None) -> i
     was none, return `next_offset`, the offset of the next read."""
     if scan is not None and scan.only.first >= 0:
         return scan.only.first
-    return next(messages_in(frames)).offset if frames else next_offset
+    return first_offset(frames) if frames else next_offset
 
 
 class _LiveMessageSender:
@@ -432,20 +448,13 @@ class _LiveMessageSender:
         offset: the next offset to read.
     """
 
-    __slots__ = ("_outlet", "_partition", "_replica", "_scan", "_shared", "offset")
+    __slots__ = ("_delivery", "_partition", "_replica", "_scan", "offset")
 
-    def __init__(
-        self,
-        partition: PartitionReplica,
-        shared: EncodedMessageCache,
-        outlet: NonblockingResponseSender,
-        wanted: SubscriptionRange,
-    ) -> None:
+    def __init__(self, partition: PartitionReplica, wanted: SubscriptionRange, delivery: Delivery) -> None:
         self._partition = partition
         self._replica = wanted.replica
         self._scan = wanted.scan
-        self._shared = shared
-        self._outlet = outlet
+        self._delivery = delivery
         self.offset = 0
 
     async def follow(self, offset: int) -> int:
@@ -464,23 +473,29 @@ class _LiveMessageSender:
             return False  # messages were removed, and the task reports the gap
         if offset >= limit:
             return True
-        most = min(self._outlet.room, MAX_SERVED_BYTES)
+        most = min(self._delivery.outlet.room, MAX_SERVED_BYTES)
         if most <= 0:
             return False
         try:
             read = partial(
-                partition.data.log.reader.read_frames, offset, limit, partition.prefix, most, nowait=True
+                partition.data.log.reader.read_frames,
+                offset,
+                limit,
+                self._delivery.framing,
+                most,
+                nowait=True,
             )
             if self._scan is not None:
                 return self._serve_filtered(self._scan, read, limit)
             if _shareable(partition, offset):
-                data, next_offset = self._shared.read_at_once(partition.data.log_version, offset, limit, read)
+                content = partition.data.log_version, self._delivery.framing
+                data, next_offset = self._delivery.cache.read_at_once(content, offset, limit, read)
             else:
                 data, next_offset = read()
         except (OSError, LogError):  # the subscription's task repeats the read and handles the error
             return False
         if data:
-            if not self._outlet.send_at_once(data):
+            if not self._delivery.outlet.send_at_once(data):
                 return False
             partition.data.sent.add(next_offset - offset, len(data), time.monotonic())
         self.offset = next_offset
@@ -489,7 +504,7 @@ class _LiveMessageSender:
     def _serve_filtered(self, scan: FilteredScan, read: Callable[..., Read], limit: int) -> bool:
         scan.only.reset()
         data, next_offset = read(only=scan.only)
-        if data and not self._outlet.send_at_once(data):
+        if data and not self._delivery.outlet.send_at_once(data):
             return False
         deadline = scan.deadline
         scan.note(self.offset, next_offset, len(data), self._partition.data.sent)
@@ -505,7 +520,7 @@ def _shareable(partition: PartitionReplica, offset: int) -> bool:
 
 
 async def _backward(
-    partition: PartitionReplica, wanted: SubscriptionRange
+    partition: PartitionReplica, wanted: SubscriptionRange, framing: Framing
 ) -> AsyncIterator[EncodedGrpcMessages]:
     offset, scan = wanted.start, wanted.scan
     floor = wanted.stop
@@ -514,7 +529,7 @@ async def _backward(
     while offset >= (floor := max(floor, partition.data.start_offset)):
         check_running(partition, wanted)
         last = wanted.sent.noted = offset
-        data, offset = await read_batch(partition, offset, floor, scan, reverse=True)
+        data, offset = await read_batch(partition, offset, floor, scan, reverse=True, framing=framing)
         if scan is not None and scan.newest_only and data:
             if not scan.only.deleted:
                 partition.data.sent.add(1, len(data), time.monotonic())
@@ -532,17 +547,25 @@ async def _backward(
 
 
 async def read_batch(
-    partition: PartitionReplica, offset: int, bound: int, scan: FilteredScan | None, *, reverse: bool
+    partition: PartitionReplica,
+    offset: int,
+    bound: int,
+    scan: FilteredScan | None,
+    *,
+    reverse: bool,
+    framing: Framing | None = None,
 ) -> Read:
-    """Read one batch with `read_log`."""
+    """Read one batch with `read_log`, by default as `Message`s."""
+    if framing is None:
+        framing = partition.prefix
 
     def read(*, nowait: bool = False) -> Read:
         reader = partition.data.log.reader
         if scan is not None:
-            arguments = reader, offset, bound, partition.prefix, READ_BYTES
+            arguments = reader, offset, bound, framing, READ_BYTES
             return scan.search.read(*arguments, reverse=reverse, nowait=nowait)
         frames = reader.read_frames_reverse if reverse else reader.read_frames
-        return frames(offset, bound, partition.prefix, READ_BYTES, nowait=nowait)
+        return frames(offset, bound, framing, READ_BYTES, nowait=nowait)
 
     run = partial(read_soon, read) if scan is None else partial(scan.read, read, abs(bound - offset))
     return await read_log(partition, offset, run)

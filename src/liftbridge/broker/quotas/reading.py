@@ -38,6 +38,11 @@ class ReadThrottle:
         """The number of bytes that `send_at_once` accepts now; 0 or less for none."""
         return int(min(self._outlet.room, self._quota.available(self._client)))
 
+    @property
+    def slice_bytes(self) -> int:
+        """How many bytes `paced` sends at a time, unless a single gRPC message is larger."""
+        return self._quota.slice
+
     def send_at_once(self, data: bytes) -> bool:
         """Send complete length-prefixed messages if there is room for all. Otherwise return False."""
         if len(data) > self._quota.available(self._client) or not self._outlet.send_at_once(data):

@@ -21,6 +21,7 @@
 
 #include "../shared/batch.h"
 #include "filter.h"
+#include "frames.h"
 
 #define WINDOW_AHEAD (1024 * 1024) /* bytes a scan reads at a time */
 #define SCANNED_PER_READ 16        /* a read that finds nothing ends after this multiple of the requested bytes */
@@ -302,7 +303,7 @@ static size_t window_cost(const window *w, uint64_t position, uint64_t stop)
  * Returns 0. On failure, returns -1 with an empty list, and sets w->error or w->reason. With a filter, it also ends
  * when the work budget is used up.
  */
-static int collect_forward(window *w, uint64_t position, int64_t first, int64_t limit, size_t prefix_len,
+static int collect_forward(window *w, uint64_t position, int64_t first, int64_t limit, const frame_format *format,
                            size_t soft, size_t hard, record_list *list, size_t *total, int64_t *next)
 {
     batch_info info;
@@ -323,7 +324,7 @@ static int collect_forward(window *w, uint64_t position, int64_t first, int64_t 
             return 0; /* the next read begins at the damaged batch */
         }
         for (; i < list->count; i++) {
-            *total += frame_measure(&list->refs[i], prefix_len);
+            *total += frame_measure(&list->refs[i], format);
             if (*total >= hard && i + 1 < list->count) {
                 list->count = i + 1;
                 *next = list->refs[i].offset + 1;
@@ -348,7 +349,7 @@ static int collect_forward(window *w, uint64_t position, int64_t first, int64_t 
  * to the offset at which the next reverse read continues. Returns the same as collect_forward.
  */
 static int collect_reverse(window *w, uint64_t position, uint64_t stop, int64_t floor, int64_t last,
-                           size_t prefix_len, size_t hard, record_list *list, size_t *total, int64_t *next)
+                           const frame_format *format, size_t hard, record_list *list, size_t *total, int64_t *next)
 {
     batch_info info;
     int64_t before = last; /* the highest offset that this read has not covered */
@@ -374,17 +375,11 @@ static int collect_reverse(window *w, uint64_t position, uint64_t stop, int64_t 
     }
     size_t start = list->count;
     while (start > 0 && (start == list->count || *total < hard))
-        *total += frame_measure(&list->refs[--start], prefix_len);
+        *total += frame_measure(&list->refs[--start], format);
     *next = start > 0 ? list->refs[start].offset - 1 : before;
     memmove(list->refs, list->refs + start, (list->count - start) * sizeof *list->refs);
     list->count -= start;
     return 0;
-}
-
-static void write_frames(uint8_t *out, const record_list *list, int reverse, const uint8_t *prefix, size_t prefix_len)
-{
-    for (size_t i = 0; i < list->count; i++)
-        out = frame_write(out, &list->refs[reverse ? list->count - 1 - i : i], prefix, prefix_len);
 }
 
 /* Whether the 80 bytes at p are a consistent header for a batch of `length` bytes. */

@@ -1,5 +1,5 @@
 /*
- * The format of batches and records in a segment, their checks, and their conversion to gRPC messages.
+ * The format of batches and records in a segment, and their checks.
  *
  * All integers are little-endian. A batch is an 80-byte header and its records:
  *
@@ -58,9 +58,7 @@
  * A link is (offset + 1) * 2, plus 1 if the record at that offset is a tombstone. It is 0 if the key had no record, and
  * all ones if the writer did not know. Only keyed streams have links (log/keys.py).
  *
- * All subscribers get the same payload. The server only adds a few bytes before it, and two header entries after it:
- * "subject" and "reply". In protobuf, the last entry of a map counts, so these two override a publisher's headers with
- * the same names.
+ * All subscribers get the same payload, to which the server adds only a few bytes (native/log/frames.h).
  *
  * Invariant: batch_check accepts a batch before anything except its length is used, and record_check accepts each
  * record. Both are safe on arbitrary bytes. Decompressed and decrypted bodies are checked in the same way.
@@ -513,52 +511,6 @@ static int64_t batch_last_expiry(const uint8_t *records, const batch_info *info,
             latest = expiry;
     }
     return latest;
-}
-
-/* ---- frames: gRPC messages ---- */
-
-static inline size_t frame_measure(record_ref *ref, size_t prefix_len)
-{
-    size_t subject = SUBJECT_ENTRY_LENGTH + varint_size(ref->subject_len) + ref->subject_len;
-    size_t reply = REPLY_ENTRY_LENGTH + varint_size(ref->reply_len) + ref->reply_len;
-    size_t body = (ref->offset ? 1 + varint_size((uint64_t)ref->offset) : 0) + prefix_len + ref->payload_len +
-                  field_size(subject) + field_size(reply);
-    if (ref->flags & RECORD_PLACEHOLDER)
-        body += PLACEHOLDER_HEADER_LENGTH;
-    ref->body_len = (uint32_t)body;
-    return GRPC_PREFIX + body;
-}
-
-static inline uint8_t *entry_write(uint8_t *out, const char *name, size_t name_len, const uint8_t *text,
-                                   size_t length)
-{
-    *out++ = TAG_HEADERS;
-    out = varint_write(out, name_len + varint_size(length) + length);
-    memcpy(out, name, name_len);
-    out = varint_write(out + name_len, length);
-    if (length) /* most messages have no reply subject */
-        memcpy(out, text, length);
-    return out + length;
-}
-
-static inline uint8_t *frame_write(uint8_t *out, const record_ref *ref, const uint8_t *prefix, size_t prefix_len)
-{
-    out = grpc_prefix_write(out, ref->body_len);
-    if (ref->offset) {
-        *out++ = 0x08;
-        out = varint_write(out, (uint64_t)ref->offset);
-    }
-    if (prefix_len) /* an empty prefix may be NULL, which memcpy does not allow */
-        memcpy(out, prefix, prefix_len);
-    out += prefix_len;
-    memcpy(out, ref->payload, ref->payload_len);
-    out += ref->payload_len;
-    if (ref->flags & RECORD_PLACEHOLDER) {
-        memcpy(out, PLACEHOLDER_HEADER, PLACEHOLDER_HEADER_LENGTH);
-        out += PLACEHOLDER_HEADER_LENGTH;
-    }
-    out = entry_write(out, SUBJECT_ENTRY, SUBJECT_ENTRY_LENGTH, ref->payload + ref->subject_at, ref->subject_len);
-    return entry_write(out, REPLY_ENTRY, REPLY_ENTRY_LENGTH, ref->payload + ref->reply_at, ref->reply_len);
 }
 
 #endif
