@@ -26,12 +26,13 @@ import anyio.lowlevel
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
+from liftbridge.client._subscribe.responses import Response
 from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec
 from liftbridge.client._util.background import ScopedTask, protected
 from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError, PartitionReadonlyError
 from liftbridge.client.options import Options
-from liftbridge.client.values import Gap, Message, Progress, StreamInfo
+from liftbridge.client.values import Gap, Progress, StreamInfo
 
 
 class AllPartitionsSubscription(Subscription):
@@ -53,7 +54,7 @@ class AllPartitionsSubscription(Subscription):
         self._known: set[int] = set()
         self._reading: dict[int, Subscription | None] = {}  # None until subscribed
         self._behind: set[int] = set()  # with "latest_per_key", the partitions that have not caught up
-        self._queue: deque[tuple[list[bytes], Progress, anyio.Event]] = deque()
+        self._queue: deque[tuple[list[Response], Progress, anyio.Event]] = deque()
         self._changed = ReusableEvent()
         self._read_only: PartitionReadonlyError | None = None
         self._suspended: dict[int, SubscriptionSpec] = {}  # where each read-only partition continues
@@ -100,13 +101,13 @@ class AllPartitionsSubscription(Subscription):
             self._tasks.cancel_scope.cancel()
         self._changed.wake()
 
-    async def _receive(self, *, positions: bool = False) -> list[bytes]:
+    async def _receive(self, *, positions: bool = False) -> list[Response]:
         while True:
             messages = await self._take()
             if messages or positions or self._ended:
                 return messages
 
-    async def _take(self) -> list[bytes]:
+    async def _take(self) -> list[Response]:
         # Checkpoint before dequeuing a batch, because a cancellation afterwards would lose its messages.
         await anyio.lowlevel.checkpoint()
         self._announce_caught_up()
@@ -127,9 +128,6 @@ class AllPartitionsSubscription(Subscription):
         messages, self._reached, taken = self._queue.popleft()
         taken.set()
         return messages
-
-    def _note(self, first: Message, last: Message) -> None:
-        """Do nothing, because each partition's subscription tracks its own position."""
 
     # Reader tasks.
 
@@ -172,7 +170,7 @@ class AllPartitionsSubscription(Subscription):
                 self.deletions_removed |= subscription.deletions_removed
                 self._changed.wake()
                 faults = 0
-                while (messages := await subscription._next_encoded()) is not None:
+                while (messages := await subscription._next_responses()) is not None:
                     self.faults += subscription.faults - faults
                     faults = subscription.faults
                     taken = anyio.Event()

@@ -14,6 +14,8 @@ the confirmation on each call, because the servers of a cluster may run differen
 With "latest_per_key", a third kind of report says that the current values were sent, and at which offset the
 changes continue. Until then, the client resubscribes with the same start position and its next offset.
 
+The call is `SubscribeBatches`, or `Subscribe` on a connection whose server lacks that.
+
 Invariants:
 - Messages are returned once each, in offset order.
 - Received messages are returned before an error is raised.
@@ -35,9 +37,10 @@ from typing import TYPE_CHECKING
 import anyio
 import anyio.lowlevel
 
-from liftbridge.client._connections.connection import GrpcClientCall
+from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, TRANSIENT, RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._subscribe.responses import ReceivedBatch, Response, decoded, encoded, record_at
 from liftbridge.client._tracing.tracing import receiving
 from liftbridge.client._util.time_slice import TimeSliceTimer
 from liftbridge.client.errors import (
@@ -58,6 +61,7 @@ from liftbridge.client.errors import (
     TlsError,
     UnauthenticatedError,
     UnavailableError,
+    UnsupportedError,
 )
 from liftbridge.client.options import Options
 from liftbridge.client.values import (
@@ -68,7 +72,6 @@ from liftbridge.client.values import (
     StartPosition,
     StopPosition,
     Timestamp,
-    message_from,
     message_of,
     nanoseconds_of,
     partition_of,
@@ -78,11 +81,13 @@ from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFil
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import GAPS_HEADER
 from liftbridge.protocol.reader_state import DELETIONS_REMOVED_HEADER, STATE_HEADER
+from liftbridge.protocol.record_batches import RECORDS_TAG
 
 if TYPE_CHECKING:
     from liftbridge.client._tracing.spans import SubscriberSpanTracker
 
 _MAX_LEADER_ATTEMPTS = 5
+_BATCH_BYTES = 64 * 1024  # decoding more at a time would keep other tasks waiting
 _STABLE_UPTIME = 5.0  # if a call fails after this many seconds, the retry timeout and backoff start afresh
 RESUBSCRIBE_STATUSES = (
     *TRANSIENT,
@@ -208,6 +213,8 @@ class Subscription:
         self._call: GrpcClientCall | None = None
         self._arrived: Iterator[Message] = iter(())
         self._handshake: list[bytes] = []  # messages that arrived together with the handshake
+        # A copy takes the messages as `Subscribe` encodes them, so batches would only add work.
+        self._wants_batches = not wanted.for_copy
         self._last: int | None = None  # the last offset that was received or filtered out
         self._filter = wanted.filter or None
         self._confirmed = False  # the server of the current call applies the filter
@@ -307,10 +314,8 @@ class Subscription:
         store a cursor or show the progress of a search while nothing matches.
         """
         if self._filter is not None and not length_hint(self._arrived):
-            received, raw = receiving(self._spans), await self._next_encoded()
-            return (
-                None if raw is None else replace(self._reached, messages=received(list(map(message_of, raw))))
-            )
+            received, raw = receiving(self._spans), await self._next_responses()
+            return None if raw is None else replace(self._reached, messages=received(decoded(raw)))
         messages = await self.batch()
         if not messages:
             return None
@@ -322,18 +327,14 @@ class Subscription:
 
         This saves decoding when copying a stream. Do not mix it with `batch` or iteration.
         """
-        raw = await self._receive()
-        if raw and self._filter is None:
-            self._note(message_of(raw[0]), message_of(raw[-1]))
-        return raw
+        self._wants_batches = False
+        return encoded(await self._receive())
 
-    async def _next_encoded(self) -> list[bytes] | None:
-        """Return the next encoded messages, or None at the end.
+    async def _next_responses(self) -> list[Response] | None:
+        """Return the next responses with messages, or None at the end.
 
         The list is empty if a filter skipped all messages and only the read position advanced.
         """
-        if self._filter is None:
-            return await self.encoded_batch() or None
         raw = await self._receive(positions=True)
         return None if self._ended else raw
 
@@ -342,13 +343,10 @@ class Subscription:
         if not raw:
             return []
         self._time_slice.begin()
-        messages = [message_of(item) for item in raw]
-        if self._filter is None:
-            self._note(messages[0], messages[-1])
-        return messages
+        return decoded(raw)
 
-    async def _receive(self, *, positions: bool = False) -> list[bytes]:
-        """Return the next encoded messages, or an empty list at the end.
+    async def _receive(self, *, positions: bool = False) -> list[Response]:
+        """Return the next responses with messages, or an empty list at the end.
 
         If `positions` is true, an empty list is also returned when the filter skipped all new messages, so
         that only the read position (`_reached`) advanced.
@@ -368,22 +366,30 @@ class Subscription:
             if call is None:
                 raise ClientClosedError("a subscription must be read inside its `async with` block")
             try:
-                raw = self._handshake or await call.receive()
+                received = self._handshake or await call.receive()
                 self._handshake = []
-                if not raw:
+                if not received:
                     self._on_clean_end()
             except RpcError as error:
                 await self._on_end(error)
                 continue
+            raw = list[Response](received) if call.method == "Subscribe" else self._parse_batches(received)
             if self._filter is not None:
                 raw = self._take_filtered(raw, self._filter)
-                if not raw and not (positions and self._reached.skipped):
-                    continue
-            elif b"" in raw or self._gap_follows:
+                if raw or (positions and self._reached.skipped):
+                    return raw
+                continue
+            if b"" in received or self._gap_follows:
                 raw = self._take_gaps(raw)
-                if not raw:
-                    continue
-            return raw
+            if raw:
+                self._note(raw[0], record_at(raw[-1], -1).offset)
+                return raw
+
+    def _parse_batches(self, received: list[bytes]) -> list[Response]:
+        stream, partition = self._wanted.stream, self._wanted.partition
+        return [
+            ReceivedBatch(each, stream, partition) if each[:1] == RECORDS_TAG else each for each in received
+        ]
 
     def _announce_caught_up(self) -> None:
         """Call `on_caught_up` if that is due. The reader must have taken all messages received so far."""
@@ -391,38 +397,41 @@ class Subscription:
             callback, self._on_caught_up = self._on_caught_up, None
             callback()
 
-    def _take_filtered(self, raw: list[bytes], wanted: SubscriptionFilter) -> list[bytes]:
+    def _take_filtered(self, raw: list[Response], wanted: SubscriptionFilter) -> list[Response]:
         """Return the messages that match the filter, report gaps, and update `_reached`."""
-        kept: list[bytes] = []
-        last, skipped = None, 0
+        kept: list[Response] = []
+        last: api_pb2.Message | api_pb2.Record | None = None
+        skipped = 0
         for is_message, items in groupby(raw, bool):
             run = list(items)
             if not is_message:
                 self._gap_follows = True
                 continue
-            if self._gap_follows:
+            if self._gap_follows and isinstance(first := run[0], bytes):
                 self._gap_follows = False
-                report = api_pb2.Message.FromString(run.pop(0))
+                report, run = api_pb2.Message.FromString(first), run[1:]
                 if report.skipped and not report.caughtUp:
-                    last, skipped = message_from(report), skipped + report.skipped
-                    self._note(last, last)
+                    last, skipped = report, skipped + report.skipped
+                    self._note(first, report.offset)
                 else:
                     self._take_report([], report)
             if run:
-                last = message_of(run[-1])
-                self._note(message_of(run[0]), last)
-                passed = run if self._confirmed else [item for item in run if wanted.passes(message_of(item))]
-                skipped += len(run) - len(passed)
-                kept += passed
+                last = record_at(run[-1], -1)
+                self._note(run[0], last.offset)
+                if not self._confirmed:
+                    messages = encoded(run)
+                    run = [each for each in messages if wanted.passes(message_of(each))]
+                    skipped += len(messages) - len(run)
+                kept += run
         offset, timestamp = (-1, 0) if last is None else (last.offset, last.timestamp)
         self._reached = Progress(self._wanted.partition, [], offset, timestamp, skipped)
         return kept
 
-    def _take_gaps(self, raw: list[bytes]) -> list[bytes]:
+    def _take_gaps(self, raw: list[Response]) -> list[Response]:
         """Report the gaps that the server announces, and return the messages."""
-        kept: list[bytes] = []
+        kept: list[Response] = []
         for item in raw:
-            if self._gap_follows:
+            if self._gap_follows and isinstance(item, bytes):
                 self._gap_follows = False
                 self._take_report(kept, api_pb2.Message.FromString(item))
             elif item:
@@ -431,7 +440,7 @@ class Subscription:
                 self._gap_follows = True
         return kept
 
-    def _take_report(self, arrived: list[bytes], report: api_pb2.Message) -> None:
+    def _take_report(self, arrived: list[Response], report: api_pb2.Message) -> None:
         """Handle the report of a gap, or of the end of the current values. It follows `arrived`."""
         if report.caughtUp:
             self._catching_up = False
@@ -439,13 +448,13 @@ class Subscription:
         else:
             self._report_gap(arrived, report.offset)
 
-    def _skip_to(self, arrived: list[bytes], next_offset: int) -> None:
+    def _skip_to(self, arrived: list[Response], next_offset: int) -> None:
         self._gap_end = next_offset
         if not arrived:  # otherwise `_note` does this
             self._last = next_offset - 1
 
-    def _report_gap(self, arrived: list[bytes], next_offset: int) -> None:
-        last = message_of(arrived[-1]).offset if arrived else self._last
+    def _report_gap(self, arrived: list[Response], next_offset: int) -> None:
+        last = record_at(arrived[-1], -1).offset if arrived else self._last
         first = max(self.begin if last is None else last + 1, self._gap_end)
         gap = Gap(self._wanted.stream, self._wanted.partition, first, next_offset)
         if gap.count <= 0:
@@ -464,16 +473,14 @@ class Subscription:
         if self._on_gap is not None:
             self._on_gap(gap)
 
-    def _note(self, first: Message, last: Message) -> None:
+    def _note(self, first: Response, last_offset: int) -> None:
         """Record the last received offset, and detect a truncated log after resubscribing."""
         if self._check_truncation:
             self._check_truncation = False
-            wanted = self._wanted
-            if self._last is not None and not wanted.reverse and first.offset <= self._last:
-                raise self._fail(
-                    LogTruncatedError(wanted.stream, wanted.partition, self._last + 1, first.offset)
-                )
-        self._last = max(last.offset, self._gap_end - 1)
+            wanted, found = self._wanted, record_at(first, 0).offset
+            if self._last is not None and not wanted.reverse and found <= self._last:
+                raise self._fail(LogTruncatedError(wanted.stream, wanted.partition, self._last + 1, found))
+        self._last = max(last_offset, self._gap_end - 1)
         self._retries = None
 
     # Positions.
@@ -491,6 +498,7 @@ class Subscription:
             keepPaused=wanted.keep_paused,
             forCopy=wanted.for_copy,
             readerState=wanted.reader_state,
+            maxBatchBytes=min(_BATCH_BYTES, self._options.max_message_bytes),
         )
         if wanted.member is not None:
             request.consumer.groupId = wanted.member.group
@@ -575,19 +583,13 @@ class Subscription:
     async def _open(self, retries: RetryBudget) -> None:
         """Make one attempt to subscribe: find the leader, send the request and wait for the handshake."""
         wanted = self._wanted
-        call: GrpcClientCall | None = None
         try:
             with anyio.fail_after(retries.left):
                 connection = await self._router.leader(
                     wanted.stream, wanted.partition, replica=wanted.read_replica, lasting=True
                 )
-                call = await connection.call("Subscribe", metadata=REPORT_GAPS, retries=retries.count)
-                await call.send(message_frame(self._request.SerializeToString()), last=True)
-                first = await call.receive()
-            _check_handshake(first)
+                call, arrived = await self._subscribe_on(connection, retries)
         except BaseException as error:
-            if call is not None:
-                call.cancel()
             self._router.forget_after(error, wanted.stream)
             if isinstance(error, TimeoutError) and not isinstance(error, RpcError):
                 text = f"{self._name} cannot be read: no answer in time"
@@ -595,13 +597,33 @@ class Subscription:
             raise
         self._call = call
         self._lost = None
-        self._handshake = first[1:]
+        self._handshake = arrived
         self._confirmed = FILTER_CONFIRMED_HEADER in call.leading
         self._request.readerState = call.leading.get(STATE_HEADER, self._request.readerState)
         self.deletions_removed |= DELETIONS_REMOVED_HEADER in call.leading
         self._gap_follows = False
         self._check_truncation = True
         self._live_since = anyio.current_time()
+
+    async def _subscribe_on(
+        self, connection: GrpcClientConnection, retries: RetryBudget
+    ) -> tuple[GrpcClientCall, list[bytes]]:
+        """Return an established call, and the responses that arrived together with its handshake."""
+        while True:
+            in_batches = self._wants_batches and "SubscribeBatches" not in connection.unsupported
+            method = "SubscribeBatches" if in_batches else "Subscribe"
+            call = await connection.call(method, metadata=REPORT_GAPS, retries=retries.count)
+            try:
+                await call.send(message_frame(self._request.SerializeToString()), last=True)
+                first = await call.receive()
+                _check_handshake(first)
+            except BaseException as error:
+                call.cancel()
+                if not (in_batches and isinstance(error, UnsupportedError)):
+                    raise
+                connection.unsupported.add(method)
+            else:
+                return call, first[1:]
 
     # Termination and failures.
 

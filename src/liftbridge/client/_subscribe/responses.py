@@ -1,0 +1,78 @@
+"""Decodes the responses of a subscription, which come from `SubscribeBatches` or from `Subscribe`.
+
+Invariant: both calls yield equal messages. A record gets the stream, the partition and the headers `subject`
+and `reply` here, which the server leaves out of batches.
+
+Tests: tests/client/subscribe/test_client_record_batches.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from liftbridge.client.values import ContinuedMessage, Message, message_of
+from liftbridge.proto import api_pb2
+
+
+class ReceivedBatch:
+    """A response of `SubscribeBatches` that has records."""
+
+    __slots__ = ("_partition", "_stream", "records")
+
+    def __init__(self, response: bytes, stream: str, partition: int) -> None:
+        self.records = api_pb2.RecordBatch.FromString(response).records
+        self._stream, self._partition = stream, partition
+
+    def decode(self, messages: list[Message]) -> None:
+        """Append the records to a list. The loop runs for each message, so it avoids calls."""
+        stream, partition, new = self._stream, self._partition, tuple.__new__
+        for r in self.records[:]:  # a slice is faster to iterate
+            subject, reply = r.subject, r.replySubject
+            headers = {"subject": subject.encode(), "reply": reply.encode()}
+            if own := r.headers:
+                for name in own:
+                    if name not in headers:
+                        headers[name] = own[name]
+            fields = r.offset, r.key, r.value, r.timestamp, stream, partition, subject, reply, headers
+            messages.append(new(ContinuedMessage if r.continued else Message, fields))
+
+    def encode(self, messages: list[bytes]) -> None:
+        """Append the records to a list as serialized `Message`s."""
+        missing = api_pb2.Message(stream=self._stream, partition=self._partition)
+        headers, subjects, suffix = missing.headers, None, b""
+        for record in self.records[:]:
+            if subjects != (subjects := (record.subject, record.replySubject)):
+                headers["subject"], headers["reply"] = subjects[0].encode(), subjects[1].encode()
+                suffix = missing.SerializeToString(deterministic=True)
+            messages.append(record.SerializeToString(deterministic=True) + suffix)
+
+
+Response = bytes | ReceivedBatch
+"""A batch, or else a serialized `Message`: one message, a report, or the empty message before a report."""
+
+
+def decoded(responses: Iterable[Response]) -> list[Message]:
+    """Return the messages in responses that are no reports."""
+    messages: list[Message] = []
+    for response in responses:
+        if isinstance(response, bytes):
+            messages.append(message_of(response))
+        else:
+            response.decode(messages)
+    return messages
+
+
+def encoded(responses: Iterable[Response]) -> list[bytes]:
+    """Like `decoded`, but return serialized `Message`s."""
+    messages: list[bytes] = []
+    for response in responses:
+        if isinstance(response, bytes):
+            messages.append(response)
+        else:
+            response.encode(messages)
+    return messages
+
+
+def record_at(response: Response, index: int) -> api_pb2.Message | api_pb2.Record:
+    """Return the first (0) or the last (-1) message of a response, for its offset and timestamp."""
+    return api_pb2.Message.FromString(response) if isinstance(response, bytes) else response.records[index]
