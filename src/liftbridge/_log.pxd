@@ -90,14 +90,20 @@ cdef class DeduplicationState:
     cdef void* producers
     cdef readonly int64_t window  # how long message ids are remembered, in ns; 0 disables deduplication by id
 
-    # Return the offset of the message with the id in these headers, or NEW_ID or NO_ID.
-    cdef int64_t find(self, const uint8_t* headers, size_t length, int64_t now) noexcept nogil
+    # Return the offset of the message with the id in these headers, or NEW_ID or NO_ID. Unless `key_length` is 0,
+    # the id counts only for that key.
+    cdef int64_t find(
+        self, const uint8_t* headers, size_t length, const uint8_t* key, size_t key_length, int64_t now,
+    ) noexcept nogil
     # Return whether the message at `offset - 1` has this id, even if the deduplication window has passed.
     cdef bint precede(self, const uint8_t* data, size_t length, int64_t offset) noexcept nogil
     # Return the id of the message at `offset - 1`, truncated to ID_TEXT bytes.
     cdef const uint8_t* newest(self, int64_t offset, size_t* length) noexcept nogil
     # Record the message id in these headers, which must belong to the newest message of the log.
-    cdef void add(self, const uint8_t* headers, size_t length, int64_t offset, int64_t timestamp) noexcept nogil
+    cdef void add(
+        self, const uint8_t* headers, size_t length, const uint8_t* key, size_t key_length, int64_t offset,
+        int64_t timestamp,
+    ) noexcept nogil
     # Return the offset of the message with this producer number, or a NUMBER_ code (`producers.h`).
     cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil
     # Return whether the producer table covers all messages stored since `time` (ns).

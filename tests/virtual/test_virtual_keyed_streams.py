@@ -1,5 +1,7 @@
 """Conditions and reads of keys stay exact across failovers, restarts and upgrades."""
 
+from contextlib import suppress
+
 import pytest
 import trio
 from virtual_cluster import calls, servers
@@ -9,8 +11,9 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.side_streams import start_mirror
 from virtual_cluster.steps import KEY, STREAM, elect, prepare, until, wait_healthy
 
+from liftbridge.broker.api.keying import FENCE_INTERVAL
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.client import AckPolicy, ConflictError, LiftbridgeError
+from liftbridge.client import AckPolicy, ConflictError, LiftbridgeError, Move
 from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.stream_settings import StreamSettings
@@ -58,13 +61,96 @@ async def test_repeating_an_interrupted_edit_finds_the_key_that_it_missed(cluste
     async with cluster.client() as client:
         await client.create_stream(STREAM, partitions=2, replication_factor=3)
         await client.publish(STREAM, b"misplaced", key=KEY, partition=1 - partition_of_key(KEY, 2))
-        with cluster.inside("s1") as services:  # as if it had died between the edit and the second check
+        with cluster.inside("s1") as services:  # as version 0.5 left it if it died before the second check
             controller = services[MetadataService].controller
             await controller.refresh()
             stream_id = controller.state.stream(STREAM).stream_id
             await controller.propose(EditStreamOperation(STREAM, stream_id, StreamSettings(keyed=True), ()))
         with pytest.raises(LiftbridgeError, match="offset 0 belongs to another partition"):
             await client.cluster.edit_stream(STREAM, keyed=True)
+
+
+@pytest.mark.parametrize("ending", ["finishes", "dies"])
+@pytest.mark.parametrize("stray", ["before-the-fence", "never"])
+@scenario
+async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray, ending):
+    async def edit():
+        with suppress(CallEndedError, ConnectionResetError):
+            await call(editor, "EditStream", stream=STREAM, settings={"keyed": True, "compression": "lz4"})
+        ended.set()
+
+    async def misplace(partition):
+        key = next(each for each in (b"a", b"d") if partition_of_key(each, 2) != partition)
+        async with cluster.client((first, second)[partition]) as publisher:
+            await publisher.publish(STREAM, b"misplaced", key=key, partition=partition)
+
+    async def next_scan(stalled, resumed):
+        """Let the edit finish one scan, and keep it waiting in the next."""
+        cluster.pause(stalled)
+        cluster.resume(resumed)
+        await trio.sleep(0.2)
+
+    def stream():
+        with cluster.inside(editor) as services:
+            return services[MetadataService].controller.state.stream(STREAM)
+
+    await servers.form_quiet(cluster)
+    ended = trio.Event()
+    async with cluster.client() as client:
+        editor = (await client.cluster.status()).controller
+        first, second = cluster.others(editor)
+        await client.create_stream(STREAM, partitions=2)
+        await client.cluster.reassign([Move(STREAM, 0, [first]), Move(STREAM, 1, [second])])
+        await wait_healthy(cluster)
+    cluster.pause(second)
+    cluster.tasks.start_soon(edit)
+    await trio.sleep(0.2)
+    await next_scan(first, second)
+    if stray == "before-the-fence":
+        await misplace(1)
+    await next_scan(second, first)
+    assert stream().key_fence
+    with pytest.raises(LiftbridgeError, match="belongs to another partition"):
+        await misplace(0)
+    if ending == "dies":
+        cluster.kill(editor)
+    cluster.resume(second)
+    await ended.wait()
+    if ending == "dies":
+        await servers.start(cluster, editor)
+        await trio.sleep(2.5 * FENCE_INTERVAL)
+    settings = stream().settings
+    assert not stream().key_fence
+    if (stray, ending) == ("never", "finishes"):
+        assert (settings.keyed, settings.compression) == (True, "lz4")
+    else:
+        assert (settings.keyed, settings.compression) == (None, None)
+        await trio.sleep(1)
+        await misplace(0)
+
+
+@scenario
+async def test_id_counts_only_for_its_key_after_a_failover_and_a_restart(cluster):
+    async def transfer(*keys):
+        acks = [await client.append(STREAM, key, [b"1", b"2"], headers=request) for key in keys]
+        return [(each.offset - NEWEST, each.duplicate) for each in acks]
+
+    await servers.form_quiet(cluster)
+    leader, request = await prepare(cluster, keyed=True), {"Nats-Msg-Id": b"transfer 1"}
+    async with cluster.client() as client:
+        assert await transfer(b"a", b"b", b"a") == [(2, False), (4, False), (2, True)]
+        cluster.kill(leader)
+        assert await transfer(b"a", b"b", b"c") == [(2, True), (4, True), (6, False)]
+        await servers.start(cluster, leader)
+        await wait_healthy(cluster)
+        await elect(client, leader)
+        assert await transfer(b"a", b"c", b"d") == [(2, True), (6, True), (8, False)]
+        await client.cluster.delete_message(STREAM, [NEWEST + 1, NEWEST + 2])
+        await servers.stop(cluster, leader)
+        await servers.start(cluster, leader)
+        await wait_healthy(cluster)
+        await elect(client, leader)
+        assert await transfer(b"a", b"e") == [(2, True), (10, False)]
 
 
 @scenario

@@ -160,7 +160,15 @@ class PartitionSink(SubscriptionSink):
     is_answered_by: Callable[[bytes, bytes], bool] | None
     def receive_privately(self, prefix: bytes, mark: bytes) -> None: ...
     def set_keyed(
-        self, keys: KeyTable | None, *, partition: int, partitions: int, key_tokens: int, tombstones: bool
+        self,
+        keys: KeyTable | None,
+        *,
+        partition: int,
+        partitions: int,
+        keyed: bool,
+        subjects: list[bytes],
+        key_tokens: int,
+        tombstones: bool,
     ) -> None: ...
     def skip_subjects(self, internal: bytes) -> None: ...
     def take_held(self) -> bytes: ...

@@ -133,7 +133,8 @@ def check_ids(client, stream):
     for (partition, message_id), offset in stream.ids.items():
         if (partition, message_id) not in stream.uncertain_ids and partition not in stream.paused:
             headers = {"Nats-Msg-Id": message_id.encode()}
-            ack = client.publish(stream.name, b"again", partition=partition, headers=headers)
+            key = stream.key_of_id(partition, message_id)
+            ack = client.publish(stream.name, b"again", key=key, partition=partition, headers=headers)
             same(f"duplicate and offset of id {message_id}", (ack.duplicate, ack.offset), (True, offset))
 
 

@@ -116,6 +116,8 @@ class Scenario:
         by_key = stream.keyed and key
         partition = stream.partition_of(key.encode()) if by_key else _choose(stream.partitions, partition)
         value = f"value {next(_numbers)}".encode()
+        if stream.key_of_id(partition, message_id) not in (b"", key.encode()):
+            message_id += f" of {key}"  # the model has one message for each id
         if message_id:
             headers["Nats-Msg-Id"] = message_id.encode()
         duration = {None: timedelta(0), "short": SHORT, "long": LONG}[delay]

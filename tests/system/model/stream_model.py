@@ -172,6 +172,11 @@ class Stream:
             queue.jobs[place] = Job(message, state, not_before)
         return place
 
+    def key_of_id(self, partition, message_id):
+        """Return the key for which a known id counts, or b"" if it counts for the whole partition."""
+        offset = self.ids.get((partition, message_id))
+        return self.published[Place(partition, offset)].key if self.keyed and offset is not None else b""
+
     def erase(self, place):
         self.erased.add(place)
         for queue in self.queues.values():

@@ -114,6 +114,33 @@ def test_a_retry_gets_the_original_result(api):
     assert [(each.offset, each.duplicate) for each in acks] == [(3, False), (3, True)]
 
 
+def test_a_publish_is_still_a_duplicate_after_its_stream_has_become_keyed(api, client):
+    name, headers = create(api), {"Nats-Msg-Id": b"1"}
+    client.publish(name, b"x", key=b"a", headers=headers)
+    client.cluster.edit_stream(name, keyed=True)
+    assert client.publish(name, b"x", key=b"a", headers=headers).duplicate
+    assert not client.append(name, b"b", [b"x"], headers=headers).duplicate
+
+
+@pytest.mark.parametrize("plain", [False, True])
+def test_a_message_that_names_its_stream_gets_the_subject_of_its_key(client, plain):
+    name, first, second = fresh(), fresh(), fresh()
+    subjects = [f"{first}.>", f"{second}.*.level"]
+    client.create_stream(name, subjects, partitions=3, key_from_subject=2, nats_plain=plain)
+    expected = {f"{first}.é".encode(): f"{first}.é", f"{second}.7".encode(): f"{second}.7.level"}
+    for end in b"x.1", b".a b", b"..a", b".a.", b".\xff":  # no subject of the stream has such a key
+        expected[first.encode() + end] = subjects[0]
+    for key, subject in expected.items():
+        client.append(name, key, [b"1", b"2"])
+        client.publish(name, b"3", key=key)
+        with client.publisher(name) as publisher:
+            publisher.send(b"4", key=key)
+        assert [each.subject for each in client.history(name, key)] == [subject] * 4
+    assert client.latest(name, subject=f"{second}.7.*").value == b"4"
+    client.publish_to_subject(f"{first}.a", b"5", key=f"{first}.b".encode())
+    assert client.latest(name, subject=f"{first}.a").value == b"5"
+
+
 def test_input_beyond_the_limits_stores_nothing(api):
     name = create(api, keyed=ON)
     bad_ttl = api_pb2.Event(value=b"x", headers={"Nats-TTL": b"soon"})

@@ -1,23 +1,32 @@
-"""Checks that an existing stream can become keyed: every stored key has to be in its own partition.
+"""Makes an existing stream keyed, if every stored key is in its own partition.
 
-The leaders scan their logs while publishers continue. After the edit they refuse misplaced messages, and a
-second check covers those that arrived in between (`stream_admin.py`).
+1. The leaders scan their logs while publishers continue.
+2. A fence in the metadata makes them refuse misplaced keys, and they scan what has arrived in between.
+3. One operation applies the whole edit, provided that this fence still stands.
 
-Tests: tests/system/server/test_server_keys.py.
+Invariant: an edit that fails or is interrupted changes no setting. The controller lifts abandoned fences.
+
+Tests: tests/system/server/test_server_keys.py, tests/virtual/test_virtual_keyed_streams.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
 
 import trio
 
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.core.metadata.features import KEY_FENCE_LEVEL, level_of
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.stream_operations import EditStreamOperation, FenceKeysOperation
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -27,10 +36,13 @@ CHECK_KEYS = PeerRequest("streams.check_keys", internal_pb2.KeyCheckQuestion, in
 # A leader begins no further segment after this many seconds, and answers with how far it has come.
 SCAN_SECONDS = 1.0
 LEADER_TIMEOUT = 30.0
+# The controller looks for fences at this interval, and lifts one that it finds twice.
+FENCE_INTERVAL = 30.0
+LIFT_TIMEOUT = 5.0
 
 
-class KeyPlacementCheck:
-    """Asks the leaders of a stream whether their keys are in the right partitions, and answers others."""
+class StreamKeying:
+    """Runs the edits that make streams keyed, and checks the partitions that this server leads for others."""
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._controller = services[MetadataService].controller
@@ -39,7 +51,49 @@ class KeyPlacementCheck:
         self._pausing = services[PartitionService].pausing
         self._requests.serve(CHECK_KEYS, self._answer)
 
-    async def run(self, stream: StreamRecord, checked: dict[int, int]) -> None:
+    async def make_keyed(self, edit: Callable[[ClusterState], EditStreamOperation]) -> object:
+        """Apply an edit that makes a stream keyed, and return its result. Raises MetadataError."""
+        controller = self._controller
+        await controller.refresh()
+        controller.state.check(operation := edit(controller.state))
+        stream, checked = controller.state.stream(operation.name), dict[int, int]()
+        await controller.require_level(level_of(operation), "keyed streams")
+        if stream.settings.is_keyed:
+            await self._check(stream, checked)  # an interrupted edit of version 0.5 may have missed a key
+            return await controller.change(edit)
+        if len(stream.partitions) == 1 and controller.state.usable_level < KEY_FENCE_LEVEL:
+            return await controller.change(edit)
+        await controller.require_level(KEY_FENCE_LEVEL, "making a stream with several partitions keyed")
+        for _ in range(2):  # the first scan may take long, and the second leaves little for the last
+            await self._check(stream, checked)
+        fenced = await controller.propose(FenceKeysOperation(stream.name, stream.stream_id))
+        assert isinstance(fenced, StreamRecord), fenced
+        try:
+            await self._check(fenced, checked if len(fenced.partitions) == len(stream.partitions) else {})
+            return await controller.change(lambda state: replace(edit(state), key_fence=fenced.key_fence))
+        except BaseException:
+            with trio.CancelScope(shield=True):
+                await self._lift(fenced)
+            raise
+
+    async def lift_abandoned_fences(self) -> None:
+        """Lift the fences of edits whose servers have died. Runs until it is cancelled."""
+        seen: set[int] = set()
+        while True:
+            await trio.sleep_until(next_check(FENCE_INTERVAL))
+            streams = self._controller.state.streams.values() if self._controller.is_leader else ()
+            fenced = {each.key_fence: each for each in streams if each.key_fence}
+            for fence in sorted(seen & fenced.keys()):
+                await self._lift(fenced[fence])
+            seen = set(fenced)
+
+    async def _lift(self, stream: StreamRecord) -> None:
+        with trio.move_on_after(LIFT_TIMEOUT), suppress(MetadataError):  # the controller tries again later
+            await self._controller.propose(
+                FenceKeysOperation(stream.name, stream.stream_id, stream.key_fence)
+            )
+
+    async def _check(self, stream: StreamRecord, checked: dict[int, int]) -> None:
         """Check the messages from the offsets in `checked` on, and advance these. Raises MetadataError."""
         state, refusal = self._controller.state, f"stream {stream.name!r} fails the check for keyed streams"
         left = set(range(len(stream.partitions))) if len(stream.partitions) > 1 else set()
@@ -83,8 +137,10 @@ class KeyPlacementCheck:
         stream_id, until = decode_stream_id(question.stream_id), trio.current_time() + SCAN_SECONDS
         answer = internal_pb2.KeyCheckAnswer()
         for check in question.partitions:
-            if (partition := await self._streams.ready_leader(stream_id, check.partition)) is None:
+            partition = await self._streams.ready_leader(stream_id, check.partition)
+            if partition is None or not partition.established:
                 continue  # the sender retries
+            committed = partition.data.high_watermark + 1
             log, count, misplaced = partition.data.log, len(partition.stream.partitions), -1
             check.offset, end = max(check.offset, partition.data.start_offset), log.next_offset
             try:
@@ -98,9 +154,10 @@ class KeyPlacementCheck:
                 check.problem = f"the log cannot be read: {error}"
             if misplaced >= 0:
                 check.problem = (
-                    f"the key of the message at offset {misplaced} belongs to another partition; create a "
-                    "keyed stream, and publish the messages to it"
+                    f"the key of the message at offset {misplaced} belongs to another partition; `liftbridge "
+                    f"stream copy {partition.stream.name} NEW --keyed --partitions {count}` moves the keys"
                 )
             check.complete = check.offset >= end
+            check.offset = min(check.offset, committed)  # a later leader may have other messages from there
             answer.partitions.append(check)
         return answer

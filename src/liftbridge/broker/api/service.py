@@ -107,6 +107,7 @@ class ApiService(BaseServerService):
         await create_internal_streams(config, metadata.controller, partitions.streams, partitions.readiness)
         await self.tasks.start(self._groups.run)
         self._add_services(publisher)
+        self.tasks.start_soon(self._stream_admin.keying.lift_abandoned_fences)
         self.tasks.start_soon(self._connections.warn_if_open)
         self.tasks.start_soon(
             self._services[AccessControlService].run, self._connections.rpc.use_tls, self._use_peer_tls

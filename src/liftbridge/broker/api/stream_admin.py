@@ -16,14 +16,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 
 import trio
 
-from liftbridge.broker.api.keying import KeyPlacementCheck
+from liftbridge.broker.api.keying import StreamKeying
 from liftbridge.broker.api.stream_settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.keys import ServerConfig
@@ -37,7 +36,6 @@ from liftbridge.broker.queues.dead_letters import extend_retention
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.features import level_of
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import chosen_partitions
@@ -145,7 +143,7 @@ class StreamAdmin:
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._readiness = services[PartitionService].readiness
-        self._keys = KeyPlacementCheck(services)
+        self.keying = StreamKeying(services)
         self._requests.serve(PLAN_PURGE, self._answer_plan)
 
     async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
@@ -171,7 +169,7 @@ class StreamAdmin:
 
         if settings.uses_private_subjects:
             await self._subscribe_privately(operation)
-        stream = await (self._make_keyed(operation) if settings.keyed else self._controller.change(operation))
+        stream = await (self.keying.make_keyed if settings.keyed else self._controller.change)(operation)
         assert isinstance(stream, StreamRecord), stream
         # A stream that becomes keyed loses its default age limit.
         if settings.keyed or any(name.startswith("retention_") for name in (*settings.given(), *reset)):
@@ -200,30 +198,6 @@ class StreamAdmin:
         ):
             warnings += warn_about_retention(self._config, stream)
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
-
-    async def _make_keyed(self, edit: Callable[[ClusterState], EditStreamOperation]) -> object:
-        """Apply an edit that makes a stream keyed, if its messages allow that, and return its result."""
-        await self._controller.refresh()
-        state, checked = self._controller.state, dict[int, int]()
-        state.check(operation := edit(state))
-        before = state.stream(operation.name)
-        await self._controller.require_level(level_of(operation), "keyed streams")
-        # A keyed stream is checked too, because the edit that made it keyed may have been interrupted.
-        await self._keys.run(before, checked)
-        stream = await self._controller.change(edit)
-        if before.settings.is_keyed:
-            return stream
-        try:
-            await self._keys.run(state.stream(before.name), checked)
-        except BaseException as error:
-            undo = EditStreamOperation(before.name, before.stream_id, StreamSettings(), ("keyed",))
-            with trio.CancelScope(shield=True), trio.move_on_after(LEADER_TIMEOUT), suppress(MetadataError):
-                await self._controller.propose(undo)
-            if isinstance(error, MetadataError) and state.stream(before.name).settings.is_keyed:
-                text = f"{error.text}; the edit could not be undone, so repeat it before you rely on the keys"
-                raise MetadataError(error.reason, text) from error
-            raise
-        return stream
 
     async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStreamOperation]) -> None:
         """Prepare the partition leaders for an edit that turns `nats-plain` on or `nats-copies` off.

@@ -65,8 +65,7 @@ def append_copies(
                     append()
                 base = expected = message.offset
                 _check_gap(log.next_offset, base)
-            if builder.linked:
-                leader_role.check_key(message.key)
+            leader_role.check_key(message.key)
             has_headers |= _add(builder, message)
             is_continued = message.continued
             expected += 1

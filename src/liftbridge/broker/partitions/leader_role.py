@@ -469,7 +469,8 @@ class LeaderRole(ReplicaRole):
 
     def check_key(self, key: bytes) -> None:
         """Raise ValueError if a keyed stream keeps this key in another partition."""
-        if key and partition_of_key(key, len(self._replica.stream.partitions)) != self._replica.model.id:
+        stream, own = self._replica.stream, self._replica.model.id
+        if key and stream.refuses_misplaced_keys and partition_of_key(key, len(stream.partitions)) != own:
             raise ValueError("its key belongs to another partition, so the copy cannot be keyed")
 
     @property

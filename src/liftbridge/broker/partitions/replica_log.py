@@ -446,7 +446,9 @@ class ReplicaLog(ReplicaProgress):
         sink.set_keyed(
             None if self._log is None else self._log.keys,
             partition=self.model.id,
-            partitions=len(stream.partitions) if options.keyed else 0,
+            partitions=len(stream.partitions) if stream.refuses_misplaced_keys else 0,
+            keyed=options.keyed,
+            subjects=[each.encode() for each in stream.subjects],
             key_tokens=stream.settings.key_from_subject or 0,
             tombstones=options.compact and options.tombstones,
         )

@@ -4,6 +4,7 @@ cdef extern from "native/log/message_ids.h" nogil:
     ctypedef struct message_id:
         const uint8_t* data
         size_t length
+        uint64_t scope
 
     ctypedef struct id_entry:
         uint64_t hash
@@ -55,6 +56,13 @@ cdef extern from "native/log/known_messages.h" nogil:
     const char* known_learn(
         known_ids* ids, known_producers* producers, const uint8_t* records, const batch_info* info
     )
+
+
+cdef message_id scoped_id(const uint8_t* headers, size_t length, const uint8_t* key, size_t key_length) noexcept nogil:
+    cdef message_id found = id_find(headers, headers + length)
+    if found.length and key_length:
+        found.scope = c_xxh64(key, key_length)
+    return found
 
 
 cdef class DeduplicationState:
@@ -170,8 +178,10 @@ cdef class DeduplicationState:
         """Forget the ids that are older than the deduplication window."""
         ids_expire(<known_ids*> self.ids, now)
 
-    cdef int64_t find(self, const uint8_t* headers, size_t length, int64_t now) noexcept nogil:
-        cdef message_id found = id_find(headers, headers + length)
+    cdef int64_t find(
+        self, const uint8_t* headers, size_t length, const uint8_t* key, size_t key_length, int64_t now,
+    ) noexcept nogil:
+        cdef message_id found = scoped_id(headers, length, key, key_length)
         return ids_find(<known_ids*> self.ids, &found, now) if found.length else NO_ID
 
     cdef bint precede(self, const uint8_t* data, size_t length, int64_t offset) noexcept nogil:
@@ -185,8 +195,11 @@ cdef class DeduplicationState:
         length[0] = found.length
         return found.data
 
-    cdef void add(self, const uint8_t* headers, size_t length, int64_t offset, int64_t timestamp) noexcept nogil:
-        cdef message_id found = id_find(headers, headers + length)
+    cdef void add(
+        self, const uint8_t* headers, size_t length, const uint8_t* key, size_t key_length, int64_t offset,
+        int64_t timestamp,
+    ) noexcept nogil:
+        cdef message_id found = scoped_id(headers, length, key, key_length)
         ids_note(<known_ids*> self.ids, &found, offset, timestamp)
 
     cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil:

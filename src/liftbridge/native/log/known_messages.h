@@ -21,9 +21,12 @@ static const char *known_learn(known_ids *ids, known_producers *producers, const
         if (p == NULL)
             return "a record in it is malformed";
         int64_t offset = info->base_offset + delta;
-        message_id id = {NULL, 0};
+        message_id id = {0};
         if (ids != NULL)
             id = id_find(ref.payload, p);
+        const uint8_t *key_header = ref.payload - record_header_size(ref.flags) + RECORD_HEADER;
+        if (ref.flags & RECORD_LINKED && ref.flags & RECORD_HAS_KEY && load_u32(key_header + 8))
+            id.scope = load_u64(key_header);
         if (id.length)
             ids_note(ids, &id, offset, timestamp);
         if (producers == NULL || !(ref.flags & RECORD_NUMBERED))

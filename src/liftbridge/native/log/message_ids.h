@@ -2,6 +2,8 @@
  * The ids of the newest messages of a partition, with which its leader recognises resent messages.
  *
  * An id is the value of the header `Nats-Msg-Id`. The table stores two hashes of each id and the offset of its message.
+ * In a keyed stream, an id counts only for the key of its message, so the first hash covers that key too.
+ *
  * Entries are kept in offset order, in chunks that are allocated and freed individually. A bucket points to its newest
  * entry, and each entry to the previous one in the bucket. The table grows by one bucket at a time (linear hashing), so
  * no message waits for a full rehash.
@@ -27,13 +29,14 @@
 
 typedef struct {
     const uint8_t *data;
-    size_t length; /* 0 for none */
+    size_t length;  /* 0 for none */
+    uint64_t scope; /* the XXH64 of the key for which it counts, or 0 */
 } message_id;
 
 /* Finds the id in the fields of a stored message. As in any protobuf map, the last entry with a name wins. */
 static message_id id_find(const uint8_t *p, const uint8_t *end)
 {
-    message_id found = {NULL, 0};
+    message_id found = {0};
     filter_field entry, field;
     while (p < end && (p = filter_field_read(p, end, &entry)) != NULL) {
         if (entry.tag != TAG_HEADERS || entry.length <= ID_HEADER_LENGTH)
@@ -47,7 +50,7 @@ static message_id id_find(const uint8_t *p, const uint8_t *end)
                 value = field;
         }
         if (name.length == ID_HEADER_LENGTH && memcmp(name.data, ID_HEADER, ID_HEADER_LENGTH) == 0)
-            found = (message_id){value.data, value.length};
+            found = (message_id){value.data, value.length, 0};
     }
     return found;
 }
@@ -267,43 +270,46 @@ typedef struct {
     uint64_t dropped; /* ids that were forgotten before their window ended */
     id_entry gone;    /* the last evicted entry; a truncation may make it the newest again */
     /* The newest id, which is kept even after the deduplication window: */
-    uint64_t newest_hash;
     uint32_t newest_crc;
     int64_t after_newest; /* offset + 1 of its message; 0 for none */
     uint8_t *newest_text;  /* of ID_TEXT bytes, or NULL */
     size_t newest_length;  /* of the text; 0 when it is unknown, as after a truncation */
 } known_ids;
 
+static inline uint64_t id_hash(const message_id *id) { return xxh64(id->data, id->length) ^ id->scope; }
+
 static inline uint32_t id_crc(const message_id *id) { return crc32c_any(0, id->data, id->length); }
 
 /* The offset of the message with an id that was stored within the window before `now`, or -1. */
 static int64_t ids_find(const known_ids *ids, const message_id *id, int64_t now)
 {
-    uint64_t hash = xxh64(id->data, id->length);
+    uint64_t hash = id_hash(id);
     uint32_t crc = id_crc(id);
     const id_entry *entry = id_lookup(&ids->table, hash, crc);
     if (entry == NULL)
         entry = id_lookup(&ids->erased, hash, crc);
+    if (entry == NULL && id->scope) /* version 0.5 has recorded erased ids without their keys */
+        entry = id_lookup(&ids->erased, hash ^ id->scope, crc);
     return entry == NULL || now - entry->timestamp >= ids->window ? -1 : entry->offset;
 }
 
-/* Whether the message at `offset - 1` has this id. */
+/* Whether the message at `offset - 1` has this id, whatever its key. */
 static int ids_precede(const known_ids *ids, const message_id *id, int64_t offset)
 {
-    return offset > 0 && ids->after_newest == offset && ids->newest_hash == xxh64(id->data, id->length) &&
-           ids->newest_crc == id_crc(id);
+    size_t length = ids->newest_length;
+    return offset > 0 && ids->after_newest == offset && ids->newest_crc == id_crc(id) &&
+           (length == 0 || (length <= id->length && memcmp(ids->newest_text, id->data, length) == 0));
 }
 
 /* The id of the message at `offset - 1`, truncated to ID_TEXT bytes; empty if it is unknown. */
 static message_id ids_newest(const known_ids *ids, int64_t offset)
 {
-    message_id newest = {ids->newest_text, ids->after_newest == offset ? ids->newest_length : 0};
+    message_id newest = {ids->newest_text, ids->after_newest == offset ? ids->newest_length : 0, 0};
     return newest;
 }
 
-static void ids_set_newest(known_ids *ids, uint64_t hash, uint32_t crc, int64_t offset)
+static void ids_set_newest(known_ids *ids, uint32_t crc, int64_t offset)
 {
-    ids->newest_hash = hash;
     ids->newest_crc = crc;
     ids->after_newest = offset + 1;
     ids->newest_length = 0;
@@ -327,11 +333,11 @@ static void ids_truncate(known_ids *ids, int64_t offset)
         id_forget_last(table);
     if (table->count) {
         const id_entry *last = id_at(table, table->first + table->count - 1);
-        ids_set_newest(ids, last->hash, last->crc, last->offset);
+        ids_set_newest(ids, last->crc, last->offset);
     } else if (ids->gone.offset < offset) {
-        ids_set_newest(ids, ids->gone.hash, ids->gone.crc, ids->gone.offset);
+        ids_set_newest(ids, ids->gone.crc, ids->gone.offset);
     } else {
-        ids_set_newest(ids, 0, 0, -1);
+        ids_set_newest(ids, 0, -1);
     }
 }
 
@@ -378,7 +384,7 @@ static int ids_merge(known_ids *ids, const id_table *other)
         }
     }
     if (entry->offset >= ids->after_newest)
-        ids_set_newest(ids, entry->hash, entry->crc, entry->offset);
+        ids_set_newest(ids, entry->crc, entry->offset);
     id_free(own);
     *own = merged;
     return 0;
@@ -388,7 +394,7 @@ static int ids_merge(known_ids *ids, const id_table *other)
 static void ids_note(known_ids *ids, const message_id *id, int64_t offset, int64_t timestamp)
 {
     id_table *table = &ids->table;
-    uint64_t hash = xxh64(id->data, id->length);
+    uint64_t hash = id_hash(id);
     uint32_t crc = id_crc(id);
     ids_truncate(ids, offset);
     ids_expire(ids, timestamp);
@@ -398,7 +404,7 @@ static void ids_note(known_ids *ids, const message_id *id, int64_t offset, int64
     }
     if (id_add(table, hash, crc, offset, timestamp) < 0)
         ids->dropped++;
-    ids_set_newest(ids, hash, crc, offset);
+    ids_set_newest(ids, crc, offset);
     ids_keep_text(ids, id);
 }
 

@@ -48,3 +48,40 @@ cdef inline size_t tokens_length(const uint8_t* subject, size_t length, uint32_t
             if not tokens:
                 return i
     return length
+
+
+cdef size_t subject_of_key(const char* subjects, const uint8_t* key, size_t length, uint8_t* out) noexcept nogil:
+    cdef const uint8_t* subject = <const uint8_t*> subjects
+    cdef size_t i, size
+    cdef Py_ssize_t rest
+    for i in range(length):
+        if key[i] <= c" " or key[i] == 127 or (key[i] == c"." and (i == 0 or i + 1 == length or key[i - 1] == c".")):
+            return 0
+    while subject[0]:
+        size = 0
+        while subject[size] != c" ":
+            size += 1
+        rest = length_after_key(subject, size, key, length)
+        if rest >= 0 and length + rest <= MAX_KEY_SUBJECT and is_utf8(key, length):
+            memcpy(out, key, length)
+            memcpy(out + length, subject + size - rest, rest)
+            return length + rest
+        subject += size + 1
+    return 0
+
+
+cdef Py_ssize_t length_after_key(const uint8_t* subject, size_t size, const uint8_t* key, size_t length) noexcept nogil:
+    """Return how many bytes of a subject follow the tokens that match a key, or -1 if they do not match it."""
+    cdef size_t wanted, given
+    while True:
+        wanted, given = tokens_length(subject, size, 1), tokens_length(key, length, 1)
+        if wanted == 1 and subject[0] == c">":
+            return 0
+        if not (wanted == 1 and subject[0] == c"*") and not bytes_equal(subject, wanted, key, given):
+            return -1
+        if given == length:
+            return size - wanted
+        if wanted == size:
+            return -1
+        subject, size = subject + wanted + 1, size - wanted - 1
+        key, length = key + given + 1, length - given - 1

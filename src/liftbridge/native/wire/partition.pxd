@@ -4,9 +4,11 @@ cdef class PartitionSink(SubscriptionSink):
     cdef readonly AckQueue leader_acks
     cdef readonly AckQueue commit_acks
     cdef AckQueue conflicts  # negative acks that wait until the message that caused them is committed
-    cdef KeyTable keys  # this and the next five: see `set_keyed`
+    cdef KeyTable keys  # this and the next seven: see `set_keyed`
     cdef bint keyed, tombstones
     cdef uint32_t partition, partitions, key_tokens
+    cdef bytes subjects  # in the form that `subject_of_key` takes
+    cdef const char* subjects_data
     cdef SubscriptionSink router
     cdef DeduplicationState known
     cdef public DirectPublishState path
@@ -66,6 +68,9 @@ cdef class PartitionSink(SubscriptionSink):
     cdef void check_expectations(self, IncomingMessage* message) noexcept nogil
     cdef int add_records(self, IncomingMessage* message) except -1 nogil
     cdef inline int add_record(self, IncomingMessage* message, uint64_t producer, uint64_t place) except -1 nogil
+    cdef int add_under_key_subject(self, IncomingMessage* message) except -1 nogil
+    cdef inline size_t id_key_length(self, const IncomingMessage* message) noexcept nogil
+    cdef inline int64_t find_id(self, const IncomingMessage* message, size_t key_length) noexcept nogil
     cdef int add_id(self, IncomingMessage* message) except -1 nogil
     cdef Refusal check_key(self, const Envelope* envelope, bint is_misplaced) noexcept nogil
     cdef bint check_newest(self, IncomingMessage* message) except -1 nogil

@@ -137,19 +137,24 @@ cdef class PartitionSink(SubscriptionSink):
         self.acks.json_length = len(name)
 
     def set_keyed(
-        self, KeyTable keys, *, uint32_t partition, uint32_t partitions, uint32_t key_tokens, bint tombstones,
+        self, KeyTable keys, *, uint32_t partition, uint32_t partitions, bint keyed, subjects, uint32_t key_tokens,
+        bint tombstones,
     ) -> None:
-        """Configure the sink for a keyed stream, or for another one if `partitions` is 0.
+        """Configure how the sink treats keys.
 
         Arguments:
             keys: the key table of the log, or None if no log is open.
+            partitions: if not 0, keys of other partitions are refused, even before the stream is `keyed`.
+            subjects: those of the stream.
             key_tokens: if not 0, a message without a key gets this many tokens of its subject as the key. Every
                 partition then receives all messages, and skips those of the others.
             tombstones: whether a message without a value deletes its key.
         """
         self.keys, self.tombstones = keys, tombstones
         self.partition, self.partitions, self.key_tokens = partition, partitions, key_tokens
-        self.keyed = self.builder.linked = partitions > 0
+        self.keyed = self.builder.linked = keyed
+        self.subjects = b"".join([each + b" " for each in subjects]) if key_tokens else b""
+        self.subjects_data = self.subjects
 
     def skip_subjects(self, bytes internal) -> None:
         """Skip the messages whose subject begins with the prefix `internal`."""
@@ -320,7 +325,10 @@ cdef class PartitionSink(SubscriptionSink):
             return self.acks.refuse(message, &message.refusal, message.timestamp)
         if message.envelope.append.conditional and not self.check_newest(message):
             return False
-        self.add_records(message)
+        if self.key_tokens and (message.envelope.stream_length or message.envelope.mark != NULL):
+            self.add_under_key_subject(message)
+        else:
+            self.add_records(message)
         if message.envelope.policy == POLICY_LEADER:
             self.push_ack(self.leader_acks, message, message.offset, False, NULL)
         elif message.envelope.policy == POLICY_ALL:
@@ -332,6 +340,8 @@ cdef class PartitionSink(SubscriptionSink):
         cdef Envelope* envelope = &message.envelope
         cdef NatsHeader* expected = &message.conditions.stream
         cdef size_t per_event = message.subject_length + message.reply_length + envelope.key_length + EVENT_OVERHEAD
+        if self.key_tokens:
+            per_event += envelope.key_length  # the stored subject repeats the key
         if message.size + envelope.append.events * per_event > self.max_message_bytes:
             return refusal_for(b"MESSAGE_TOO_LARGE", b"", ACK_TOO_LARGE)
         if self.readonly:
@@ -354,14 +364,14 @@ cdef class PartitionSink(SubscriptionSink):
                 return Refusal(message.conditions.status, NULL, NULL, 0)
             if expected.value_length and not self.is_own_name(expected.value, expected.value_length):
                 return Refusal(WRONG_STREAM, NULL, NULL, 0)
-        if self.keyed or envelope.append.events or envelope.append.conditional:
+        if self.keyed or message.is_misplaced or envelope.append.events or envelope.append.conditional:
             return self.validate_key(message)
         return Refusal(ACK_OK, NULL, NULL, 0)
 
     cdef Refusal validate_key(self, IncomingMessage* message) noexcept nogil:
         cdef Envelope* envelope = &message.envelope
         cdef Refusal refusal = self.check_key(envelope, message.is_misplaced)
-        if refusal.error != ACK_OK and not self.keyed:
+        if refusal.error != ACK_OK and not self.keyed and not message.is_misplaced:
             envelope.numbered.producer = 0  # a retry may succeed
         if not self.keyed or self.is_for_another(envelope):
             envelope.append.conditional = False  # the condition is about the offsets of another stream
@@ -372,7 +382,9 @@ cdef class PartitionSink(SubscriptionSink):
         cdef int64_t first
         if not self.known.window or not self.headers.length:
             return False
-        first = self.known.find(self.headers.data, self.headers.length, message.timestamp)
+        first = self.find_id(message, self.id_key_length(message))
+        if first == NEW_ID and self.keyed and not message.envelope.append.events:
+            first = self.find_id(message, 0)  # the original may be from before the stream became keyed
         message.has_new_id = first == NEW_ID
         if first >= 0:
             self.pass_number(message)
@@ -454,9 +466,38 @@ cdef class PartitionSink(SubscriptionSink):
             message.timestamp, message.timestamp + envelope.ttl if envelope.ttl > 0 else 0, producer, place,
         )
 
+    cdef int add_under_key_subject(self, IncomingMessage* message) except -1 nogil:
+        """Like `add_records`, for a stream with keys from the subject.
+
+        A message that is published by the stream's name travels on its first subject, wildcards included. It is stored
+        with the subject of its key, so that filters find it. Its ack keeps the subject on which it came.
+        """
+        cdef uint8_t[MAX_KEY_SUBJECT] stored
+        cdef const uint8_t* subject = message.subject
+        cdef size_t length = message.subject_length, size = 0
+        if strcspn(self.subjects_data, b" ") == length and memcmp(self.subjects_data, subject, length) == 0:
+            size = subject_of_key(self.subjects_data, message.envelope.key, message.envelope.key_length, stored)
+        if size:
+            message.subject, message.subject_length = stored, size
+        self.add_records(message)
+        message.subject, message.subject_length = subject, length
+        return 0
+
+    cdef inline size_t id_key_length(self, const IncomingMessage* message) noexcept nogil:
+        """Return the length of the key for which a message's id counts, or 0 if it counts for the partition."""
+        return max(message.envelope.key_length, 0) if self.keyed else 0
+
+    cdef inline int64_t find_id(self, const IncomingMessage* message, size_t key_length) noexcept nogil:
+        return self.known.find(
+            self.headers.data, self.headers.length, message.envelope.key, key_length, message.timestamp,
+        )
+
     cdef int add_id(self, IncomingMessage* message) except -1 nogil:
         self.builder.attributes |= ATTRIBUTE_IDS
-        self.known.add(self.headers.data, self.headers.length, message.offset, message.timestamp)
+        self.known.add(
+            self.headers.data, self.headers.length, message.envelope.key, self.id_key_length(message), message.offset,
+            message.timestamp,
+        )
         return 0
 
     cdef inline bint is_full(self) noexcept nogil:
@@ -467,8 +508,8 @@ cdef class PartitionSink(SubscriptionSink):
         """Return why a message breaks the rules for keys and appends. The error is ACK_OK if it does not."""
         if is_misplaced:
             return bad_request(
-                b"the stream is keyed, and the key belongs to another partition than this subject's; publish to the "
-                b"stream by its name, or to the subject of partition CRC-32(key) modulo the number of partitions"
+                b"the stream is keyed or becoming so, and the key belongs to another partition than this subject's; "
+                b"publish to the stream by its name, or to the subject of partition CRC-32(key) modulo their number"
             )
         if self.keyed and envelope.key_length > MAX_KEY_BYTES:
             return bad_request(b"the stream is keyed, and the key is longer than 1024 bytes")
@@ -519,9 +560,8 @@ cdef class PartitionSink(SubscriptionSink):
                 return out_of_memory()
             if number + 1 == envelope.append.events:
                 break
-            if self.known.window:
-                if self.known.find(self.headers.data, self.headers.length, message.timestamp) != NO_ID:
-                    self.add_id(message)
+            if self.known.window and self.find_id(message, 0) != NO_ID:
+                self.add_id(message)
             if self.keyed:
                 put(&self.headers, b"\x90\x46\x01", 3)  # Message.continued
             self.add_record(message, 0, 0)
