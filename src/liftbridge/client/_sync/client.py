@@ -509,6 +509,7 @@ class Client(_SyncWrapper[client.Client]):
         lease: float = 10.0,
         reserve: int = 1000,
         start: Literal["earliest", "new"] = "earliest",
+        ordered: bool = False,
     ) -> None:
         """Run a worker that calls a handler for each job, like `liftbridge.client.Client.work`.
 
@@ -525,6 +526,7 @@ class Client(_SyncWrapper[client.Client]):
             lease=lease,
             reserve=reserve,
             start=start,
+            ordered=ordered,
         )
         tasks = self._original._router.tasks
         queues.work(jobs, handler, tasks, concurrency=concurrency, grace=grace, timeout=timeout)
