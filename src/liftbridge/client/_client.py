@@ -30,7 +30,7 @@ from liftbridge.client._publish.single import refusal_of
 from liftbridge.client._queues.delays import DeliverAt, delayed
 from liftbridge.client._queues.methods import ClientWorkQueueMixin
 from liftbridge.client._streams.existing_stream import check_existing_stream
-from liftbridge.client._streams.keyed import append_request, check_key, fetch_key, is_valid_key
+from liftbridge.client._streams.keyed import KeyReader, append_request, is_valid_key
 from liftbridge.client._streams.stream_subjects import (
     NO_KEYED_STREAMS,
     log_warnings,
@@ -62,6 +62,7 @@ from liftbridge.client.values import (
     AckPolicy,
     AnyOffset,
     Event,
+    KeyHistory,
     Message,
     Metadata,
     PartitionInfo,
@@ -687,16 +688,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             info = self._router.streams.peek(stream) or await self._router.stream(stream, timeout)
             try:
                 if info.keyed:
-                    found = await fetch_key(
-                        self._router,
-                        self._options,
-                        stream,
-                        key,
-                        newest_only=True,
-                        resume=resume,
-                        timeout=timeout,
-                    )
-                    return found[0] if found else None
+                    return await KeyReader(self._router, self._options, stream, resume, timeout).newest(key)
             except RpcError as error:
                 if error.reason != Reason.NOT_KEYED:  # otherwise the stream was recreated
                     raise
@@ -707,11 +699,24 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         return await LatestMessageSearch(self._router, self._options, wanted).run(partition, timeout)
 
     async def history(
-        self, stream: str, key: bytes, *, resume: bool = False, timeout: float | None = None
-    ) -> list[Message]:
+        self,
+        stream: str,
+        key: bytes,
+        *,
+        start: int | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        resume: bool = False,
+        timeout: float | None = None,
+    ) -> KeyHistory:
         """Return the committed messages of a key in a keyed stream, oldest first.
 
+        The result is a list, whose attribute `truncated` tells whether its beginning was removed.
+
         Args:
+            start: The offset at which to begin, inclusive. It need not be one of this key.
+            limit: The most messages to return. The result may end within an append.
+            reverse: Read from the newest message, or from `start`, towards the oldest.
             resume: Resume the key's partition if it is paused.
             timeout: Seconds for each request, which returns about 1 MiB.
 
@@ -719,13 +724,10 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             NotFoundError: The stream does not exist.
             InvalidArgumentError: The stream is not keyed.
             PartitionPausedError: The partition is paused, and `resume` is False.
-            ValueError: The key is empty or too long.
+            ValueError: The key is empty or too long, or `start` or `limit` is invalid.
         """
-        check_key(key)
-        found = await fetch_key(
-            self._router, self._options, stream, key, newest_only=False, resume=resume, timeout=timeout
-        )
-        return found[::-1]
+        reader = KeyReader(self._router, self._options, stream, resume, timeout)
+        return await reader.history(key, start, limit, reverse=reverse)
 
     @asynccontextmanager
     async def consumer(

@@ -85,6 +85,17 @@ class ContinuedMessage(Message):
     __slots__ = ()
 
 
+class KeyHistory(list[Message]):
+    """The list of messages that `Client.history` returns."""
+
+    truncated: bool | None = None
+    """Whether the beginning of the requested history was removed, as by retention, compaction or a purge.
+
+    It is None if that is unknown: a key that has lost all its messages leaves no trace, a reverse read may
+    end before it gets there, and servers of version 0.5 do not tell.
+    """
+
+
 @dataclass(frozen=True, slots=True)
 class Gap:
     """A range of messages that were removed before they were read."""

@@ -5,7 +5,7 @@ from calls import fresh
 from cli_support import advised, cli, line_of, started
 from harness import Server
 
-from liftbridge.client import partition_of_key
+from liftbridge.client import partition_of_key, sync
 
 
 @pytest.fixture
@@ -35,6 +35,24 @@ def test_append_and_history(shared, name):
     ]
     cli(shared, "publish", "--stream", name, "--input", "json", stdin=documents.out.encode())
     cli(shared, "history", name, "bob", status=3)
+
+
+def test_history_comes_in_parts_and_says_that_its_beginning_is_gone(shared, name):
+    def history(*flags):
+        return list(map(int, cli(shared, "history", name, "ann", "--raw", *flags).out.split()))
+
+    lines = "".join(f"{number}\n" for number in range(2000))
+    cli(shared, "publish", "--stream", name, "--key", "ann", stdin=lines.encode())
+    assert history("--reverse") == history()[::-1] == list(range(1999, -1, -1))
+    assert history("--from", "5", "--count", "1001") == list(range(5, 1006))
+    assert history("--from", "5", "-n", "2", "--reverse") == [5, 4]
+    assert "removed" not in cli(shared, "history", name, "bob", status=3).err
+    with sync.connect(shared.address) as client:
+        client.cluster.purge_stream(name, before_offset=1000)
+        for flags in (), ("--reverse",):
+            assert cli(shared, "history", name, "ann", *flags).err.count("offset 1000 were removed") == 1
+        client.cluster.purge_stream(name, everything=True)
+    assert "may have been removed" in cli(shared, "history", name, "ann", status=3).err
 
 
 @pytest.mark.parametrize(

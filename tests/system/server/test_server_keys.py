@@ -174,7 +174,7 @@ def test_a_long_history_comes_in_pages(api):
         page = fetch(api, name, b"k", before=before)
         offsets, pages, before = offsets + [each.offset for each in page.messages], pages + 1, page.before
     assert offsets[::-1] == [offset for offset in range(3030) if offset % 101 != 100]
-    assert pages == 3
+    assert pages == 4  # with their other fields, the messages have a little more than 3 MiB
 
 
 def test_a_key_stays_in_its_partition_however_it_arrives(api, client):

@@ -4,6 +4,8 @@ Invariants:
 - A read returns only committed messages, and none that is older than a message of the same key that the log
   had when the read began. It therefore waits until the key's newest message is committed.
 - The messages of an append are in one batch, so they are committed together.
+- A response calls a history truncated only if a link leads to a message that is gone, and whole only if the
+  partition has lost nothing to retention, a purge or compaction that could have belonged to it.
 
 Tests: tests/system/server/test_server_keys.py.
 """
@@ -13,6 +15,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from functools import partial
 
 from liftbridge._log import UNKNOWN_OFFSET, RecordFilter
@@ -66,44 +69,101 @@ def newest_offset(partition: PartitionReplica, request: api_pb2.FetchKeyRequest)
 def read_page(
     partition: PartitionReplica, request: api_pb2.FetchKeyRequest, offset: int, *, nowait: bool
 ) -> Read:
-    """Return a key's messages from a committed offset downwards, and the offset at which to continue, or -1.
+    """Return the encoded response with a key's messages up to a committed offset, and their number.
 
     Raises the errors of `LogReader.read_frames`.
     """
-    log, floor = partition.data.log, partition.data.start_offset
+    log, floor = partition.data.log, max(partition.data.start_offset, request.startOffset)
+    wanted, reverse = range(floor, offset + 1), request.newestOnly or not request.oldestFirst
     only = RecordFilter(keys=[request.key])
     if request.newestOnly:
         deletes = log.options.compact
         only.keep_newest(expired_deletes=deletes, tombstone_deletes=deletes and log.options.tombstones)
-    search, page = FilteredLogReader(only, keys=[request.key]), b""
+    linked, page = FilteredLogReader(only, keys=[request.key]), _Page(request.limit)
+    # Links lead backwards, so a forward read does without them for as long as it finds messages.
+    search, offset, bound = (
+        (linked, offset, floor) if reverse else (FilteredLogReader(only), floor, offset + 1)
+    )
     for _ in range(_LOOP_READS if nowait else _THREAD_READS):
-        if offset < floor or len(page) >= PAGE_BYTES:
-            return page, offset if offset >= floor else -1
-        frames, offset = search.read(log.reader, offset, floor, partition.prefix, reverse=True, nowait=nowait)
-        if frames and request.newestOnly:
-            return b"" if only.deleted else frames, -1
-        if nowait and not frames:
-            break  # a link is missing, and a search may take long
-        page += frames
-    if nowait:
-        raise BlockingIOError(f"the messages of this key in {partition} take long to read")
-    return page, max(offset, -1)
+        if offset not in wanted:
+            break
+        frames, offset = search.read(
+            log.reader, offset, bound, partition.prefix, reverse=reverse, nowait=nowait
+        )
+        if not frames:
+            if nowait and offset in wanted:
+                raise BlockingIOError(f"the search for this key in {partition} may take long")
+            search = linked
+            continue
+        if request.newestOnly:
+            page.add(b"" if only.deleted else frames)
+            return bytes(page.fields), page.count
+        if reverse or not page.count:
+            page.previous = only.previous
+        if (left_out := page.add(frames)) is not None:
+            offset = left_out
+            break
+    else:
+        if nowait:
+            raise BlockingIOError(f"the messages of this key in {partition} take long to read")
+    rest, has_more = api_pb2.FetchKeyResponse(), offset in wanted
+    if reverse:
+        rest.before = offset + 1 if has_more else 0
+    else:
+        rest.next.value = offset if has_more else 0
+    # Without a message there is no link to go by, unless the key has none at all in the range.
+    has_beginning = not (reverse and has_more) if page.count else not (has_more or request.before)
+    if has_beginning and (truncated := _is_truncated(partition, request, page, wanted.stop)) is not None:
+        rest.truncated.value = truncated
+    return bytes(page.fields) + rest.SerializeToString(), page.count
+
+
+@dataclass(slots=True)
+class _Page:
+    """The encoded messages of a response. `previous` is the link of the oldest one."""
+
+    limit: int
+    fields: bytearray = field(default_factory=bytearray)
+    count: int = 0
+    previous: int = UNKNOWN_OFFSET
+
+    def add(self, frames: bytes) -> int | None:
+        """Add gRPC messages while there is room. Return the offset of the first that is left out, if any."""
+        at = 0
+        while at < len(frames):
+            size = int.from_bytes(frames[at + 1 : at + PREFIX_SIZE], "big")
+            at += PREFIX_SIZE + size
+            if len(self.fields) >= PAGE_BYTES or 0 < self.limit == self.count:
+                return api_pb2.Message.FromString(frames[at - size : at]).offset
+            # The tag of `messages`, and the length as a varint that is padded to 4 bytes.
+            self.fields.extend(
+                (0x0A, size & 127 | 128, size >> 7 & 127 | 128, size >> 14 & 127 | 128, size >> 21)
+            )
+            self.fields += frames[at - size : at]
+            self.count += 1
+        return None
+
+
+def _is_truncated(
+    partition: PartitionReplica, request: api_pb2.FetchKeyRequest, page: _Page, end: int
+) -> bool | None:
+    """Return whether the key had messages between the requested start and a page, or None if unknown."""
+    start, log = max(request.startOffset, 0), partition.data.log
+    previous = page.previous if page.count or log.keys is None else log.keys.newest(request.key)
+    if previous >= end:
+        return None  # the key has got a message during the read
+    if previous >= 0:
+        return previous >= start
+    # A key whose messages were all removed leaves no trace.
+    is_whole = previous == -1 and partition.data.start_offset <= start and not log.options.compact
+    return False if is_whole else None
 
 
 def encode_page(partition: PartitionReplica, page: Read) -> bytes:
-    """Convert a result of `read_page` to a length-prefixed FetchKeyResponse, and count it as sent."""
-    frames, offset = page
-    fields, at, count = bytearray(frames), 0, 0
-    while at < len(frames):
-        # Overwrite each gRPC prefix with the tag of `messages` and the length, padded to a varint of 4 bytes.
-        size = int.from_bytes(frames[at + 1 : at + PREFIX_SIZE], "big")
-        padded = size & 127 | 128, size >> 7 & 127 | 128, size >> 14 & 127 | 128, size >> 21
-        fields[at : at + PREFIX_SIZE] = 0x0A, *padded
-        at, count = at + PREFIX_SIZE + size, count + 1
-    if offset >= 0:
-        fields += api_pb2.FetchKeyResponse(before=offset + 1).SerializeToString()
-    partition.data.sent.add(count, len(fields), time.monotonic())
-    return message_frame(bytes(fields))
+    """Prefix a result of `read_page` with its length, and count it as sent."""
+    response, count = page
+    partition.data.sent.add(count, len(response), time.monotonic())
+    return message_frame(response)
 
 
 async def fetch_key(partition: PartitionReplica, request: api_pb2.FetchKeyRequest) -> bytes:

@@ -8,15 +8,28 @@ Tests: tests/client/test_client_keyed.py.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec
 from liftbridge.client.errors import PartitionPausedError, Reason, RpcError
 from liftbridge.client.options import Options
-from liftbridge.client.values import AckPolicy, AnyOffset, Event, Message, message_from, wrong_type
+from liftbridge.client.values import (
+    AckPolicy,
+    AnyOffset,
+    Event,
+    KeyHistory,
+    Message,
+    message_from,
+    wrong_type,
+)
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import MAX_EVENTS, MAX_KEY_BYTES, partition_of_key
+from liftbridge.util.quantities import INT64_MAX
+
+_MAX_LIMIT = 2**32 - 1  # of one request
 
 
 def is_valid_key(key: object) -> bool:
@@ -73,35 +86,78 @@ def append_request(
     return request.SerializeToString()
 
 
-async def fetch_key(
-    router: RpcRouter,
-    options: Options,
-    stream: str,
-    key: bytes,
-    *,
-    newest_only: bool,
-    resume: bool,
-    timeout: float | None,
-) -> list[Message]:
-    """Return the messages of a key, newest first. `timeout` applies to each page."""
-    request = api_pb2.FetchKeyRequest(stream=stream, key=key, newestOnly=newest_only)
-    messages: list[Message] = []
-    while True:
-        try:
-            raw = await router.call_leader(
-                "FetchKey", request.SerializeToString(), stream, key, timeout or options.timeout
+@dataclass(frozen=True, slots=True)
+class KeyReader:
+    """The reads of keys in one stream. `timeout` applies to each page."""
+
+    router: RpcRouter
+    options: Options
+    stream: str
+    resume: bool
+    timeout: float | None = None
+
+    async def newest(self, key: bytes) -> Message | None:
+        """Return the newest message of a key, or None if it has none or is deleted."""
+        request = api_pb2.FetchKeyRequest(stream=self.stream, key=key, newestOnly=True)
+        while (page := await self._fetch(request)).before:
+            request.before = page.before
+        return message_from(page.messages[0]) if page.messages else None
+
+    async def history(self, key: bytes, start: int | None, limit: int | None, *, reverse: bool) -> KeyHistory:
+        """Validate the arguments of `Client.history`, and return its result."""
+        check_key(key)
+        for name, number, least in ("start", start, 0), ("limit", limit, 1):
+            if number is not None and not (isinstance(number, int) and least <= number <= INT64_MAX):
+                raise ValueError(f"{name} must be None or an integer from {least} on, not {number!r}")
+        # Servers read faster backwards, so only a limit makes the other direction worthwhile.
+        request = api_pb2.FetchKeyRequest(
+            stream=self.stream, key=key, oldestFirst=bool(limit) and not reverse
+        )
+        if start is not None and reverse:
+            request.before = min(start + 1, INT64_MAX)
+        elif start is not None:
+            request.startOffset = start
+        # Any page may come from version 0.5, which knows only `before` and sends the newest first.
+        found, from_end, is_first = KeyHistory(), deque[Message](maxlen=limit), True
+        while limit is None or len(found) < limit:
+            request.limit = 0 if limit is None else min(limit - len(found), _MAX_LIMIT)
+            page = await self._fetch(request)
+            messages = [message_from(each) for each in page.messages if each.offset >= request.startOffset]
+            if page.HasField("truncated") and (is_first or page.truncated.value):
+                found.truncated = page.truncated.value
+            if page.HasField("next"):
+                found.extend(messages)
+                request.startOffset, is_first = page.next.value, False
+                if not page.next.value:
+                    break
+            else:
+                (found.extend if reverse else from_end.extendleft)(messages)
+                request.before = page.before
+                if page.before <= request.startOffset:
+                    break
+        found.extend(from_end)
+        del found[limit or len(found) :]
+        return found
+
+    async def _fetch(self, request: api_pb2.FetchKeyRequest) -> api_pb2.FetchKeyResponse:
+        router, stream, resume = self.router, self.stream, self.resume
+        while True:
+            try:
+                raw = await router.call_leader(
+                    "FetchKey",
+                    request.SerializeToString(),
+                    stream,
+                    request.key,
+                    self.timeout or self.options.timeout,
+                )
+                return api_pb2.FetchKeyResponse.FromString(raw)
+            except RpcError as error:
+                if error.reason != Reason.PARTITION_PAUSED:
+                    raise
+                if not resume:
+                    raise error.reworded(PartitionPausedError) from error
+            partition = partition_of_key(
+                request.key, len((await router.stream(stream, self.timeout)).partitions)
             )
-        except RpcError as error:
-            if error.reason != Reason.PARTITION_PAUSED:
-                raise
-            if not resume:
-                raise error.reworded(PartitionPausedError) from error
-            partition = partition_of_key(key, len((await router.stream(stream, timeout)).partitions))
-            async with Subscription(router, SubscriptionSpec(stream, partition, resume=True), options):
+            async with Subscription(router, SubscriptionSpec(stream, partition, resume=True), self.options):
                 resume = False
-            continue
-        page = api_pb2.FetchKeyResponse.FromString(raw)
-        messages += map(message_from, page.messages)
-        if not page.before:
-            return messages
-        request.before = page.before

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Container, Generator
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._streams.keyed import fetch_key
+from liftbridge.client._streams.keyed import KeyReader
 from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client._tables.table import MessageChunk
@@ -61,18 +61,11 @@ class CurrentValuesSource:
 
     async def _are_deleted(self, emptied: set[bytes]) -> bool:
         """Return whether an empty value deletes its key. A reader may not be allowed to see the settings."""
+        reader = KeyReader(self._router, self._options, self._query.stream, self._resume)
         for key in emptied:
-            found = await fetch_key(
-                self._router,
-                self._options,
-                self._query.stream,
-                key,
-                newest_only=True,
-                resume=self._resume,
-                timeout=None,
-            )
-            if not found or not found[0].value:  # otherwise the key has changed again
-                return not found
+            found = await reader.newest(key)
+            if found is None or not found.value:  # otherwise the key has changed again
+                return found is None
         return True
 
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk, None, None]:
