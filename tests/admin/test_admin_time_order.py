@@ -4,8 +4,9 @@ from contextlib import AsyncExitStack, aclosing
 
 import pytest
 
-from liftbridge.admin.reading.time_order import in_time_order, start_of_newest
+from liftbridge.admin.reading.time_order import start_of_newest
 from liftbridge.client import Message
+from liftbridge.util.time_order import in_time_order
 
 
 def message(partition, offset, time):

@@ -12,8 +12,10 @@ import trio
 from liftbridge import client as lc
 from liftbridge.backup.export import StreamExporter, is_unfinished
 from liftbridge.backup.plan import RestoreOptions
+from liftbridge.backup.repartition import RepartitioningExporter
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.restore import StreamRestorer
+from liftbridge.core.metadata.validation import MAX_PARTITIONS
 from liftbridge.proto import backup_pb2
 from liftbridge.protocol.names import RESERVED_NAMES
 
@@ -27,8 +29,14 @@ async def copy_stream(
     choices: RestoreOptions,
     reporter: BackupReporter,
     call_timeout: float | None,
+    partitions: int | None = None,
 ) -> StreamRestorer:
-    """Copy a stream, and return the finished restore. Raises BackupError and LiftbridgeError."""
+    """Copy a stream, and return the finished restore. Raises BackupError and LiftbridgeError.
+
+    With `partitions`, the messages are distributed over that many by their keys.
+    """
+    if (partitions or 0) > MAX_PARTITIONS:
+        raise BackupError(f"a stream has at most {MAX_PARTITIONS:,} partitions", BackupFailureKind.USAGE)
     await _check_names(source, name, target, choices.name or name)
     sending, blocks = trio.open_memory_channel[backup_pb2.Block](_WAITING_BLOCKS)
 
@@ -42,7 +50,11 @@ async def copy_stream(
             del block.end.gaps[:]
         await sending.send(block)
 
-    export = StreamExporter(source, [name], pass_on, reporter, choices.what)
+    export = (
+        StreamExporter(source, [name], pass_on, reporter, choices.what)
+        if partitions is None
+        else RepartitioningExporter(source, name, pass_on, reporter, partitions, consumers=choices.consumers)
+    )
     restore = StreamRestorer(choices, reporter, target, call_timeout)
     async with trio.open_nursery() as tasks:
         tasks.start_soon(export.run)

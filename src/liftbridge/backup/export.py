@@ -29,7 +29,7 @@ from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.broker.stream_state.description import has_server_subject
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
-from liftbridge.broker.stream_state.state import export_stream, state_blocks
+from liftbridge.broker.stream_state.state import ExportedStream, export_stream, state_blocks
 from liftbridge.proto import backup_pb2
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 
@@ -116,12 +116,17 @@ class StreamExporter:
         contents = await self._contents()
         total = sum(each.high_watermark + 1 - each.first_offset for each in contents.values())
         with self._reporter.progress(total, self._what) as advance:
-            for (name, number), found in sorted(contents.items()):
-                if name not in self.gaps or not self.gaps[name].deleted:
-                    with self._noting_deletion(name):
-                        await self._write_partition(name, number, found, advance)
+            await self._write_messages(contents, advance)
         end = backup_pb2.End(messages=self.messages, gaps=self._all_gaps)
         await self._write(backup_pb2.Block(end=end))
+
+    async def _write_messages(
+        self, contents: Mapping[tuple[str, int], lc.PartitionContents], advance: Advance
+    ) -> None:
+        for (name, number), found in sorted(contents.items()):
+            if name not in self.gaps or not self.gaps[name].deleted:
+                with self._noting_deletion(name):
+                    await self._write_partition(name, number, found, advance)
 
     @contextmanager
     def _noting_deletion(self, name: str) -> Iterator[None]:
@@ -157,7 +162,6 @@ class StreamExporter:
         return found
 
     async def _write_stream(self, info: lc.StreamInfo, known: lc.Metadata) -> None:
-        """Write the description and the state of a stream, and add its dead-letter stream to the export."""
         name = info.name
         if is_unfinished(info):
             self._reporter.note(f"stream {name} was left by an interrupted restore, and lacks messages")
@@ -168,6 +172,11 @@ class StreamExporter:
                 f"the servers run an older version, which cannot export work queues, so the {self._what} has "
                 "none; if you use queues, upgrade the servers and run this again"
             )
+        await self._write_state(info, exported, known)
+
+    async def _write_state(self, info: lc.StreamInfo, exported: ExportedStream, known: lc.Metadata) -> None:
+        """Write the description and the state of a stream, and add its dead-letter stream to the export."""
+        name = info.name
         if exported.problem:
             self.lost_positions[name] = backup_pb2.Gap(stream=name, reason=exported.problem, positions=True)
             self._reporter.note(gap_text(self.lost_positions[name], self._what))

@@ -21,12 +21,13 @@ import anyio
 from starlette.types import Receive, Scope, Send
 
 from liftbridge import client as lc
-from liftbridge.admin.reading.time_order import Batches, in_time_order
+from liftbridge.admin.reading.time_order import Batches
 from liftbridge.console.export_formats import ExportFormat
 from liftbridge.console.message_model import MessagePosition
 from liftbridge.console.messages import MessageQuery
 from liftbridge.console.responses import to_api_error
 from liftbridge.console.tail import ACCESS_CHECK_INTERVAL, send_lines
+from liftbridge.util.time_order import in_time_order
 
 MAX_MESSAGES = 100_000
 MAX_CHARACTERS = 100_000_000

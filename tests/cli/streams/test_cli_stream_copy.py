@@ -1,11 +1,11 @@
 """`liftbridge stream copy` makes a whole copy or none."""
 
 import pytest
-from calls import fresh
-from cli_support import CONFIG, NOBODY, cli
+from calls import fresh, until
+from cli_support import CONFIG, NOBODY, advised, cli
 from harness import Server
 
-from liftbridge.client import Outgoing, sync
+from liftbridge.client import Event, Outgoing, sync
 from liftbridge.proto import api_pb2
 
 
@@ -49,6 +49,36 @@ def test_copy_has_messages_settings_and_positions(shared, client, orders):
     assert client.cluster.streams([copy])[copy].settings.compression == "zstd"
     assert client.publish(copy, b"only in the copy").offset == 5
     assert len(messages(client, orders)) == 6
+
+
+@pytest.mark.parametrize("partitions", [1, 5])
+def test_copy_to_other_partitions_keeps_histories_and_appends(shared, client, other, partitions):
+    def history(client, key):
+        return [(each.value, each.timestamp, each.continued) for each in client.history(name, key)]
+
+    client.create_stream(name := fresh(), partitions=3, keyed=True)
+    keys = [b"key %d" % number for number in range(20)]
+    for number, key in enumerate(keys * 3):
+        client.append(name, key, [b"%d" % number, b"." * 80_000, b"end"])
+    client.publish(name, b"no key", partition=2)
+    client.append(name, b"cut", [b"stays", Event(b"expires", {"Nats-TTL": b"1ms"})])
+    until(lambda: len(client.history(name, b"cut")) == 1)
+    cli(shared, "stream", "copy", name, name, "--partitions", str(partitions), "--to-server", other.address)
+    with sync.connect(other.address) as there:
+        assert all(history(there, key) == history(client, key) for key in keys)
+        assert [each.continued for each in there.history(name, b"cut")] == [False]
+        copied = messages(there, name)
+        assert len(copied) == 182
+        assert copied == sorted(copied, key=lambda each: (each.partition, each.timestamp))
+        assert {each.subject.removesuffix(f".{each.partition}") for each in copied} == {name}
+        there.append(name, keys[0], [b"next"], after=there.latest(name, key=keys[0]).offset)
+
+
+def test_the_advised_copy_moves_misplaced_keys_and_says_what_it_omits(shared, client, orders):
+    advice = advised(cli(shared, "stream", "edit", orders, "--keyed", status=1).err, "stream copy")
+    assert "cursors, groups" in cli(shared, *advice).err
+    assert sorted(int(each.value) for each in client.history("NEW", b"k")) == list(range(4, 10))
+    assert client.fetch_cursor("billing", "NEW", 1) == -1
 
 
 def test_copy_in_another_cluster(shared, client, other, orders, tmp_path):

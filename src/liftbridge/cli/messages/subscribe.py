@@ -27,7 +27,7 @@ from liftbridge.admin.deferred import lc, trio
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.reading.subscriptions import LastNStartPosition, is_time, newest_offsets, progress_steps
-from liftbridge.admin.reading.time_order import Batches, in_time_order, start_of_newest
+from liftbridge.admin.reading.time_order import Batches, start_of_newest
 from liftbridge.admin.values import check_text
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
@@ -36,6 +36,7 @@ from liftbridge.cli.messages.filters import SubscribeCommandFilter, add_header_f
 from liftbridge.cli.messages.formats import add_format_flags, formatter_of
 from liftbridge.cli.messages.positions import add_positions, check_offsets, check_positions
 from liftbridge.util.progress import ProgressBar
+from liftbridge.util.time_order import in_time_order
 
 if TYPE_CHECKING:
     from liftbridge.client import Message, StartPosition, StopPosition, StreamInfo

@@ -16,7 +16,7 @@ from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.values import check_text, subject_list
 from liftbridge.cli.common.output import CommandOutput
-from liftbridge.cli.common.parsing import argument
+from liftbridge.cli.common.parsing import argument, integer
 from liftbridge.cli.common.session import add_connection, completes, run, target
 from liftbridge.cli.streams.settings import add_settings
 from liftbridge.util.formatting import counted
@@ -36,6 +36,13 @@ def add_copy(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--without-positions", action="store_true", help="do not copy cursors, groups and work queues"
+    )
+    parser.add_argument(
+        "--partitions",
+        type=integer(1),
+        metavar="N",
+        help="distribute the messages over N partitions by their keys; they get new offsets, so positions "
+        "are not copied",
     )
     add_settings(
         parser,
@@ -91,7 +98,13 @@ async def _copy(options: argparse.Namespace, source: lc.Client, output: CommandO
     )
     async with _destination(options, source) as destination:
         restore = await copy_stream(
-            source, options.name, destination, choices, TerminalReporter(), options.timeout
+            source,
+            options.name,
+            destination,
+            choices,
+            TerminalReporter(),
+            options.timeout,
+            options.partitions,
         )
     output.result(
         f"{counted(restore.messages, 'message')} of stream {plain(options.name)} copied to "
