@@ -280,6 +280,37 @@ def test_a_key_is_appended_to_and_its_history_is_one_click_away(tab, stubs):
         assert page.get_by_label("Key", exact=True).input_value() == "ann"
 
 
+def test_a_keyed_stream_is_marked_and_lists_its_current_values(tab, stubs):
+    on = nullable(True)
+    name = create(stubs, partitions=3, keyed=on, compactEnabled=on, compactTombstones=on)
+    for value in b"old", b"new":
+        for number in range(60):
+            publish(stubs, name, value, key=b"k%d" % number)
+    publish(stubs, name, b"", key=b"k7")
+    with tab.at(f"stream?name={name}") as page:
+        page.get_by_role("heading").get_by_text("keyed", exact=True).wait_for()
+        page.get_by_label("Where to begin").select_option(label="Current values")
+        rows = page.locator(".messages .what")
+        rows.first.get_by_text("k0").wait_for()
+        publish(stubs, name, b"changed", key=b"k0")
+        page.get_by_role("button", name="More keys").click()
+        rows.get_by_text("changed").wait_for()
+        expected = [[f"k{number}", "new" if number else "changed"] for number in range(60) if number != 7]
+        assert [text.split() for text in rows.all_inner_texts()] == expected
+
+
+def test_the_warnings_of_a_new_stream_are_shown(tab):
+    with tab.at("streams") as page:
+        page.get_by_role("button", name="New stream").click()
+        page.get_by_label("Name", exact=True).fill("warned")
+        page.get_by_role("dialog").get_by_text("Settings", exact=True).click()
+        page.get_by_label("Keep only the newest message of each key").select_option(index=1)
+        page.get_by_role("dialog").get_by_role("button", name="Create").click()
+        page.get_by_role("alert").get_by_text("stream edit warned --retention-max-age 0").wait_for()
+        page.get_by_role("button", name="Continue").click()
+        page.get_by_role("heading", name="warned", exact=True).wait_for()
+
+
 def test_a_group_is_deleted(tab, stubs):
     name = create(stubs)
     cursor = {"stream": name, "cursorId": "__group:forgotten"}

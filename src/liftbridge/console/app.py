@@ -25,10 +25,11 @@ from starlette.staticfiles import StaticFiles
 
 import liftbridge
 from liftbridge import client as lc
-from liftbridge.admin.values import start_position
+from liftbridge.admin.values import read_position
 from liftbridge.client import StartPosition, Timestamp
 from liftbridge.client.values import nanoseconds_of
 from liftbridge.console import login as logins
+from liftbridge.console.action_warnings import collected_warnings
 from liftbridge.console.actions import ACTIONS, ConsoleAction
 from liftbridge.console.arguments import ActionArguments
 from liftbridge.console.descriptors import decoded, types_in
@@ -395,12 +396,13 @@ class ApiHandlers:
             printable(user),
             line if len(line) < _MAX_LOGGED_CHARACTERS else f"{line[:_MAX_LOGGED_CHARACTERS]} ...",
         )
-        done = await action.run(self._poller.client, given)
+        with collected_warnings() as warnings:
+            done = await action.run(self._poller.client, given)
         self._groups.invalidate()
         self._queues.invalidate()
         if action.refreshes:
             await self._poller.refresh()
-        return json_response(done)
+        return json_response({**done, "warnings": warnings} if warnings else done)
 
 
 async def _action_of(request: Request) -> tuple[ConsoleAction, ActionArguments]:
@@ -426,7 +428,7 @@ def _filter_of(request: Request) -> MessageFilter:
 
 def _start_of(text: str) -> StartPosition:
     try:
-        found = start_position(text)
+        found = read_position(text)
     except ValueError as error:
         raise ApiError(400, str(error)) from None
     if not isinstance(found, datetime):

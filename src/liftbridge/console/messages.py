@@ -48,10 +48,14 @@ class MessageQuery:
     count: int = 50
     filter: MessageFilter = field(default_factory=MessageFilter)
 
+    def __post_init__(self) -> None:
+        if self.backward and self.start == "latest_per_key":
+            raise ApiError(400, "current values cannot be read backwards")
+
     def start_in(self, partition: int) -> StartPosition | None:
         """Return the start position in a partition, or None if the partition has nothing left to read."""
         after = self.after
-        if after is None:
+        if after is None or self.start == "latest_per_key":  # `is_in_range` skips the earlier pages
             return self.start
         if partition == after.partition:
             offset = after.offset - 1 if self.backward else after.offset + 1
@@ -183,6 +187,9 @@ def _merged(wanted: MessageQuery, parts: dict[int, _PartitionScanState]) -> dict
         )
     known = [each for each in open_ends if each is not None]
     horizon = (max(known) if wanted.backward else min(known)) if known else None
+    if wanted.start == "latest_per_key" and horizon is not None and not wanted.is_in_range(horizon):
+        text = "the stream has too many keys to search further"
+        raise ApiError(504, text, "Filter by key or subject, choose one partition, or export the matches.")
     if horizon is not None:
         every = [each for each in every if (each[0] >= horizon if wanted.backward else each[0] <= horizon)]
     shown = every[: wanted.count]

@@ -30,25 +30,37 @@ export function Change({ title, action, given, session, onClose, onDone, button,
   const preview = usePreview(action, given, ready);
   const [error, setError] = useState(null);
   const [busy, setBusy] = useState(false);
+  const [warned, setWarned] = useState(null); // the result of an action that has succeeded with warnings
   const alive = useRef(true);
   useEffect(() => () => (alive.current = false), []);
+  function finish(done) {
+    if (!stay) {
+      notify(done.done);
+      onClose();
+    }
+    onDone?.({ ...given, ...done });
+  }
   async function submit(event) {
     event.preventDefault();
     setBusy(true);
     setError(null);
     try {
       const done = await post(path(`do/${action}`), given);
-      if (!stay) {
-        notify(done.done);
-        onClose();
-      }
-      onDone?.({ ...given, ...done });
+      if (done.warnings && !stay) setWarned(done);
+      else finish(done);
     } catch (refused) {
       setError(refused);
     }
     if (alive.current) setBusy(false);
   }
   const refused = error || (ready && preview.error);
+  if (warned) {
+    const withCommands = (text) => text.split("`").map((part, i) => (i % 2 ? html`<code>${part}</code>` : part));
+    return html`<${Dialog} title=${warned.done} onClose=${() => finish(warned)}><form class="change">
+      ${warned.warnings.map((text) => html`<p class="missing" role="alert">${withCommands(sentence(text))}</p>`)}
+      <footer><button type="button" class="main" onClick=${() => finish(warned)}>Continue</button></footer>
+    </form></${Dialog}>`;
+  }
   return html`<${Dialog} title=${title} onClose=${onClose}>
     <form class="change" onSubmit=${submit}>
       ${children}

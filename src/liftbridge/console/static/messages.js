@@ -13,8 +13,15 @@ const LIVE_POLL_INTERVAL = 400; // milliseconds
 const RETRY_DELAY = 3000;
 const MAX_PARTITION_CHOICES = 1000; // above this, a text field replaces the drop-down list
 const FILTERS = ["text", "key", "subject", "header"];
+const CURRENT = "latest-per-key";
 
 const idOf = (message) => `${message.partition}/${message.offset}`;
+
+// A key that changes while its page is open comes again on a later page. Keep only its newest message.
+function newestPerKey(rows) {
+  const keyOf = (message) => (message.key.cut ? idOf(message) : JSON.stringify(message.key));
+  return [...new Map(rows.filter((message) => message.key).map((message) => [keyOf(message), message])).values()];
+}
 
 function usePages(wanted) {
   const [state, setState] = useState({ rows: [], page: null, error: null, busy: true });
@@ -116,9 +123,9 @@ function Row({ message, stream, session, several, open: shown, onOpen }) {
   </li>`;
 }
 
-function Place({ at, change, single }) {
+function Place({ at, change, single, keyed }) {
   const start = at.start || "";
-  const kind = start === "" ? "latest" : start === "earliest" ? "earliest" : /^\d+$/.test(start) ? "offset" : "time";
+  const kind = start === "" ? "latest" : ["earliest", CURRENT].includes(start) ? start : /^\d+$/.test(start) ? "offset" : "time";
   const [chosen, setChosen] = useState(kind);
   const [typed, setTyped] = useState(kind === "offset" || kind === "time" ? start : "");
   function choose(event) {
@@ -126,7 +133,7 @@ function Place({ at, change, single }) {
     setChosen(next);
     setTyped("");
     if (next === "latest") change({ start: "", live: "" });
-    if (next === "earliest") change({ start: "earliest", live: "" });
+    if (next === "earliest" || next === CURRENT) change({ start: next, live: "" });
   }
   function submit(event) {
     event.preventDefault();
@@ -137,6 +144,7 @@ function Place({ at, change, single }) {
     <select value=${chosen} onChange=${choose} aria-label="Where to begin">
       <option value="latest">Newest first</option>
       <option value="earliest">Oldest first</option>
+      ${keyed && html`<option value=${CURRENT}>Current values</option>`}
       ${single && html`<option value="offset">From an offset</option>`}
       <option value="time">From a time</option>
     </select>
@@ -171,11 +179,13 @@ export function Messages({ at, stream, session }) {
   const pages = usePages(search);
   const tail = useTail(where, live, pages.again);
   const seen = new Set(tail.rows.map(idOf));
-  const rows = [...tail.rows, ...pages.rows.filter((message) => !seen.has(idOf(message)))];
+  const current = at.start === CURRENT;
+  const stored = current ? newestPerKey(pages.rows) : pages.rows;
+  const rows = [...tail.rows, ...stored.filter((message) => !seen.has(idOf(message)))];
   const numbers = Array.from({ length: stream.partitions }, (_, i) => String(i));
   return html`
     <div class="tools">
-      <${Place} key=${`${at.start}/${at.live}`} at=${at} change=${change} single=${single} />
+      <${Place} key=${`${at.start}/${at.live}`} at=${at} change=${change} single=${single} keyed=${stream.keyed} />
       ${stream.partitions > 1 &&
       (stream.partitions <= MAX_PARTITION_CHOICES
         ? html`<select value=${at.partition || ""} aria-label="Partition" onChange=${(event) => change({ partition: event.target.value })}>
@@ -215,7 +225,7 @@ export function Messages({ at, stream, session }) {
     ${pages.page?.behind && html`<div class="more">
       ${pages.page.searched && html`<span>${plural(pages.scanned, "message")} searched so far</span>`}
       <button type="button" disabled=${pages.busy} onClick=${pages.more}>
-        ${pages.busy ? "Reading …" : pages.page.searched ? "Continue searching" : backward ? "Older messages" : "Newer messages"}</button>
+        ${pages.busy ? "Reading …" : pages.page.searched ? "Continue searching" : current ? "More keys" : backward ? "Older messages" : "Newer messages"}</button>
     </div>`}
   `;
 }

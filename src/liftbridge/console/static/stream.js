@@ -101,12 +101,12 @@ function Menu({ row, onChoose }) {
     ["edit", "Edit settings"],
     row.paused ? ["resume", "Resume"] : ["pause", "Pause"],
     row.readonly ? ["writable", "Make writable"] : ["readonly", "Make read-only"],
-    ["partitions", "Add partitions"],
+    !row.keyed && ["partitions", "Add partitions"],
     ["replicas", "Change replicas"],
     ["purge", "Purge messages"],
     ["erase", "Erase a key"],
     ["delete", "Delete"],
-  ];
+  ].filter(Boolean);
   return html`<div class="menu" onFocusOut=${(event) => event.currentTarget.contains(event.relatedTarget) || setOpen(false)}
     onKeyDown=${(event) => event.key === "Escape" && setOpen(false)}>
     <button type="button" aria-expanded=${open} onClick=${() => setOpen(!open)}>Change</button>

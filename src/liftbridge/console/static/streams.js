@@ -16,6 +16,7 @@ export function StreamMarks({ row }) {
     ${row.paused > 0 && html`<${Badge} level="note">${part(row.paused)}paused</${Badge}> `}
     ${row.mirror && html`<${Badge} level=${row.mirror.lag === null ? "warn" : "note"}>mirror, lag ${row.mirror.lag === null ? "unknown" : short(row.mirror.lag)}</${Badge}> `}
     ${row.readonly > 0 && !row.mirror && html`<${Badge} level="note">${part(row.readonly)}read-only</${Badge}> `}
+    ${row.keyed && html`<${Badge}>keyed</${Badge}> `}
     ${row.internal && html`<${Badge}>internal</${Badge}>`}
   `;
 }
