@@ -279,6 +279,8 @@ class NatsConfig:
     embedded_config: Path | None = _option(values.file_path(), None)
     """The embedded NATS server's configuration file, which replaces this server's defaults for it. Implies
     `nats.embedded` unless that is `false`."""
+    embedded_program: Path | None = _option(values.file_path(), None)
+    """† The nats-server program to embed instead of the installed one, such as a newer release."""
 
 
 @dataclass(frozen=True)

@@ -96,8 +96,8 @@ PROPAGATION_DELAY = 0.1
 _NO_PUBLISH = re.compile(r"permissions violation for publish(?: to (?P<subject>\".*\"))?", re.IGNORECASE)
 _SILENT = f"NATS has been silent for {FLUSH_TIMEOUT:.0f} s"
 _OUTDATED = (
-    "the NATS server at %s has version %s, which can drop messages when a subscription moves while some "
-    "subscriber is slow; upgrade it to %d.%d.%d or later"
+    "the NATS server at %s has version %s, which lacks current security fixes, so a client may be able to "
+    "crash it; upgrade it to %d.%d.%d or later"
 )
 _TOO_LARGE = "maximum payload violation"
 _RECONNECTING = "NATS has closed the connection because of another message; publish again"
