@@ -637,7 +637,7 @@ class ClusterMembershipManager:
                         nursery.start_soon(ready, stream, ids)
         await controller.consensus.transfer_leadership(successors(controller.state.brokers.values()))
 
-    async def outdate_copies(self) -> None:
+    async def issue_last_revision(self) -> None:
         """Issue a last revision, so that a copy of the files from just before the stop is recognized."""
         await self._exchange.advance()
 

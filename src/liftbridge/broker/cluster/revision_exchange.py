@@ -58,7 +58,7 @@ class DataDirRevisionBroadcaster:
     async def advance(self) -> bool:
         """Outdate all copies of the data directory, unless it may be one itself. Returns whether it did."""
         revisions = self._revisions
-        if not revisions.has_met_others or revisions.newer or not await self.renew(STEPS_AFTER_WRITES):
+        if not revisions.has_compared or revisions.newer or not await self.renew(STEPS_AFTER_WRITES):
             return False
         await self._broadcast()
         return True

@@ -77,7 +77,7 @@ class MetadataService(BaseServerService):
         await self.upgrade.run()
 
     async def stop(self) -> None:
-        await self.cluster.outdate_copies()
+        await self.cluster.issue_last_revision()
 
     async def close(self) -> None:
         if self._is_open:

@@ -37,7 +37,7 @@ class DataDirRevisionStore(DataDirectoryRevision):
     """The revisions of this server's data directory and of those of other servers.
 
     Attributes:
-        has_met_others: whether this process has compared revisions with another server.
+        has_compared: whether this process has compared revisions with another server.
     """
 
     def __init__(self, data_dir: Path, server_id: str, manifest: Manifest | None = None) -> None:
@@ -47,7 +47,7 @@ class DataDirRevisionStore(DataDirectoryRevision):
         self._known = _read(self._file)
         super().__init__(max(self._known.pop(server_id, 0), self._manifest.revision))
         self._saved = dict(self._known)
-        self.has_met_others = False
+        self.has_compared = False
         self._noise = secrets.randbits(RANDOM_BITS)  # the same for all revisions of this process
 
     @property
@@ -57,7 +57,7 @@ class DataDirRevisionStore(DataDirectoryRevision):
 
     def remember(self, server_id: str, revision: int) -> None:
         """Remember the revision that another server has."""
-        self.has_met_others = True
+        self.has_compared = True
         if revision > self._known.get(server_id, 0) and (
             server_id in self._known or len(self._known) < _MAX_SERVERS
         ):

@@ -80,7 +80,7 @@ class JournalError(Exception):
 
 
 class JournalIncompleteError(JournalError):
-    """A file of the journal is missing, or the journal ends before entries that were committed."""
+    """A file of the journal is missing, or the journal ends earlier than the manifest says."""
 
 
 class JournalDamagedError(JournalError):

@@ -19,7 +19,6 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
 from typing import NamedTuple
 
 from liftbridge.core.metadata.model import DeletionAgreement, StreamRecord
@@ -61,8 +60,7 @@ def may_have_missed(agreement: DeletionAgreement, next_offset: int, clean_at_sta
 
 def with_agreement(stream: StreamRecord, operation: AgreeOnDeletionsOperation) -> StreamRecord:
     """Return the stream with a step recorded. A step that has been overtaken changes nothing."""
-    partitions, new = list(stream.partitions), operation.agreement
-    partition = partitions[operation.partition]
+    partition, new = stream.partitions[operation.partition], operation.agreement
     if partition.deletions.removed <= new.removed <= new.clean and partition.deletions.clean <= new.clean:
-        partitions[partition.id] = partition._replace(deletions=new)
-    return replace(stream, partitions=tuple(partitions))
+        return stream.with_partition(partition._replace(deletions=new))
+    return stream

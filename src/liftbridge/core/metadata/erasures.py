@@ -85,10 +85,8 @@ def check_room(stream: StreamRecord, operation: EraseMessagesOperation) -> None:
 
 def with_erased(stream: StreamRecord, operation: EraseMessagesOperation) -> StreamRecord:
     """Return the stream with the operation's offsets recorded as erased. Call `check_room` first."""
-    partitions = list(stream.partitions)
-    partition = partitions[operation.partition]
-    partitions[partition.id] = partition._replace(erasures=_after(partition, operation))
-    return replace(stream, partitions=tuple(partitions))
+    partition = stream.partitions[operation.partition]
+    return stream.with_partition(partition._replace(erasures=_after(partition, operation)))
 
 
 def check_give_up(stream: StreamRecord, operation: GiveUpOffsetsOperation) -> None:
@@ -104,12 +102,11 @@ def check_give_up(stream: StreamRecord, operation: GiveUpOffsetsOperation) -> No
 
 def with_given_up(stream: StreamRecord, operation: GiveUpOffsetsOperation) -> StreamRecord:
     """Return the stream with the operation's offsets recorded as given up. Call `check_give_up` first."""
-    partitions = list(stream.partitions)
-    before = partitions[operation.partition].erasures
+    partition = stream.partitions[operation.partition]
+    before = partition.erasures
     ranges = joined((*before.given_up, (operation.first, operation.next_offset)))[-MAX_GIVEN_UP:]
     erasures = replace(before, given_up=ranges, end=max(before.end, operation.next_offset))
-    partitions[operation.partition] = partitions[operation.partition]._replace(erasures=erasures)
-    return replace(stream, partitions=tuple(partitions))
+    return stream.with_partition(partition._replace(erasures=erasures))
 
 
 def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> ErasedOffsetList:

@@ -116,12 +116,7 @@ MirrorOperation: TypeAlias = (
 
 def _decode_check(body: bytes) -> RecordMirrorCheckOperation:
     message = internal_pb2.CheckMirror.FromString(body)
-    check = MirrorDivergenceResult(
-        message.check.partition,
-        message.check.unclean_epoch,
-        message.check.divergence,
-        message.check.clean_at_start,
-    )
+    check = MirrorDivergenceResult.decode(message.check)
     return RecordMirrorCheckOperation(message.name, decode_stream_id(message.stream_id), check)
 
 

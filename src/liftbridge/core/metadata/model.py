@@ -10,7 +10,7 @@ UUID. So their files and messages are never confused.
 from __future__ import annotations
 
 import uuid
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple, TypeAlias
 
 from liftbridge.core.offset_ranges import OffsetRanges
@@ -208,6 +208,10 @@ class MirrorDivergenceResult(NamedTuple):
     divergence: str = ""
     clean_at_start: int = 0
 
+    @classmethod
+    def decode(cls, message: internal_pb2.SourceCheck) -> MirrorDivergenceResult:
+        return cls(message.partition, message.unclean_epoch, message.divergence, message.clean_at_start)
+
 
 # The entry in `MirrorSyncState.own` which means that the mirror overrides its source's subjects.
 OWN_SUBJECTS = "subjects"
@@ -314,6 +318,11 @@ class StreamRecord:
     def subjects(self) -> tuple[str, ...]:
         return (self.subject, *self.more_subjects)
 
+    def with_partition(self, partition: PartitionRecord) -> StreamRecord:
+        """Return the stream with one partition replaced."""
+        before, after = self.partitions[: partition.id], self.partitions[partition.id + 1 :]
+        return replace(self, partitions=(*before, partition, *after))
+
     @property
     def shares_subjects(self) -> bool:
         """Whether every partition records the stream's subjects unchanged, and keeps its own keys."""
@@ -408,10 +417,7 @@ def decode_mirror(message: internal_pb2.Mirror) -> MirrorRecord | None:
     """Decode the result of `encode_mirror`. Return None for an unset message, whose `source` is empty."""
     if not message.source:
         return None
-    checks = tuple(
-        MirrorDivergenceResult(each.partition, each.unclean_epoch, each.divergence, each.clean_at_start)
-        for each in message.checks
-    )
+    checks = tuple(map(MirrorDivergenceResult.decode, message.checks))
     followed = decode_followed(message.followed) if message.HasField("followed") else None
     return MirrorRecord(
         message.source, message.stream, message.creation_ns, message.stopped, checks, followed
