@@ -28,9 +28,8 @@ from liftbridge.log.manifest import ManifestEntry
 from liftbridge.log.range_repair import undamaged_parts
 from liftbridge.log.recovery import DamagedLogRange, recover
 from liftbridge.log.segments import CodecFactory, SealedSegment, key_slots, pieces
+from liftbridge.log.set_aside import DAMAGED_SUFFIX
 from liftbridge.util.durable_files import sync_directory
-
-DAMAGED_SUFFIX = ".damaged"
 
 
 @dataclass(frozen=True)

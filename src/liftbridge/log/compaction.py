@@ -48,7 +48,7 @@ from liftbridge._log import (
     CorruptBatchError,
     LogSegment,
 )
-from liftbridge.log.compaction_state import CompactionState, read_state, write_state
+from liftbridge.log.compaction_state import CompactedSegment, CompactionState, read_state, write_state
 from liftbridge.log.errors import LogClosedError
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.options import LogOptions
@@ -146,7 +146,7 @@ class CompactionRun:
         if has_deletions:
             deletions_due = removal != (state.removed_below, state.expired_ns)
         else:
-            is_edited = state.reached > 0 and self.options.tombstones and not state.tombstones
+            is_edited = state.compacted_end > 0 and self.options.tombstones and not state.tombstones
             deletions_due = bool(self.sealed) and (state.next_expiry <= now_ns or is_edited)
         dirty = clean < min(limit, required) or self._is_dirty(clean, limit, now_ns)
         if not self.options.compact or not (deletions_due or dirty):
@@ -167,13 +167,15 @@ class CompactionRun:
         reached = max(clean, min([limit, *(sealed.base_offset for sealed in unread)]))
         deletions_end = min(reached, max((each.deletions_end for each in measured), default=0))
         next_expiry = min((each.next_expiry for each in measured), default=INT64_MAX)
+        rewritten = (each for each in self.log.segments.sealed if each.sparse and not each.damaged)
         state = CompactionState(
             reached,
             deletions_end,
             next_expiry,
             *removal,
-            max(reached, state.reached),
+            max(reached, state.compacted_end),
             self.options.tombstones,
+            tuple(map(CompactedSegment.of, rewritten)),
         )
         write_state(self.log.directory, state)
         return self._result(state, removed, merged, unfinished=self.full and reached > clean)

@@ -49,7 +49,7 @@ from liftbridge.log.segment_scan import (
     BufferedFile,
     SegmentScan,
 )
-from liftbridge.log.set_aside import KEPT_DAYS, is_set_aside
+from liftbridge.log.set_aside import DAMAGED_SUFFIX, KEPT_DAYS, is_set_aside
 
 __all__ = [
     "LogInspector",
@@ -66,7 +66,6 @@ _INDEX_NAME = re.compile(r"[0-9]{20}\.index")
 _DERIVED_NAME = re.compile(r"[0-9]{20}\.(?:summary|keys)")
 _SWAP = ".swap"
 _TEMPORARY_SUFFIXES = (".tmp", ".cleaned")
-_DAMAGED_SUFFIX = ".damaged"
 _NOTES = (*OLD_NOTES, "compaction", "erased", "erased-keys", "sync-failed")  # the other known files
 _ADVICE_MISSING = (
     "start the server, which copies the messages from any replica that has them, or restore the files. "
@@ -435,7 +434,7 @@ class LogInspector:
                     f"`liftbridge log restore` can read it; the server deletes it within {KEPT_DAYS} days"
                 )
                 yield InspectionFinding("kept", False, path, text, advice)
-            elif name.endswith(_DAMAGED_SUFFIX):
+            elif name.endswith(DAMAGED_SUFFIX):
                 text = "a damaged file that a repair has replaced and kept"
                 yield InspectionFinding(
                     "kept", False, path, text, "delete it when it is no longer needed for analysis"

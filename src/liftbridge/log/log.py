@@ -16,6 +16,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Collection, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, DeduplicationState, ErasedKeys, KeyTable
@@ -28,6 +29,7 @@ from liftbridge.log.known import ids_of, learn_known
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.manifest import ManifestEntry
 from liftbridge.log.migration import OLD_NOTES
+from liftbridge.log.old_segments import reject_old_segments
 from liftbridge.log.options import LogOptions
 from liftbridge.log.promise import LogPromise
 from liftbridge.log.range_repair import ReplicaBatchRange
@@ -96,7 +98,8 @@ class Log:
         codecs = SegmentCodecFactory(stream_id, partition, options, keyring)
         shared, key = shared or SharedLogResources(), (stream_id, partition)
         entry = shared.manifest.get(key) or ManifestEntry(trusted=shared.manifest.is_intact)
-        found = recover(
+        recover_files = partial(
+            recover,
             directory,
             stream_id,
             partition,
@@ -107,6 +110,10 @@ class Log:
             power_lost=power_lost,
             store_promise=shared.manifest.flush_before_deletion,
         )
+        found = recover_files()
+        if STATE_NAME in found.names and (rejected := reject_old_segments(directory, found.sealed)):
+            found = recover_files(promised=found.promised, power_lost=False)
+            found.damage += rejected
         if options.encryption:
             begin_encryption(found, stream_id, partition, codecs)
         segments = SegmentSnapshot(tuple(found.sealed), found.active)
@@ -116,7 +123,7 @@ class Log:
         state.shared.clock.check()  # recovery may have created a segment
         found.damage = sorted([*found.damage, *learn_known(state)], key=lambda each: each.first_offset)
         if STATE_NAME in found.names:
-            state.compacted_end = read_state(directory).reached
+            state.compacted_end = read_state(directory).compacted_end
         log = cls(state, found)
         log.record_commit(found.promised.committed, trusted=entry.trusted)
         log.maintenance.index_keys()

@@ -41,7 +41,7 @@ from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.retention import RetentionPlanner
 from liftbridge.log.segment_swap import swap_steps
 from liftbridge.log.segments import SealedSegment, write_segment
-from liftbridge.log.set_aside import delete_due, due_for_deletion, set_aside
+from liftbridge.log.set_aside import damaged_files, delete_due, due_for_deletion, set_aside
 from liftbridge.log.size_limits import (
     amounts,
     copy_end,
@@ -267,8 +267,10 @@ class LogMaintenance:
             self._delete_removed()
 
     def existing_copies(self) -> list[Path]:
-        """Return the directories with messages that were set aside. An operator may have deleted some."""
-        return [path for name in self._set_aside if (path := self._state.directory / name).exists()]
+        """Return where messages are kept outside of the log. An operator may have deleted some."""
+        directory = self._state.directory
+        kept = [path for name in self._set_aside if (path := directory / name).exists()]
+        return [*kept, *damaged_files(directory)]
 
     def has_expired_copies(self, now_ns: int, purged: int) -> bool:
         """Return whether `drop_expired_copies` has something to do. Does not block."""
@@ -490,9 +492,13 @@ class LogMaintenance:
             self._delete_removed()
             end = state.segments.active.next_offset
             keys = unerased_keys(state, end)
-            # This also makes the deletions of an interrupted retention durable. Messages that were set aside
-            # can have an erased key at any offset.
-            self._drop_copies(time.time_ns(), (max(offsets, default=-1) if keys is None else end) + 1)
+            # Messages that were set aside can have an erased key at any offset.
+            last = max(offsets, default=-1) if keys is None else end
+            for path, first in damaged_files(state.directory).items():
+                if first <= last:
+                    path.unlink()
+            # This also makes those deletions durable, and the ones of an interrupted retention.
+            self._drop_copies(time.time_ns(), last + 1)
             of_keys = ErasureResult()
             if keys is not None:
                 of_keys = erase_keys(state, keys, partial(self._rewriting, throttle))
@@ -562,7 +568,7 @@ class LogMaintenance:
                 with state.lock:
                     if self._keys is not None:
                         self._keys.forget()
-            write_state(state.directory, read_state(state.directory)._replace(reached=limit))
+            write_state(state.directory, read_state(state.directory)._replace(compacted_end=limit))
             state.compacted_end = limit
             return [each.base_offset for each in old], kept
 

@@ -1,7 +1,8 @@
 """Keeps messages that a replica has to remove although they might have been committed.
 
 They go into a directory `<first offset>-<time in ns>.truncated` inside that of the log. It holds ordinary
-segments, so `liftbridge log dump` and `liftbridge log restore` can read it.
+segments, so `liftbridge log dump` and `liftbridge log restore` can read it. The `.damaged` files that
+`accept_loss.py` keeps belong to the operator, and only an erasure deletes them.
 
 Invariants:
 - The segments are on disk before the log gives up its own copy.
@@ -26,12 +27,19 @@ from liftbridge.log.files import SEGMENT_SUFFIX, delete_log, replace_log_file, s
 from liftbridge.util.durable_files import sync_directory
 
 KEPT_DAYS = 7
+DAMAGED_SUFFIX = ".damaged"
 
 _NAME = re.compile(r"([0-9]{20})-([0-9]+)\.truncated")
 
 
 def is_set_aside(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
+
+
+def damaged_files(directory: Path) -> dict[Path, int]:
+    """Return the `.damaged` files of a log, each with its first offset."""
+    paths = sorted(directory.glob("[0-9]" * 20 + SEGMENT_SUFFIX + DAMAGED_SUFFIX))
+    return {path: int(path.name.partition(".")[0]) for path in paths}
 
 
 def set_aside(
