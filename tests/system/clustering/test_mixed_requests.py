@@ -34,7 +34,7 @@ def servers(request, tmp_path_factory):
     """The first server runs the release and is the controller."""
     directory = tmp_path_factory.mktemp("mixed")
     files = Files(directory / "files")
-    resources = ("*", "__cursors", *NAMES, *(f"{name}.dead" for name in NAMES))
+    resources = ("*", "__cursors", "compacted", *NAMES, *(f"{name}.dead" for name in NAMES))
     token = files.add_token("admin")
     files.write_policy(*(f"p, admin, {name}, {action}" for name in resources for action in ACTIONS))
     config = files.config(
@@ -88,3 +88,19 @@ def test_refusal_of_the_released_controller_has_its_reason(servers, entry):
         with pytest.raises(RpcError) as refused:
             client.cluster.drain("nobody")
         assert refused.value.reason == Reason.SERVER_NOT_FOUND
+
+
+@pytest.mark.parametrize("servers", [released.LATEST], ids=["latest"], indirect=True)
+def test_erasure_uncovers_no_older_value_whichever_version_leads(servers):
+    with servers.client(servers[1]) as client:
+        client.create_stream("compacted", replication_factor=3, compact_enabled=True)
+        for value in b"older", b"newer":
+            client.publish("compacted", value, key=b"key", ack_policy=AckPolicy.ALL)
+        until(lambda: len(client.stream("compacted").partitions[0].isr) == 3)
+    for leader, entry in (servers[0], servers[1]), (servers[1], servers[0]), (servers[1], servers[1]):
+        with servers.client(entry) as client:
+            client.cluster.elect("compacted", leader=leader.server_id)
+            with pytest.raises(RpcError, match="upgrade"):
+                client.cluster.delete_message("compacted", 1)
+    with servers.client(servers[1]) as client:
+        assert client.cluster.delete_message("compacted", 0).complete

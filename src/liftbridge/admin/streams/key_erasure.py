@@ -42,6 +42,7 @@ class KeyErasureReport:
             notes.append(f"dead letters may have copies: erase the key in stream {dead} too")
         if not all(each.offsets for each in self.partitions):
             notes.append("if a mirror keeps messages longer than this stream, erase the key there too")
+        notes.append("a mirror on a release before 0.6.0 may keep older values: upgrade it, and erase there")
         return notes
 
 

@@ -29,6 +29,7 @@ from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, leader_unavailabl
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.partitions.erased_keys import (
     emptied_keys,
     erased_key,
@@ -61,6 +62,8 @@ ERASE_TIMEOUT = 2.0
 # A replica waits for its erasure to finish before it responds. This is the extra time allowed for the
 # response to arrive.
 RESPONSE_TIMEOUT = 2.0
+# A search for a key may take this share of the caller's time, so that the response can name a silent replica.
+SEARCH_SHARE = 0.8
 
 _logger = logging.getLogger("liftbridge.cleaner")
 
@@ -69,6 +72,7 @@ class EraseHandler:
     """The handler of erasure requests from operators, and of the related requests from other servers."""
 
     def __init__(self, services: ServiceRegistry) -> None:
+        self._config = services.config
         self._controller = services[MetadataService].controller
         self._requests = services[MetadataService].cluster.requests
         self._streams = services[PartitionService].streams
@@ -91,7 +95,7 @@ class EraseHandler:
         await self._controller.refresh()
         offsets, unsearched = sorted(set(request.offsets)), dict[str, str]()
         if request.key:
-            offsets, unsearched = await self._find_key(request)
+            offsets, unsearched = await self._find_key(request, context.deadline)
         empty = set(offsets).intersection(self._resolve(request)[1].erasures.offsets)
         if new := [each for each in offsets if each not in empty]:
             empty.update(await self._commit(request, new, context))
@@ -129,9 +133,10 @@ class EraseHandler:
             raise MetadataError(Reason.FAILED_PRECONDITION, f"nothing was erased: {plan.refusal}")
         if request.key:
             plan.keys.append(erased_key(request.key, offsets[-1]))
-        elif plan.keys:
-            await self._controller.require_level(DELETIONS_LEVEL, "erasing the newest message of a key")
         stream, model = self._resolve(request)
+        if partition_settings(self._config, stream).log.compact and not self._finds_keys(model, plan):
+            feature = "erasing in a compacted partition whose leader runs an earlier release"
+            await self._controller.require_level(DELETIONS_LEVEL, feature)
         operation = await self._operation(stream, model, offsets, plan)
         try:
             await self._controller.propose(operation)
@@ -145,11 +150,16 @@ class EraseHandler:
         log_erasure(client, stream.name, model.id, offsets, context.peer)
         return plan.empty
 
-    async def _find_key(self, request: cluster_pb2.DeleteMessagesRequest) -> tuple[list[int], dict[str, str]]:
-        """Return the offsets by which to erase a key, and the replicas that may keep it, with the reasons.
+    def _finds_keys(self, model: PartitionRecord, plan: internal_pb2.ErasurePlan) -> bool:
+        """Return whether a plan is from a leader that looks for the values which an erasure would uncover."""
+        leader = self._controller.state.brokers.get(model.leader)
+        is_current = plan.leader_epoch == model.leader_epoch
+        return is_current and leader is not None and leader.feature_level >= DELETIONS_LEVEL
 
-        The leader's newest message of the key covers all replicas. If it has none, a follower still may.
-        """
+    async def _find_key(
+        self, request: cluster_pb2.DeleteMessagesRequest, deadline: float
+    ) -> tuple[list[int], dict[str, str]]:
+        """Return the offsets by which to erase a key, and why some replicas may keep it."""
         await self._controller.require_level(DELETIONS_LEVEL, "erasing a key")
         if not request.HasField("partition"):
             stream = self._controller.state.stream(request.stream)
@@ -158,20 +168,7 @@ class EraseHandler:
             )
         await self._plan(request, ())  # waits for a leader with an open log
         stream, model = self._resolve(request)
-        question = self._question(stream, model, (), 0)
-        question.key = request.key
-
-        async def search(brokers: Sequence[str]) -> dict[str, internal_pb2.KeyOffsets]:
-            silent = internal_pb2.KeyOffsets(hindrance="it does not answer")
-            responses = await self._requests.ask_all(brokers, FIND_KEY, question)
-            return dict.fromkeys(brokers, silent) | answered(responses)
-
-        answers = await search([model.leader])
-        if hindrance := answers[model.leader].hindrance:
-            text = f"nothing was erased: {model.leader} cannot search for the key, because {hindrance}"
-            raise MetadataError(Reason.FAILED_PRECONDITION, f"{text}; see `liftbridge cluster status`")
-        if not answers[model.leader].offsets:
-            answers |= await search([each for each in model.replicas if each != model.leader])
+        answers = await self._search_replicas(stream, model, request.key, deadline)
         if self._resolve(request)[1].leader_epoch != model.leader_epoch:
             raise MetadataError(Reason.UNAVAILABLE, "nothing was erased: the leader has changed; try again")
         found = sorted({offset for each in answers.values() for offset in each.offsets})[-MAX_AT_ONCE:]
@@ -185,6 +182,30 @@ class EraseHandler:
             if each.set_aside and not found:  # an erasure would have deleted them
                 unsearched[broker] = f"the messages in {each.set_aside} are not searched, so delete them"
         return found, unsearched
+
+    async def _search_replicas(
+        self, stream: StreamRecord, model: PartitionRecord, key: bytes, deadline: float
+    ) -> dict[str, internal_pb2.KeyOffsets]:
+        """Ask the leader for the offsets of a key, and the followers if it has none. Raises MetadataError.
+
+        The leader's newest message of the key covers all replicas.
+        """
+        question = self._question(stream, model, (), 0)
+        question.key = key
+
+        async def search(brokers: Sequence[str]) -> dict[str, internal_pb2.KeyOffsets]:
+            seconds = max(0.0, SEARCH_SHARE * (deadline - trio.current_time()))
+            responses = await self._requests.ask_all(brokers, FIND_KEY, question, seconds)
+            silent = internal_pb2.KeyOffsets(hindrance="it does not answer")
+            return dict.fromkeys(brokers, silent) | answered(responses)
+
+        answers = await search([model.leader])
+        if reason := answers[model.leader].hindrance:
+            text = f"nothing was erased: {model.leader} cannot search for the key, because {reason}"
+            raise MetadataError(Reason.FAILED_PRECONDITION, f"{text}; see `liftbridge cluster status`")
+        if not answers[model.leader].offsets:
+            answers |= await search([each for each in model.replicas if each != model.leader])
+        return answers
 
     async def copy_erasures(
         self,
@@ -341,6 +362,12 @@ class EraseHandler:
                 await trio.to_thread.run_sync(_check_keys, log, question.offsets, floor, plan)
         except (OSError, LogError):
             return internal_pb2.ErasurePlan()  # the log is closing or has failed, so the sender retries
+        # The leader has to refuse, because a sender that runs an earlier release ignores the keys.
+        if plan.keys and not plan.refusal and not self._controller.state.in_effect(DELETIONS_LEVEL):
+            plan.refusal = (
+                "erasing the newest message of a key needs a finished upgrade of the cluster; upgrade all "
+                "servers, and run `liftbridge cluster upgrade finish`"
+            )
         return plan
 
     async def _answer_key(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.KeyOffsets:

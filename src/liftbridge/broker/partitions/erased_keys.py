@@ -45,11 +45,13 @@ def emptied_keys(log: Log, offsets: Collection[int], committed: int) -> dict[byt
     for offset in sorted(each for each in offsets if log.start_offset <= each <= committed):
         for message in messages_in(log.reader.read_frames(offset, offset + 1, b"", only=anything)[0]):
             last[message.key] = offset
-    return {
-        key: offset
-        for key, offset in last.items()
-        if key and next(stored_messages(log, key, committed, offset + 1, linked=True), None) is None
-    }
+
+    def is_superseded(key: bytes, offset: int) -> bool:
+        newer = stored_messages(log, key, committed, offset + 1, linked=True)
+        # Without compaction, an expired message hides nothing.
+        return any(log.options.compact or not is_placeholder(each) for each in newer)
+
+    return {key: offset for key, offset in last.items() if key and not is_superseded(key, offset)}
 
 
 def erasure_refusal(log: Log, offsets: Collection[int], emptied: dict[bytes, int], floor: int) -> str:

@@ -6,7 +6,7 @@ does not track dead jobs individually. It records only an offset range of the de
 
 Invariants:
 - One lock serializes the storing of dead letters and the commands that look up and change dead jobs.
-- A job whose message was erased is never rebuilt from its dead letter.
+- A job whose message or key was erased is never rebuilt from its dead letter.
 
 Tests: tests/system/server/test_server_queues.py, tests/system/server/test_server_queue_commands.py.
 """
@@ -21,10 +21,12 @@ from typing import Protocol
 
 import trio
 
+from liftbridge._log import ErasedKeys
 from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
+from liftbridge.core.metadata.erasures import ERASED_KEY
 from liftbridge.core.metadata.validation import shown
 from liftbridge.core.queues.core import MAX_READ_GAP, QueueStateMachine
 from liftbridge.net.rpc import RpcFailedError, rpc_error
@@ -172,6 +174,8 @@ class DeadJobManager:
             self._note_problem(error)
             raise DeadLettersUnavailableError(self.problem, wanted) from error
         jobs = [job_of(api_pb2.Message.FromString(letter)) for letter in answer.letters]
+        keys = ErasedKeys(map(ERASED_KEY.unpack, self._partition.model.erasures.keys))
+        jobs = [job for job in jobs if not keys.covers(job.key, job.offset)]
         return jobs, next(iter(wanted[len(answer.offsets) :]), None)
 
     def _erased(self, offsets: Sequence[int], missing_below: int) -> set[int]:
