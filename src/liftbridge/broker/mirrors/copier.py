@@ -11,7 +11,7 @@ reached the stop offset, the mirror continues after that offset.
 
 Invariants:
 - Only messages that the source has committed are copied, and only into the history to which they belong.
-- A compacted mirror stops if the source has removed deletions that it has not copied.
+- A compacted mirror stops if the source may have removed deletions that it has not copied.
 - A copier that has been failing for `PROBLEM_DELAY` reports a problem until it copies again.
 
 Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
@@ -58,6 +58,9 @@ PROBLEM_DELAY = 5.0
 # After this long without a message, the copier checks whether its subscription has stalled.
 IDLE_TIMEOUT = 3.0
 MISSED_DELETIONS = "has removed deletions before they were copied, so deleted keys may still have values here"
+MISSED_MESSAGES = (
+    "has removed uncopied messages by retention or a purge, so deleted keys may still have values here"
+)
 
 
 @dataclass
@@ -336,6 +339,8 @@ class MirrorMessageCopier:
 
     async def _skip_to(self, reading: _SourceSubscription, offset: int, *, removed: bool) -> None:
         reading.history.check_gap(offset)
+        if removed and offset > self._target.next_offset and self._target.has_current_values:
+            raise SourceDivergedError(MISSED_MESSAGES)
         await self._keep_confirmation(reading)
         held, reading.held = reading.held, []
         if not removed:  # the rest of this append has expired or was erased

@@ -75,6 +75,11 @@ class MirrorWriter:
         """Whether the metadata can record how far the source was compacted when the mirror began."""
         return self._controller.state.in_effect(DELETIONS_LEVEL)
 
+    @property
+    def has_current_values(self) -> bool:
+        """Whether the mirror is compacted and has messages, which a later one may delete."""
+        return self._data.log.options.compact and self._data.start_offset < self.next_offset
+
     async def last_message(self) -> api_pb2.Message | None:
         """Return the newest message, committed or not."""
         return await trio.to_thread.run_sync(_last_message, self._data.log)
