@@ -507,3 +507,13 @@ async def test_settings_apply_only_once_the_metadata_is_current(clock, nursery, 
     await wait_idle()
     await cleaner.wait_idle(partition)
     assert (partition.turns, partition.log.size_bytes) == (1, size)
+
+
+async def test_waiting_for_other_replicas_occupies_no_worker(clock, nursery, open_log):
+    cleaner = new_cleaner(compactions=1, compacted=lambda *_: trio.sleep_forever())
+    await nursery.start(cleaner.run)
+    partitions = [Cleaned(open_log(compact=True)) for _ in range(3)]
+    for partition in partitions:
+        cleaner.add(partition)
+    clock.jump(INTERVAL)
+    await spin_until(lambda: all(each.changes for each in partitions))

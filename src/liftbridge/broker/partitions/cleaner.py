@@ -196,7 +196,7 @@ class LogCleaner:
                 for _ in range(int(self._removers.total_tokens)):
                     nursery.start_soon(self._remove_due)
                 for _ in range(int(self._compactors.total_tokens)):
-                    nursery.start_soon(self._compact_queued)
+                    nursery.start_soon(self._compact_queued, nursery)
                 task_status.started()
                 try:
                     await trio.sleep_forever()
@@ -337,11 +337,11 @@ class LogCleaner:
 
     # -- compaction --------------------------------------------------------------------------------------
 
-    async def _compact_queued(self) -> None:
+    async def _compact_queued(self, nursery: trio.Nursery) -> None:
         while True:
             entry = await self._next_queued()
             partition = entry.partition
-            stream = partition.stream.stream_id
+            stream, done = partition.stream.stream_id, None
             self._compacting[stream] += 1
             try:
                 await self._wait_current()
@@ -350,13 +350,24 @@ class LogCleaner:
                         done = await self._compact(entry)
                         entry.unfinished = done is not None and done.unfinished
                         await self._index_keys(partition)
-                    if done is not None and self._compacted and partition.state is ReplicaState.LEADING:
-                        await self._compacted(partition, done.deletions_end)
             finally:
                 self._compacting[stream] -= 1
                 self._change_queue()
-            if not entry.discarded:
-                self._schedule(entry, 0 if entry.unfinished else _interval(partition))
+            if done is not None and self._compacted and partition.state is ReplicaState.LEADING:
+                nursery.start_soon(
+                    self._report, entry, partial(self._compacted, partition, done.deletions_end)
+                )
+            else:
+                self._schedule_next(entry)
+
+    async def _report(self, entry: _PartitionCleaningState, report: Callable[[], Awaitable[None]]) -> None:
+        """Report a compaction. That may wait for other servers, so it does not occupy a worker."""
+        await report()
+        self._schedule_next(entry)
+
+    def _schedule_next(self, entry: _PartitionCleaningState) -> None:
+        if not entry.discarded:
+            self._schedule(entry, 0 if entry.unfinished else _interval(entry.partition))
 
     async def _next_queued(self) -> _PartitionCleaningState:
         """Wait for the next partition that may be compacted, and return it."""

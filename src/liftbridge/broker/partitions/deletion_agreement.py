@@ -14,6 +14,7 @@ from contextlib import suppress
 
 import trio
 
+from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.requests import PeerRequest, RequestRouter, answered
@@ -48,8 +49,9 @@ class DeletionCoordinator:
         find: Callable[[PartitionKey], PartitionReplica | None],
         compact_below: Callable[[PartitionReplica, int], None],
         clock: Callable[[], int],
+        clocks: ClockSkewMonitor,
     ) -> None:
-        self._controller, self._requests = controller, requests
+        self._controller, self._requests, self._clocks = controller, requests, clocks
         self._find, self._compact_below, self._clock = find, compact_below, clock
         self._held_back: set[PartitionKey] = set()
         requests.serve(COMPACTION, self._answer)
@@ -73,9 +75,12 @@ class DeletionCoordinator:
         with trio.move_on_after(STEP_TIMEOUT), suppress(MetadataError):
             responses = await self._requests.ask_all(model.replicas, COMPACTION, question)
             reports = [CompactionReport(each.clean, each.now_ns) for each in answered(responses).values()]
-            if len(reports) == len(model.replicas) and (
-                step := next_agreement(before, deletions_end, reports, retention)
-            ):
+            if len(reports) < len(model.replicas):
+                return
+            if len(reports) == 1:  # the other servers check the clock in place of followers
+                await self._clocks.wait_checked()
+                reports.append(own._replace(now_ns=now - self._clocks.lead_ns))
+            if step := next_agreement(before, deletions_end, reports, retention):
                 await self._controller.propose(
                     AgreeOnDeletionsOperation(stream.name, *key, model.leader_epoch, step)
                 )
@@ -97,6 +102,7 @@ class DeletionCoordinator:
     def problem(self) -> ServerProblem | None:
         """Return the problem that replicas are away and hold back a step, or None."""
         waiting, away = [], set[str]()
+        self._held_back = set(filter(self._find, self._held_back))
         for partition in filter(None, map(self._find, self._held_back)):
             model = partition.model
             absent = {*model.replicas} - {*model.isr, *model.adding}

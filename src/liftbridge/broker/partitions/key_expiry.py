@@ -7,7 +7,7 @@ Invariants:
 - A tombstone is appended only while the expired message is the newest of its key. The log therefore has at
   most one for each expiry, whichever server leads.
 - A message must have expired by the clocks of all servers that respond. Those include the in-sync replicas,
-  and at least one other server if the partition is replicated.
+  and at least one other server if the cluster has one.
 
 Tests: tests/virtual/test_virtual_deletions.py.
 """
@@ -40,9 +40,11 @@ from liftbridge.util.quantities import INT64_MAX
 
 POLL_INTERVAL = 0.5
 RETRY_DELAY = 5.0
-# A slice covers this many offsets, and holds the event loop for a millisecond or two.
+# A slice covers this many offsets, and holds the event loop for a few milliseconds.
 SLICE_OFFSETS = 256
 MAX_UNCOMMITTED = 16384
+# After the clock has jumped ahead, the table lists keys that have not expired yet. This limits their cost.
+MAX_REREADS_PER_SECOND = 20_000
 
 logger = logging.getLogger("liftbridge.cleaner")
 
@@ -51,6 +53,7 @@ class KeyExpirer:
     """A task (`run`) that deletes the expired keys of the partitions that this server leads.
 
     `clock` returns ns since the epoch, and `update_index` has the key table of a partition completed soon.
+    `is_only_server` returns whether the cluster has no other server.
     """
 
     def __init__(
@@ -58,8 +61,10 @@ class KeyExpirer:
         clocks: ClockSkewMonitor,
         clock: Callable[[], int],
         update_index: Callable[[PartitionReplica], None],
+        is_only_server: Callable[[], bool],
     ) -> None:
         self._clocks, self._clock, self._update_index = clocks, clock, update_index
+        self._is_only_server = is_only_server
         self._partitions: dict[PartitionReplica, None] = {}
         self._busy: set[PartitionReplica] = set()
         self._added = trio.Event()
@@ -98,31 +103,36 @@ class KeyExpirer:
         """Let conditions treat a key as deleted before its tombstone, as far as the clock can be trusted."""
         errors = partition.data.services.log_resources.clock.history.errors
         jump = max([0, *(each.behind for each in errors if each.certain)])
-        table.expiry_margin = self._clocks.lead_ns + jump if self._knows_time(partition) else INT64_MAX
+        table.expiry_margin = self._clocks.lead_ns + jump if self._is_clock_verified(partition) else INT64_MAX
 
-    def _knows_time(self, partition: PartitionReplica) -> bool:
+    def _is_clock_verified(self, partition: PartitionReplica) -> bool:
         model, compared = partition.model, self._clocks.compared
-        return compared.issuperset(model.isr) and len(compared) >= min(len(model.replicas), 2)
+        return compared.issuperset(model.isr) and (len(compared) > 1 or self._is_only_server())
 
     async def _expire(self, partition: PartitionReplica, leader: LeaderRole, table: KeyTable) -> None:
         try:
             now = self._clock()
             await self._clocks.wait_checked()
-            if self._knows_time(partition):
+            if self._is_clock_verified(partition):
                 expired = partial(table.expired, min(now, self._clock()) - self._clocks.lead_ns)
                 offsets = await trio.to_thread.run_sync(expired, limiter=self._scans)
-                await self._delete_keys(partition, leader, table, offsets)
+                unexpired = await self._delete_keys(partition, leader, table, offsets)
+                await trio.sleep(unexpired / MAX_REREADS_PER_SECOND)
         except (OSError, LogError, RpcFailedError) as error:
             if _table_of(partition) is table:
                 logger.warning("%s: expired keys cannot be deleted yet: %s", partition, error)
                 await trio.sleep(RETRY_DELAY)
+        except Exception:  # a bug must not affect other partitions
+            logger.exception("%s: deleting expired keys has failed", partition)
+            await trio.sleep(RETRY_DELAY)
         finally:
             self._busy.remove(partition)
 
     async def _delete_keys(
         self, partition: PartitionReplica, leader: LeaderRole, table: KeyTable, offsets: memoryview
-    ) -> None:
-        scan, at = FilteredScan(SubscriptionFilter(), reports=False), 0
+    ) -> int:
+        """Append tombstones for the messages at these offsets. Returns how many have not expired."""
+        scan, at, unexpired = FilteredScan(SubscriptionFilter(), reports=False), 0, 0
         scan.only.keep_placeholders()
         while at < len(offsets) and _may_append(partition, leader, table):
             part = offsets[at : bisect_left(offsets, offsets[at] + SLICE_OFFSETS)]
@@ -131,20 +141,24 @@ class KeyExpirer:
             at = bisect_left(offsets, next_offset)
             leader.append_received()  # one of those messages may renew a key
             if not _may_append(partition, leader, table):
-                return
-            self._append_tombstones(partition, leader, table, frames)
+                break
+            # Unlike the table, a read corrects for jumps of the clock, so it has the last word.
+            messages = list(messages_in(frames))
+            expired = list(filter(is_placeholder, messages))
+            unexpired += len(messages) - len(expired)
+            self._append_tombstones(partition, leader, table, expired)
             if partition.data.log.next_offset - partition.data.high_watermark > MAX_UNCOMMITTED:
                 await leader.wait_committed()
             await trio.lowlevel.checkpoint()
+        return unexpired
 
     def _append_tombstones(
-        self, partition: PartitionReplica, leader: LeaderRole, table: KeyTable, frames: bytes
+        self, partition: PartitionReplica, leader: LeaderRole, table: KeyTable, expired: list[api_pb2.Message]
     ) -> None:
         log, builder, now = partition.data.log, BatchBuilder(), self._clock()
         builder.linked = True
-        for message in messages_in(frames):
-            # Unlike the table, a read corrects for jumps of the clock, so it has the last word.
-            if not is_placeholder(message) or table.newest(message.key) != message.offset:
+        for message in expired:
+            if table.newest(message.key) != message.offset:
                 continue
             headers = api_pb2.Message(headers={EXPIRED_HEADER: b"%d" % message.offset}).SerializeToString()
             subject = message.subject.encode()

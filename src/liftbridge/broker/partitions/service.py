@@ -43,6 +43,7 @@ from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.replication.value_comparison import CurrentValueComparator
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
+from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.log import DiskBandwidthThrottle
 from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.util.prometheus import Kind, MetricFamilies
@@ -85,7 +86,9 @@ class PartitionService(BaseServerService):
             clock_lead=lambda: self._clocks.lead_ns,
             compacted=self._agree_on_deletions,
         )
-        self._expirer = KeyExpirer(self._clocks, storage.clock.now, self._cleaner.hasten)
+        self._expirer = KeyExpirer(
+            self._clocks, storage.clock.now, self._cleaner.hasten, self._is_only_server
+        )
         self.publisher = NatsPublisher(
             connections.publishes, connections.streams, config.clustering.namespace, services.read_cycle
         )
@@ -110,7 +113,12 @@ class PartitionService(BaseServerService):
         controller.subscribe(replication.on_operation, replication.replicator.update_brokers)
         self._recorder = CommitRecorder(storage.log_resources.manifest, self.streams)
         self._deletions = DeletionCoordinator(
-            controller, cluster.requests, self.streams.replica, self._cleaner.compact_below, storage.clock.now
+            controller,
+            cluster.requests,
+            self.streams.replica,
+            self._cleaner.compact_below,
+            storage.clock.now,
+            self._clocks,
         )
         self._progress = CatchUpProgress(self.streams, cluster.refill)
         self._scrub_rate = DiskBandwidthThrottle(config.streams.scrub_rate)
@@ -162,6 +170,11 @@ class PartitionService(BaseServerService):
         await self._controller.wait_current()
         if not self._clocks.compared:
             await self._clocks.wait_checked()
+
+    def _is_only_server(self) -> bool:
+        return (
+            sum(each.state is not BrokerState.REMOVED for each in self._controller.state.brokers.values()) < 2
+        )
 
     async def _agree_on_deletions(self, partition: PartitionReplica, deletions_end: int) -> None:
         await self._deletions.advance(partition, deletions_end)
