@@ -1,12 +1,13 @@
 """What is deleted, erased or expired stays gone: on replicas, for readers, and in mirrors and copies."""
 
+import random
 import shutil
 from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
 import trio
-from chaos.changing_values import SHORT_RETENTION, current_values
+from chaos.changing_values import SHORT_RETENTION, STALL_SECONDS, ChangingValues, current_values
 from chaos.copies import copy_stream
 from test_virtual_recovery import recover
 from virtual_cluster.calls import all_messages, poll, poll_for, reassign, rpc
@@ -19,6 +20,7 @@ from virtual_cluster.servers import (
     segments,
     start,
     stop,
+    wait_isr,
     wait_log,
 )
 from virtual_cluster.side_streams import start_mirror
@@ -94,6 +96,7 @@ async def test_replica_that_is_away_holds_back_the_removal(cluster, deletion):
         assert not files_with(cluster, "s1", OLD)
         assert "until the replicas on s3 are in sync" in await status_text(client)
         await start(cluster, "s3")
+        await wait_isr(cluster)
         await choose_leader(cluster, "s3")
         assert await client.latest(STREAM, key=KEY) is None
         await wait_off_disks(cluster)
@@ -133,6 +136,7 @@ async def test_replica_that_is_moved_away_and_back_brings_no_deleted_value(clust
         assert not files_with(cluster, "s1", KEY)
         cluster.start("s3")
         await poll(lambda: reassign("s1", cluster.names), lambda _: True)
+        await wait_isr(cluster)
         await choose_leader(cluster, "s3")
         assert await current_values(client, STREAM) == FILLED
 
@@ -223,6 +227,7 @@ async def test_erasure_reaches_a_superseded_message_on_a_replica_that_is_away(cl
         assert [each.broker for each in done.pending] == ["s3"]
         assert not (await client.cluster.erase_key(STREAM, KEY))[0].complete
         await start(cluster, "s3")
+        await wait_isr(cluster)
         await choose_leader(cluster, "s3")
         assert await client.latest(STREAM, key=KEY) is None
         assert (await client.cluster.delete_message(STREAM, newest.offset)).complete
@@ -386,6 +391,19 @@ async def test_stalled_reader_is_told_of_a_missed_deletion(cluster):
         await fill_and_wait(client, 2 * REMOVAL_SECONDS)
         with pytest.raises(lc.DeletionsMissedError):
             _ = [each.offset async for each in messages]
+
+
+@scenario
+async def test_stalling_watcher_of_the_search_misses_a_deletion_and_reloads(cluster):
+    await form_quiet(cluster, SHORT_RETENTION, size=3)
+    values = ChangingValues("values", random.Random(1))
+    async with cluster.client() as client:
+        await values.create(client)
+    cluster.tasks.start_soon(values.run, cluster.client, 1)
+    await trio.sleep(STALL_SECONDS + 2)
+    await values.check_watchers()
+    assert not values.findings, values.findings
+    assert values.counts["values: reloads after DeletionsMissedError"] == 1
 
 
 @pytest.mark.parametrize("loss", ["recovery", "election"])

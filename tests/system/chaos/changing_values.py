@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import random
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -22,15 +23,22 @@ from typing import Any
 import anyio
 from anyio.from_thread import start_blocking_portal
 
-from liftbridge.client import AckPolicy, Client, LiftbridgeError
+from liftbridge.client import AckPolicy, Client, LiftbridgeError, Message
 
-from .competing_writers import Connect
-from .copies import copy_stream
+from .copies import back_up_and_restore, copy_stream
+
+Connect = Callable[..., AbstractAsyncContextManager[Client]]  # takes the fields of `Options`
 
 # What the stream needs of the servers, so that deletions are removed during a fault.
-SHORT_RETENTION = {"streams.compact.tombstone.retention": "2s", "streams.compact.tombstones": False}
+SHORT_RETENTION = {
+    "streams.compact.tombstone.retention": "2s",
+    "streams.compact.max.lag": "3s",
+    "streams.compact.tombstones": False,
+}
 CHANGES = ("delete", "expire", "erase the key", "erase by offset", "replace")
 PATIENCE = 60.0
+STALL_SECONDS = 15.0  # longer than a tombstone stays
+STALLED_WINDOW = 1 << 16
 
 logger = logging.getLogger("chaos.values")
 
@@ -47,7 +55,10 @@ class ChangingValues:
         self._unchanged: list[bytes] = []
         self._to_erase: list[bytes] = []  # by offset, once compaction has had time
         self._erased: dict[bytes, bool] = {}  # whether the cluster has confirmed that
-        self._watched: dict[bytes, bytes] = {}
+        self._long_lived: set[bytes] = set()
+        self._expiring: dict[bytes, int] = {}  # when the expiring value was acked (ns)
+        self._watched: dict[str, dict[bytes, Message]] = {"steady": {}, "stalling": {}}
+        self._stalled_until = -math.inf
         self._writing = anyio.Lock()
         self._is_over = False
 
@@ -70,13 +81,29 @@ class ChangingValues:
 
     async def run(self, connect: Connect, pause: float) -> None:
         """Write and watch until the task is cancelled."""
-        async with connect() as client, anyio.create_task_group() as tasks:
-            tasks.start_soon(self._watch, client)
+        async with (
+            connect() as client,
+            connect(stream_window=STALLED_WINDOW) as stalling,
+            anyio.create_task_group() as tasks,
+        ):
+            tasks.start_soon(self._watch, client, "steady")
+            tasks.start_soon(self._watch, stalling, "stalling")
             while not self._is_over:
                 async with self._writing:
                     with suppress(LiftbridgeError):
-                        await self.step(client)
+                        is_due = anyio.current_time() > self._stalled_until + 3
+                        await (self._delete_during_stall if is_due else self.step)(client)
                 await anyio.sleep(pause)
+
+    async def _delete_during_stall(self, client: Client) -> None:
+        """Stall a watcher, fill its window so that the server stops sending, and delete a key that it has."""
+        if self._unchanged and self._unchanged[0] in self._watched["stalling"]:
+            self._stalled_until = anyio.current_time() + STALL_SECONDS
+            filler = [bytes(STALLED_WINDOW)] * 5 + [b"small"]
+            await client.append(self.stream, f"{self.stream}.filler".encode(), filler)
+            await self.step(client, "delete")
+        else:
+            await self.step(client)
 
     @contextmanager
     def running_in_thread(self, connect: Connect, pause: float) -> Iterator[Callable[..., list[str]]]:
@@ -110,6 +137,9 @@ class ChangingValues:
                 self.stream, key, [value], headers={"Nats-TTL": b"200ms"} if change == "expire" else {}
             )
             self._possible[key] = outcomes
+            if change == "expire":
+                self._possible[key], self._expiring[key] = {None}, time.time_ns()
+                await anyio.sleep(0.2)
             self._to_erase += [key] * (change == "erase by offset")
         self.counts[f"values: {change}"] += 1
         if self._to_erase and self._chance.random() < 0.2:
@@ -122,6 +152,8 @@ class ChangingValues:
         subject = f"{self.stream}.k{next(self._numbers):05}"
         key, headers = subject.encode(), self._chance.choice(({}, {}, {"Nats-TTL": b"25m"}))
         self._possible[key], sent = {None, b"first " + key}, time.time_ns()
+        if headers:
+            self._long_lived.add(key)
         ack = await client.publish_to_subject(
             subject, b"first " + key, headers=headers, ack_policy=AckPolicy.ALL, timeout=2
         )
@@ -136,30 +168,35 @@ class ChangingValues:
         await erase()
         self._possible[key], self._erased[key] = {None}, True
 
-    async def _watch(self, client: Client) -> None:
+    async def _watch(self, client: Client, name: str) -> None:
         while True:
-            self._watched = {}
+            self._watched[name] = {}
             try:
                 async with client.subscribe(self.stream, start="latest_per_key") as changes:
                     async for message in changes:
-                        self._watched[message.key] = message.value
+                        self._watched[name][message.key] = message
+                        while name == "stalling" and self._is_stalled():
+                            await anyio.sleep(0.5)
             except LiftbridgeError as error:
-                logger.warning("the watcher of %s reloads: %r", self.stream, error)
+                logger.warning("the %s watcher of %s reloads: %r", name, self.stream, error)
+                self.counts[f"values: reloads after {type(error).__name__}"] += 1
                 await anyio.sleep(1)
+
+    def _is_stalled(self) -> bool:
+        return not self._is_over and anyio.current_time() < self._stalled_until
 
     # Checks.
 
     async def finish(self, client: Client, directories: Iterable[Path], source: str) -> list[str]:
-        """Check the watcher, each replica as the leader, the files, a copy, and a mirror of `source`."""
-        self._is_over = True
-        async with self._writing:
-            await anyio.sleep(0.2)  # for the last expiry
-        await self._eventually("the watcher", self._check_watcher)
+        """Check the watchers, each replica as the leader, the files, copies, and a mirror of `source`."""
+        await self.check_watchers()
         for name in (await client.partition(self.stream)).replicas:
             await self._eventually(name, partial(self._check_as_leader, client, name))
         await self.check_files(directories)
         await copy_stream(client, self.stream, copy := f"{self.stream}-copy")
         await self.check(client, copy)
+        await back_up_and_restore(client, self.stream, restored := f"{self.stream}-restored")
+        await self.check(client, restored)
         mirror = f"{self.stream}-mirror"
         await client.cluster.create_mirror(
             mirror, source=source, source_stream=self.stream, subject=f"{mirror}.*", replication_factor=1
@@ -167,10 +204,17 @@ class ChangingValues:
         await self.check_mirror(client, mirror)
         return self.findings
 
+    async def check_watchers(self) -> None:
+        """Stop writing, and wait until each watcher has the current values."""
+        self._is_over = True
+        async with self._writing:
+            for name in self._watched:
+                await self._eventually(f"the {name} watcher", partial(self._check_watcher, name))
+
     async def check(self, client: Client, stream: str) -> None:
         """Compare the current values of the stream, or of a copy, with the model."""
         self.findings += [
-            f"{stream}: {each}" for each in self._differences(await current_values(client, stream))
+            f"{stream}: {each}" for each in self._differences(await current_messages(client, stream))
         ]
 
     async def check_mirror(self, client: Client, stream: str) -> None:
@@ -197,23 +241,31 @@ class ChangingValues:
 
         await self._eventually("the files", search)
 
-    async def _check_watcher(self) -> list[str]:
-        """Watchers are not told of erasures, and a leader whose clock is ahead withholds values."""
-        return self._differences(self._watched, [key for key in self._watched if key not in self._erased])
+    async def _check_watcher(self, name: str) -> list[str]:
+        """Watchers are not told of erasures, and a leader whose clock is ahead withholds expiring values."""
+        watched = self._watched[name]
+        excused = self._erased.keys() | (self._long_lived - watched.keys())
+        return self._differences(watched, [key for key in self._possible if key not in excused])
 
     async def _check_as_leader(self, client: Client, name: str) -> list[str]:
         await client.cluster.elect(self.stream, leader=name)
-        values = await current_values(client, self.stream)
+        values = await current_messages(client, self.stream)
         if (await client.partition(self.stream)).leader != name:
             return ["it does not lead"]
         self.findings += [f"{self.stream} on {name}: {each}" for each in self._differences(values)]
         return []
 
-    def _differences(self, values: dict[bytes, bytes], keys: Iterable[bytes] | None = None) -> list[str]:
+    def _differences(self, messages: dict[bytes, Message], keys: Iterable[bytes] | None = None) -> list[str]:
+        """A value that got its timestamp from a fast clock expires that much later."""
+        values = {
+            key: each.value
+            for key, each in messages.items()
+            if each.value and each.timestamp <= self._expiring.get(key, each.timestamp)
+        }
         return [
             f"{key} is {values.get(key)}, and not one of {self._possible[key]}"
             for key in (self._possible if keys is None else keys)
-            if (values.get(key) or None) not in self._possible[key]
+            if values.get(key) not in self._possible[key]
         ]
 
     async def _eventually(self, what: str, check: Callable[[], Awaitable[list[str]]]) -> None:
@@ -228,7 +280,10 @@ class ChangingValues:
         self.findings += [f"{self.stream}, {what}: {each}" for each in found]
 
 
-async def current_values(client: Client, stream: str) -> dict[bytes, bytes]:
+async def current_messages(client: Client, stream: str) -> dict[bytes, Message]:
     async with client.subscribe(stream, start="latest_per_key", stop="latest") as messages:
-        values = {each.key: each.value async for each in messages}
-    return {key: value for key, value in values.items() if value}
+        return {each.key: each async for each in messages}
+
+
+async def current_values(client: Client, stream: str) -> dict[bytes, bytes]:
+    return {key: each.value for key, each in (await current_messages(client, stream)).items() if each.value}

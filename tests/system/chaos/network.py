@@ -23,7 +23,7 @@ from mirroring import write_sources
 from ports import free_port
 from servers import Servers
 
-from liftbridge.client import Client, connect, sync, tls_context
+from liftbridge.client import Client, Options, connect, sync, tls_context
 
 from .changing_values import SHORT_RETENTION
 from .competing_writers import MASTER_KEY
@@ -120,9 +120,10 @@ class Network(Servers):
         """Connect the Python client through the proxies."""
         return sync.connect(*self.addresses, tls=tls_context(ca=self.ca_file) if self.ca_file else None)
 
-    def connect_async(self) -> contextlib.AbstractAsyncContextManager[Client]:
+    def connect_async(self, **options: int) -> contextlib.AbstractAsyncContextManager[Client]:
         """Like `connect`, for the asynchronous client."""
-        return connect(*self.addresses, tls=tls_context(ca=self.ca_file) if self.ca_file else None)
+        tls = tls_context(ca=self.ca_file) if self.ca_file else None
+        return connect(*self.addresses, tls=tls, options=Options(**options))
 
     @property
     def addresses(self) -> list[str]:
