@@ -1,4 +1,4 @@
-"""Deletions together with damaged files, purges, pauses, queues and groups."""
+"""Deletions together with damaged files, purges, pauses, queues, groups, quotas and forwarding."""
 
 import pytest
 import trio
@@ -16,6 +16,7 @@ from test_virtual_deletions import (
     wait_off_disks,
 )
 from virtual_cluster.calls import all_messages, poll, poll_for, reassign
+from virtual_cluster.raw_rpc import CallEndedError, open_call
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, files_with, segments, start, stop
 from virtual_cluster.side_streams import start_mirror
@@ -23,6 +24,7 @@ from virtual_cluster.steps import STREAM, wait_healthy
 from virtual_cluster.workers import wait_figures, worker_at
 
 import liftbridge.client as lc
+from liftbridge.protocol.reader_state import ReaderState
 
 LONG_RETENTION = {"streams.compact.tombstone.retention": "1h"}
 
@@ -187,3 +189,28 @@ async def test_member_of_a_group_is_told_of_a_missed_deletion_and_so_is_its_succ
         async with client.consumer("g", streams=[STREAM]) as messages:
             assert (await anext(messages)).offset > 0
             assert messages.deletions_removed
+
+
+@scenario
+async def test_reader_that_a_quota_slows_down_is_told_of_a_missed_deletion(cluster):
+    async with (
+        compacted_stream(cluster, 1, {"quotas.client.read.bytes": 10_000}) as client,
+        client.subscribe(STREAM, start=0) as messages,
+    ):
+        for number in range(3):
+            await put(client, bytes(300_000), b"%d" % number)
+        await put(client, b"")
+        await fill_and_wait(client, 0)
+        with pytest.raises(lc.DeletionsMissedError):
+            _ = [each.offset async for each in messages]
+
+
+@scenario
+async def test_forwarded_reader_is_told_of_a_missed_deletion(cluster):
+    async with compacted_stream(cluster) as client:
+        await put(client, b"")
+        await fill_and_wait(client)
+    position = {"startPosition": "OFFSET", "startOffset": 1, "readerState": ReaderState(0).encode()}
+    async with open_call("s2", "Subscribe", stream=STREAM, **position) as call:
+        with pytest.raises(CallEndedError, match="compaction has removed later deletions"):
+            await call.receive()
