@@ -2,7 +2,7 @@
 
 A message goes to the partition of its key. Without a key, it goes to its former partition modulo the new
 number. The partitions are merged by time, so that searches by time and age limits work in the copy. Offsets
-begin at 0, and all state that refers to the former ones is left out.
+begin anew, and all state that refers to the former ones is left out.
 
 Invariants:
 - Messages that shared a partition keep their order.
@@ -51,7 +51,7 @@ class RepartitioningExporter(StreamExporter):
         self._subjects: list[list[str]] = []  # their tokens, if partition 0 also records them with a suffix
         self._pending = defaultdict[int, list[bytes]](list)
         self._pending_bytes = 0
-        self._next_offsets = defaultdict[int, int](int)
+        self._next_offsets = list[int]()
 
     async def _write_state(self, info: lc.StreamInfo, exported: ExportedStream, known: lc.Metadata) -> None:
         if self._consumers and (exported.problem or exported.has("cursor") or exported.has("queue")):
@@ -73,6 +73,9 @@ class RepartitioningExporter(StreamExporter):
     async def _write_messages(
         self, contents: Mapping[tuple[str, int], lc.PartitionContents], advance: Advance
     ) -> None:
+        # If the original has lost its beginning, so has the copy, or `history` would call its keys whole.
+        first = 1 if any(each.first_offset > 0 for each in contents.values()) else 0
+        self._next_offsets = [first] * self._partitions
         last: api_pb2.Message | None = None
         async with AsyncExitStack() as stack:
             sources = {

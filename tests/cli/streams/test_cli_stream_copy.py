@@ -78,6 +78,7 @@ def test_the_advised_copy_moves_misplaced_keys_and_says_what_it_omits(shared, cl
     advice = advised(cli(shared, "stream", "edit", orders, "--keyed", status=1).err, "stream copy")
     assert "cursors, groups" in cli(shared, *advice).err
     assert sorted(int(each.value) for each in client.history("NEW", b"k")) == list(range(4, 10))
+    assert client.history("NEW", b"k").truncated is None, "the original was purged"
     assert client.fetch_cursor("billing", "NEW", 1) == -1
 
 
