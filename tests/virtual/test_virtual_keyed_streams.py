@@ -267,3 +267,17 @@ async def test_damage_that_keeps_the_index_incomplete_is_repaired_without_a_read
         await wait_healthy(cluster)
         await elect(client, follower)
         await expect_conflict(client, b"other", None, offset)
+
+
+@scenario
+async def test_several_partitions_become_keyed_only_after_the_upgrade(cluster):
+    create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=6)
+    await servers.form_quiet(cluster, size=1)
+    async with cluster.client() as client:
+        await client.create_stream("one")
+        await client.create_stream("two", partitions=2)
+        assert (await client.cluster.edit_stream("one", keyed=True)).keyed
+        with pytest.raises(LiftbridgeError, match="cluster upgrade finish"):
+            await client.cluster.edit_stream("two", keyed=True)
+        await client.cluster.finish_upgrade()
+        assert (await client.cluster.edit_stream("two", keyed=True)).keyed
