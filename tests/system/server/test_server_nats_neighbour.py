@@ -169,6 +169,30 @@ def test_headers_that_instruct_nats_are_stored_but_not_sent_to_it(servers, clien
     assert stored(servers, nats, other) == []
 
 
+@pytest.mark.parametrize("plain", [False, True])
+def test_no_call_lets_a_client_request_a_trace_from_nats(servers, client, nats, plain):
+    s, other = fresh(), fresh()
+    client.create_stream(s, nats_plain=plain, keyed=True)
+    client.create_stream(other)
+    wait_applied(servers, client)
+    arrived, target = nats.subscribe(s), other.encode()
+    headers = dict.fromkeys(("Nats-Trace-Dest", "NATS-TRACE-DEST", "X-Nats-Trace-Dest"), target)
+    event = {"value": b"v", "headers": headers | {"Note": b"Nats-Trace-Dest: " + target}}
+    message = {"key": b"k", **event}
+    for server in servers.all:  # the leader and a server that forwards
+        api = server.api()
+        request = api_pb2.PublishRequest(stream=s, expectedOffset=-1, **message)
+        batch = api_pb2.PublishBatchRequest(stream=s, messages=[message])
+        api.Publish(request, timeout=TIMEOUT)
+        list(api.PublishAsync(iter([request]), timeout=TIMEOUT))
+        list(api.PublishBatches(iter([batch]), timeout=TIMEOUT))
+        api.PublishToSubject(api_pb2.PublishToSubjectRequest(subject=s, **message), timeout=TIMEOUT)
+        api.Append(api_pb2.AppendRequest(stream=s, key=b"k", events=[event]), timeout=TIMEOUT)
+    for copy in received(arrived, 10):
+        assert set(copy.headers or ()) == ({"X-Nats-Trace-Dest", "Note", MARK} if plain else set())
+    assert stored(servers, nats, other) == []
+
+
 def test_setting_changes_without_losing_messages(servers, client, nats):
     s = fresh()
     client.create_stream(s)
