@@ -24,7 +24,7 @@ BUILD_SECONDS = 900
 REQUIREMENTS = ("python-liftbridge==0.0.7", "protobuf<4", "grpcio<2", "setuptools<81")
 # By language: the program that builds the example, and its arguments for each step.
 EXAMPLES = {
-    "go": ("go", [["generate"], ["build", "-o", "orders"]]),
+    "go": ("go", [["generate"], ["build", "-o", "orders"], ["build", "-o", "bulk", "./bulk"]]),
     "typescript": ("npm", [["ci", "--no-audit"], ["run", "build"], ["prune", "--omit=dev", "--no-audit"]]),
 }
 _PIP = ("-m", "pip", "--quiet", "--disable-pip-version-check")
@@ -74,6 +74,7 @@ def example(language):
         pytest.skip("examples/ is not here")
     files = [each.relative_to(ROOT) for each in sorted((ROOT / sources).iterdir()) if each.is_file()]
     files += [each.relative_to(ROOT) for each in (ROOT / sources).glob("liftbridge/consumers.go")]
+    files += [each.relative_to(ROOT) for each in (ROOT / sources).glob("bulk/*.go")]
     files += [Path("proto", "api.proto"), Path("proto", "queue.proto")]
 
     def build(target):

@@ -172,3 +172,12 @@ def test_example_loses_nothing_when_a_leader_is_killed(command, cluster, servers
     with started([*command, address, stream], tmp_path / "second") as example:
         example.order(ORDERS[-2:])
         assert until(lambda: example.items("read")) == [ORDERS[-1][2]]  # it continues after its cursors
+
+
+@pytest.mark.timeout(client_builds.BUILD_SECONDS)
+@pytest.mark.parametrize("language", client_builds.EXAMPLES)
+def test_bulk_example_reads_the_batches_that_it_has_published(language, cluster, servers):
+    directory = client_builds.example(language)
+    command = [directory / "bulk/bulk"] if language == "go" else [program("node"), directory / "dist/bulk.js"]
+    output = subprocess.check_output([*command, cluster[1], f"bulk-{language}"], text=True)
+    assert output.splitlines() == [f"read item-{n} at offset {n}" for n in range(24_999, 100_000, 25_000)]
