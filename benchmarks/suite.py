@@ -78,6 +78,7 @@ RECOVERED = (
 
 _NATS = ("publish", "--window", "8192")
 _ASYNC = ("publish", "--via", "grpc", "--window", "8192")
+_BATCHES = ("publish", "--via", "batches", "--window", "8192")
 _SINGLE = ("publish", "--via", "async", "--window", "1")
 _UNARY = ("publish", "--via", "grpc", "--window", "1")
 
@@ -99,6 +100,8 @@ SECTIONS = (
         (
             Line("pipelined over NATS", 1_000_000, (*_NATS, "--sync", "never")),
             Line("pipelined over NATS", 100_000, (*_NATS, "--sync", "always")),
+            Line("PublishBatches", 1_000_000, (*_BATCHES, "--sync", "never")),
+            Line("PublishBatches", 100_000, (*_BATCHES, "--sync", "always")),
             Line("PublishAsync", 500_000, (*_ASYNC, "--sync", "never")),
             Line("PublishAsync", 100_000, (*_ASYNC, "--sync", "always")),
             Line("PublishAsync, one at a time", 20_000, (*_SINGLE, "--sync", "never")),
@@ -113,6 +116,7 @@ SECTIONS = (
         (
             Line("replay", 1_000_000, ("subscribe",)),
             Line("replay, window 64 KiB", 1_000_000, ("subscribe", "--window", "65535"), compared=False),
+            Line("replay in batches", 1_000_000, ("subscribe", "--batches")),
             Line("tail", 500_000, ("subscribe", "--tail")),
         ),
         (*SPEED, Column("generator_cpu_us_per_message", "subscriber CPU us/message", 3)),

@@ -30,6 +30,7 @@ def run_of(tmp_path, *arguments: object) -> "tuple[dict, dict]":
     [
         (["--via", "nats", "--rate", 20_000], 1000),
         (["--via", "grpc", "--rate", 20_000, "--subscribers", 3, "--publishers", 2], 3000),
+        (["--via", "batches", "--rate", 200_000, "--subscribers", 3, "--publishers", 2], 3000),
         (["--via", "nats", "--rate", 0, "--window", 16, "--ack-policy", "none"], 1000),
     ],
 )
@@ -43,9 +44,16 @@ def test_latency_of_each_delivery(tmp_path, running_server, arguments, deliverie
     assert result["latencies_us"]["delivery"][-1][1] == pytest.approx(run["delivery_max_us"])
 
 
-def test_open_loop_keeps_its_rate(tmp_path, running_server):
+def test_replay_in_batches_takes_fewer_bytes(tmp_path, running_server):
+    arguments = ["subscribe", "--messages", 20_000, *running_server]
+    (_, single), (_, batches) = run_of(tmp_path, *arguments), run_of(tmp_path, *arguments, "--batches")
+    assert batches["wire_bytes_per_message"] < single["wire_bytes_per_message"]
+
+
+@pytest.mark.parametrize("via", ["nats", "batches"])
+def test_open_loop_keeps_its_rate(tmp_path, running_server, via):
     """The last of 100 messages at 400 a second is due after 0.2475 s, and not sent before."""
-    _, run = run_of(tmp_path, "e2e", "--messages", 100, "--rate", 400, *running_server)
+    _, run = run_of(tmp_path, "e2e", "--messages", 100, "--rate", 400, "--via", via, *running_server)
     assert run["seconds"] >= 0.2475
 
 

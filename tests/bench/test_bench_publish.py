@@ -37,6 +37,9 @@ def figures(result: "dict[str, object]") -> "dict[str, float]":
         (["--via", "nats", "--window", 1, "--ack-policy", "all"], 100),
         (["--via", "nats", "--rate", 20_000, "--publishers", 2], 2000),
         (["--via", "grpc", "--size", 40_000, "--window", 8], 50),
+        (["--via", "batches", "--publishers", 2], 5001),
+        (["--via", "batches", "--window", 1], 20),
+        (["--via", "batches", "--size", 40_000], 50),
     ],
 )
 def test_every_message_is_acked_once(tmp_path, running_server, arguments, messages):
@@ -64,13 +67,21 @@ def test_every_message_is_acked_once(tmp_path, running_server, arguments, messag
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize(("via", "window", "acks"), [("nats", 64, 0), ("grpc", 64, 0), ("grpc", 1, 200)])
+@pytest.mark.parametrize(
+    ("via", "window", "acks"), [("nats", 64, 0), ("grpc", 64, 0), ("grpc", 1, 200), ("batches", 64, 0)]
+)
 def test_stored_messages_are_counted_without_acks(tmp_path, running_server, via, window, acks):
     arguments = ["--via", via, "--window", window, "--ack-policy", "none", "--messages", 200]
     out, _ = bench("publish", *arguments, *running_server, "--repeat", 1, "--json", cwd=tmp_path)
     run = figures(json.loads(out)["results"][0])
     assert (run["acks"], run["stored"], run["lost"]) == (acks, 200, 0)
     assert (run["ack_p50_us"] is None) == (acks == 0)  # a unary call has an answer all the same
+
+
+def test_refusal_in_a_batch_is_reported(tmp_path, running_server):
+    arguments = ["--via", "batches", "--size", 2_000_000, "--messages", 1, *running_server]
+    _, err = bench("publish", *arguments, cwd=tmp_path, status=1)
+    assert "refuses a message: INTERNAL: the message is larger than NATS max_payload" in err
 
 
 def test_csv_has_a_line_for_each_run(tmp_path):

@@ -41,6 +41,7 @@ ROWS = {
     "ingest": compared("ingest", "never", "always"),
     "publish": [
         *compared("pipelined over NATS", "never", "always"),
+        *compared("PublishBatches", "never", "always"),
         *compared("PublishAsync", "never", "always"),
         *compared("PublishAsync, one at a time", "never", "always"),
         *compared("Publish, one at a time", "never", "always"),
@@ -48,6 +49,7 @@ ROWS = {
     "subscribe": [
         *compared("replay", "never"),
         [["replay, window 64 KiB", "never", "liftbridge"]],
+        *compared("replay in batches", "never"),
         *compared("tail", "never"),
     ],
     "e2e": compared("10,000 messages/s", "never", "always"),

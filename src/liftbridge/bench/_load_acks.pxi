@@ -48,7 +48,7 @@ class RefusedError(Exception):
     """The server refused a message or ended the call.
 
     `detail` is the server's raw response, and `kind` is its format: "ack" (protobuf `Ack`), "response"
-    (`PublishResponse`), "json", "text", or "call" (see `header_blocks`).
+    (`PublishResponse`), "error" (`PublishAsyncError`), "json", "text", or "call" (see `header_blocks`).
     """
 
     def __init__(self, message, kind, detail):

@@ -6,11 +6,13 @@ cdef class AckResponseParser(GrpcReceiver):
     cdef AckTracker acks
     cdef const uint8_t* refusal
     cdef size_t refusal_size
+    cdef str refusal_kind
 
     def __cinit__(self, AckTracker acks, int64_t window, int64_t max_frame):
         self.offer(window, max_frame)
         self.whole = True
         self.acks = acks
+        self.refusal_kind = "response"
 
     cdef int take_message(self, const uint8_t* p, size_t size) noexcept nogil:
         cdef const uint8_t* end = p + size
@@ -138,7 +140,7 @@ cdef class GrpcPublisher(BenchmarkPublisher):
         error = self.responses.walk(self.inp, self.inp_have)
         if error == REFUSED:
             with gil:
-                self.detail_kind = "response"
+                self.detail_kind = self.responses.refusal_kind
             self.refuse(self.responses.refusal, self.responses.refusal_size)
         self.inp_have = 0
         if error != OK or not self.responses.ended:

@@ -74,7 +74,7 @@ async def deliver(
         stream = await stack.enter_async_context(target.stream())
         stamped = load.messages if load.stamped else 0
         followers = [
-            await stack.enter_async_context(target.subscriber(window, stamped=stamped))
+            await stack.enter_async_context(target.subscriber(window, stamped=stamped, batches=load.batches))
             for _ in range(subscribers)
         ]
         source = await stack.enter_async_context(publishers(target, stream, load))

@@ -87,7 +87,7 @@ class JetStreamTarget(BenchmarkTarget):
         )
 
     def subscriber(
-        self, window: int, *, stamped: int = 0
+        self, window: int, *, stamped: int = 0, batches: bool = False
     ) -> AbstractAsyncContextManager[BenchmarkSubscriber]:
         return consumer(self.server.nats, self._consumer_kind, stamped=stamped)
 

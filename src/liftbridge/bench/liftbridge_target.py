@@ -5,11 +5,12 @@ from __future__ import annotations
 import argparse
 import secrets
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 
 from liftbridge.bench import common, messages, replay, streams
-from liftbridge.bench._load import STREAM_ID, GrpcPublisher
+from liftbridge.bench._load import STREAM_ID, GrpcBatchPublisher, GrpcPublisher
 from liftbridge.bench.server import ServerUnderTest
 from liftbridge.bench.sockets import connect
 from liftbridge.bench.target import (
@@ -24,6 +25,8 @@ from liftbridge.protocol import http2
 
 # A publisher's HTTP/2 receive window. Acks are small, so the server never fills it.
 RECEIVE_WINDOW = 16 << 20
+BATCH_MESSAGES = 2048
+BATCH_BYTES = 512 << 10
 
 
 class LiftbridgeTarget(BenchmarkTarget):
@@ -46,16 +49,16 @@ class LiftbridgeTarget(BenchmarkTarget):
     def publisher(
         self, stream: str, load: PublishWorkload, share: PublisherLoadShare
     ) -> tuple[socket.socket, Publisher]:
-        """Connect a publisher that uses NATS, `PublishAsync`, or the unary `Publish` if the window is 1."""
+        """Connect a publisher that uses NATS or gRPC, as `load.via` says."""
         value = messages.value(load.size, stamped=load.stamped)
-        if load.via not in ("grpc", "async"):
+        if load.via not in ("grpc", "async", "batches"):
             return self._nats_publisher(stream, load, share, value)
         return self._grpc_publisher(stream, load, share, value)
 
     def subscriber(
-        self, window: int, *, stamped: int = 0
+        self, window: int, *, stamped: int = 0, batches: bool = False
     ) -> AbstractAsyncContextManager[BenchmarkSubscriber]:
-        return replay.connect(self.server.grpc, window, stamped=stamped)
+        return replay.connect(self.server.grpc, window, stamped=stamped, batches=batches)
 
     def _nats_publisher(
         self, stream: str, load: PublishWorkload, share: PublisherLoadShare, value: bytes
@@ -73,11 +76,17 @@ class LiftbridgeTarget(BenchmarkTarget):
         self, stream: str, load: PublishWorkload, share: PublisherLoadShare, value: bytes
     ) -> tuple[socket.socket, Publisher]:
         unary = load.unary
-        template = messages.request(stream, value, load.policy)
+        create: Callable[..., GrpcPublisher]
+        if load.batches:
+            # At least two batches fit into the window, so that the server always has one to work on.
+            batch = max(1, min(BATCH_MESSAGES, BATCH_BYTES // max(1, load.size), load.window // 2))
+            template, entry_size = messages.batch_request(stream, value, load.policy, batch)
+            method, create = "PublishBatches", partial(GrpcBatchPublisher, batch=batch, entry_size=entry_size)
+        else:
+            template = messages.request(stream, value, load.policy)
+            method, create = "Publish" if unary else "PublishAsync", GrpcPublisher
         host, port = self.server.grpc
-        headers = messages.headers(
-            f"{host}:{port}", "Publish" if unary else "PublishAsync", messages.CALL_SECONDS if unary else None
-        )
+        headers = messages.headers(f"{host}:{port}", method, messages.CALL_SECONDS if unary else None)
         opening = messages.opening(RECEIVE_WINDOW)
         if not unary:
             opening += http2.frame(http2.HEADERS, http2.END_HEADERS, STREAM_ID, headers)
@@ -87,7 +96,7 @@ class LiftbridgeTarget(BenchmarkTarget):
         except BaseException:
             connection.close()
             raise
-        return connection, GrpcPublisher(
+        return connection, create(
             template.data,
             messages=share.messages,
             window=load.window,

@@ -85,6 +85,13 @@ def request(stream: str, value: bytes, policy: str) -> MessageTemplate:
     return _template(message_frame(message))
 
 
+def batch_request(stream: str, value: bytes, policy: str, count: int) -> tuple[MessageTemplate, int]:
+    """Like `request`, for a batch that ends with `count` messages. Also returns the encoded size of each."""
+    head = api_pb2.PublishBatchRequest(stream=stream, correlationId=_SERIAL, ackPolicy=POLICIES[policy])
+    entry = api_pb2.PublishBatchRequest(messages=[api_pb2.BatchMessage(value=value)]).SerializeToString()
+    return _template(message_frame(head.SerializeToString() + entry * count)), len(entry)
+
+
 def headers(authority: str, method: str, seconds: int | None = None) -> bytes:
     """Return the header block of a call. It uses no compression table. `seconds` is the deadline."""
     fields = {

@@ -80,10 +80,11 @@ def add_load_arguments(
     )
     parser.add_argument(
         "--via",
-        choices=("nats", "grpc", "async"),
+        choices=("nats", "grpc", "async", "batches"),
         default="nats",
         help="nats: publish envelopes with an ack inbox (default); "
-        "grpc: PublishAsync, or with --window 1 the unary Publish; async: PublishAsync with any window",
+        "grpc: PublishAsync, or with --window 1 the unary Publish; async: PublishAsync with any window; "
+        "batches: PublishBatches, and SubscribeBatches for subscribers",
     )
     parser.add_argument("--ack-policy", choices=tuple(POLICIES), default="leader", help="(leader)")
     add_rate(parser, "as fast as acks come", rate)

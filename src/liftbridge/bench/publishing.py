@@ -112,11 +112,12 @@ def explain(refused: RefusedError, publisher: Publisher) -> str:
         if refused.kind == "ack":
             ack = api_pb2.Ack.FromString(refused.detail)
             return f"ack with the error {api_pb2.Ack.Error.Name(ack.ackError)}"
+        if refused.kind == "error":
+            return _error_text(api_pb2.PublishAsyncError.FromString(refused.detail))
         if refused.kind == "response":
             response = api_pb2.PublishResponse.FromString(refused.detail)
             if response.HasField("asyncError"):
-                error = response.asyncError
-                return f"{api_pb2.PublishAsyncError.Code.Name(error.code)}: {error.message}"
+                return _error_text(response.asyncError)
             return f"ack with the error {api_pb2.Ack.Error.Name(response.ack.ackError)}"
     except (DecodeError, ValueError):
         return repr(refused.detail)
@@ -124,6 +125,10 @@ def explain(refused: RefusedError, publisher: Publisher) -> str:
         status, text = grpc_status(publisher.header_blocks)
         return f"gRPC status {status} ({text or 'no text'})"
     return refused.detail.decode("utf-8", "replace").strip()
+
+
+def _error_text(error: api_pb2.PublishAsyncError) -> str:
+    return f"{api_pb2.PublishAsyncError.Code.Name(error.code)}: {error.message}"
 
 
 @asynccontextmanager

@@ -17,7 +17,7 @@ from hpack import Decoder, HPACKError
 
 from liftbridge.bench import messages as encoded
 from liftbridge.bench import sockets
-from liftbridge.bench._load import STREAM_ID, ProtocolError, SubscribeMessageCounter
+from liftbridge.bench._load import STREAM_ID, ProtocolError, RecordCounter, SubscribeMessageCounter
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.sockets import receive_in_thread
 from liftbridge.bench.target import BenchmarkSubscriber, SubscriberResult
@@ -35,10 +35,19 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
 
     _counter: SubscribeMessageCounter
 
-    def __init__(self, connection: socket.socket, authority: str, window: int, stamped: int = 0) -> None:
-        counter = SubscribeMessageCounter(window=window, max_frame=http2.DEFAULT_FRAME_SIZE, stamped=stamped)
+    def __init__(
+        self,
+        connection: socket.socket,
+        authority: str,
+        window: int,
+        stamped: int = 0,
+        *,
+        batches: bool = False,
+    ) -> None:
+        kind = RecordCounter if batches else SubscribeMessageCounter
+        counter = kind(window=window, max_frame=http2.DEFAULT_FRAME_SIZE, stamped=stamped)
         super().__init__(connection, counter, stamped)
-        self._authority = authority
+        self._headers = encoded.headers(authority, "SubscribeBatches" if batches else "Subscribe")
         connection.sendall(encoded.opening(window))
 
     @property
@@ -66,7 +75,7 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
         cpu = time.thread_time_ns()
         start = time.monotonic_ns()
         try:
-            self._connection.sendall(_request(self._authority, request))
+            self._connection.sendall(_request(self._headers, request))
             counter.receive(fd, expected, SILENCE_MS)
             end = time.monotonic_ns()
             cpu = time.thread_time_ns() - cpu
@@ -94,7 +103,7 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
 
 @asynccontextmanager
 async def connect(
-    server: tuple[str, int], window: int, *, stamped: int = 0
+    server: tuple[str, int], window: int, *, stamped: int = 0, batches: bool = False
 ) -> AsyncIterator[LiftbridgeSubscriber]:
     """Connect to the gRPC API of a server for one subscription. `window` is the flow-control window.
 
@@ -107,7 +116,7 @@ async def connect(
         raise BenchError(f"no server answers at {host}:{port}: {error}") from error
     with connection:
         connection.settimeout(None)  # the C receive loop needs a blocking socket and has its own timeout
-        yield LiftbridgeSubscriber(connection, f"{host}:{port}", window, stamped)
+        yield LiftbridgeSubscriber(connection, f"{host}:{port}", window, stamped, batches=batches)
 
 
 def grpc_status(header_blocks: list[bytes]) -> tuple[int | None, str]:
@@ -123,10 +132,9 @@ def grpc_status(header_blocks: list[bytes]) -> tuple[int | None, str]:
     return (int(status) if status.isdigit() else None), headers.get("grpc-message", "")
 
 
-def _request(authority: str, request: api_pb2.SubscribeRequest) -> bytes:
+def _request(block: bytes, request: api_pb2.SubscribeRequest) -> bytes:
     message = request.SerializeToString()
     body = message_frame(message)
-    block = encoded.headers(authority, "Subscribe")
     return http2.frame(http2.HEADERS, http2.END_HEADERS, STREAM_ID, block) + http2.frame(
         http2.DATA, http2.END_STREAM, STREAM_ID, body
     )

@@ -43,6 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     common.add_arguments(parser)
     parser.set_defaults(sync="never")
     rounds.add_arguments(parser)
+    parser.add_argument("--batches", action="store_true", help="use SubscribeBatches and PublishBatches")
     parser.add_argument("--tail", action="store_true", help="follow the stream while publishers publish")
     parser.add_argument(
         "--publishers", type=common.positive, default=1, help="with --tail: connections that publish (1)"
@@ -75,7 +76,10 @@ def add_subscriber_arguments(
 
 async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     rounds.check(options)
-    load = PublishWorkload(options.messages, options.size, publishers=options.publishers, window=FILL_WINDOW)
+    via = "batches" if options.batches else "nats"
+    load = PublishWorkload(
+        options.messages, options.size, publishers=options.publishers, window=FILL_WINDOW, via=via
+    )
     settings = {
         "messages": options.messages,
         "size": options.size,
@@ -89,7 +93,7 @@ async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     ) -> rounds.BenchmarkRunResult:
         async with AsyncExitStack() as stack:
             subscribers = [
-                await stack.enter_async_context(target.subscriber(options.window))
+                await stack.enter_async_context(target.subscriber(options.window, batches=load.batches))
                 for _ in range(options.subscribers)
             ]
             cpu = CpuMeter(target.server.pids)
@@ -111,6 +115,8 @@ async def run(options: argparse.Namespace) -> list[WorkloadResult]:
             await publish.store(target, stream, load, f"filling the stream, {target.name}")
             yield stream
 
+    if load.batches:
+        settings["via"] = via
     if options.tail:
         settings |= {"tail": True, "publishers": options.publishers}
         return await rounds.measure(options, FIGURES, settings, followed, rounds.nothing)

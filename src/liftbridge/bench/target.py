@@ -37,7 +37,7 @@ class PublishWorkload:
         publishers: the number of connections that share the messages.
         window: the maximum number of unacked messages on a connection; 1 is synchronous.
         via: how to publish: "nats" (envelopes), "plain" (NATS without envelopes or acks), "async"
-            (PublishAsync), or "grpc" (unary Publish if the window is 1, otherwise PublishAsync).
+            (PublishAsync), "grpc" (unary Publish if the window is 1, otherwise PublishAsync), or "batches".
         policy: ack policy: "leader", "all", "none".
         rate: messages per second of all publishers, in an open loop; 0 for a closed loop.
         stamped: whether each value begins with its send time, so that subscribers can measure latency.
@@ -61,6 +61,11 @@ class PublishWorkload:
     def unary(self) -> bool:
         """Whether each message is a gRPC call of its own."""
         return self.via == "grpc" and self.window == 1
+
+    @property
+    def batches(self) -> bool:
+        """Whether publishers use PublishBatches, and their subscribers SubscribeBatches."""
+        return self.via == "batches"
 
     def only(self, messages: int) -> PublishWorkload:
         """Return the same load with fewer messages, for a warm-up."""
@@ -183,11 +188,11 @@ class BenchmarkTarget(abc.ABC):
 
     @abc.abstractmethod
     def subscriber(
-        self, window: int, *, stamped: int = 0
+        self, window: int, *, stamped: int = 0, batches: bool = False
     ) -> AbstractAsyncContextManager[BenchmarkSubscriber]:
         """Connect a subscriber. `window` is its flow-control window in bytes, if the protocol has one.
 
-        Raises BenchError if the server cannot be reached.
+        `batches` selects Liftbridge's SubscribeBatches. Raises BenchError if the server cannot be reached.
         """
 
 
