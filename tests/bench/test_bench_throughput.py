@@ -1,0 +1,68 @@
+"""`benchmarks/throughput.py` and `plain_messages.py`."""
+
+import struct
+import subprocess
+import sys
+
+import pytest
+from deploy_tools import program
+from ports import free_port
+from test_bench_suite import rows
+
+from liftbridge.client import sync
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the CPU time of others")
+
+
+def turns(part, rates, costs=(1,) * 6):
+    return [part("real_clients").Result(rate, cost, 1, 0) for rate, cost in zip(rates, costs, strict=False)]
+
+
+def run(part, monkeypatch, name, *arguments):
+    monkeypatch.setattr(sys, "argv", [name, *arguments])
+    # Another test could take a port that the system has chosen.
+    monkeypatch.setattr(part("deployments"), "_free_ports", lambda count: [free_port() for _ in range(count)])
+    return part(name).main()
+
+
+def test_jvm_is_steady_only_when_it_gets_neither_faster_nor_cheaper(part):
+    is_steady = part("throughput").is_steady
+    assert is_steady(turns(part, [50, 100, 101, 99, 130, 102]))
+    assert not is_steady(turns(part, [100] * 5))
+    assert not is_steady(turns(part, [100, 100, 100, 110, 90, 110]))
+    assert not is_steady(turns(part, [100] * 6, [3, 3, 3, 2, 2, 2]))
+
+
+def test_ratio_is_to_the_better_kafka(part):
+    rates = {"batches": 300, "kafka": 100, "kafka-linger": 200}
+    found = part("throughput").rows("w", {key: turns(part, [rate]) for key, rate in rates.items()})
+    assert [row[1:4] for row in found] == [
+        ["Liftbridge", "300", "1.50"],
+        ["Kafka, default linger", "200", ""],
+    ]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_go_and_python_stubs_publish_and_replay(part, monkeypatch, capsys):
+    program("go")
+    systems = "--systems=batches,no-copies,grpcio,grpcio-batches"
+    workloads = ["--only=publish 256", "--only=replay", "--only=Python"]
+    run(part, monkeypatch, "throughput", systems, *workloads, "--share=0.01", "--turns=1")
+    assert [row[1] for row in rows(capsys.readouterr().out, "throughput")] == [
+        *["Liftbridge", "Liftbridge, no copies", "Liftbridge"],
+        *["grpcio, batches", "grpcio, single messages"] * 2,
+    ]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_audit_counts_distinct_doubled_and_reordered_messages(part, running_server, tmp_path):
+    program("go")
+    address, stored = running_server[1], [(0, 0), (0, 3), (1, 0), (0, 1), (0, 1), (1, 0), (1, 1)]
+    with sync.connect(address) as client:
+        client.create_stream("s")
+        for publisher, number in stored:
+            client.publish("s", struct.pack(">II", publisher, number))
+    flags = ["--mode=audit", "--clients=2", f"--address={address}", f"--messages={len(stored)}"]
+    assert subprocess.check_output([part("real_clients").build_go_load(tmp_path), *flags]) == b"5 2 1\n"
