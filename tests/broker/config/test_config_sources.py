@@ -96,6 +96,7 @@ ORIGINAL: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "telemetry.interval.seconds": ("60", lambda c: c.telemetry.interval_seconds, 60),
 }
 OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
+    "nats.embedded.program": ("n", lambda c: c.nats.embedded_program, Path("n")),
     "mirrors.sources.file": ("sources", lambda c: c.mirrors.sources_file, Path("sources")),
     "queues.max.open.jobs": ("7", lambda c: c.queues.max_open_jobs, 7),
     "quotas.client.publish.bytes": ("7", lambda c: c.quotas.client_publish_bytes, 7),
@@ -217,8 +218,8 @@ def nested(lines: Mapping[str, str]) -> str:
     tree: dict[str, Any] = {}
     for key, value in lines.items():
         node, words = tree, key.split(".")
-        if key == "nats.embedded.config":
-            words = ["nats", "embedded.config"]
+        if key.startswith("nats.embedded."):
+            words = key.split(".", 1)
         for word in words[:-1]:
             node = node.setdefault(word, {})
         node[words[-1]] = value

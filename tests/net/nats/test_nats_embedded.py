@@ -265,7 +265,7 @@ async def test_unwritable_runtime_directory_is_reported(tmp_path: Path) -> None:
 
 
 async def test_invalid_program_is_reported(tmp_path: Path) -> None:
-    assert "ended with status 127" in await fails(make(tmp_path, program=tmp_path / "no-such-program"))
+    assert "not an executable file" in await fails(make(tmp_path, program=tmp_path / "no-such-program"))
 
 
 async def test_server_that_never_listens_is_stopped(

@@ -85,6 +85,7 @@ async def supervise(
         token=nats.token or "",
         log_to=logging.getLogger(logs.NATS_SERVER),
         runtime_dir=Path(options.data_dir) / "nats",
+        program=nats.embedded_program,
         withheld=SECRET_VARIABLES,
     )
     environment = {**os.environ, "LIFTBRIDGE_CLUSTERING_SECRET": options.secret}
@@ -114,6 +115,7 @@ def _prepare_server(options: DevServerSettings, number: int, nats: str) -> Serve
     config = {**overrides(options, number), "nats.embedded": False, "nats.servers": [nats]}
     del config["clustering.secret"]  # passed in the environment, to keep it off the disk
     config.pop("nats.embedded.config", None)
+    config.pop("nats.embedded.program", None)
     file.write_text(json.dumps(config))
     return ServerProcess(f"server{number}", file)
 

@@ -230,8 +230,9 @@ def _warnings(
     for key, file in (("policy", config.tls.client_authz_policy), ("tokens", config.tls.client_authz_tokens)):
         if file is not None and not config.tls.client_authz_enabled:
             found.append(f"tls.client.authz.{key} has no effect while tls.client.authz.enabled is false")
-    if config.nats.embedded_config is not None and not config.nats.embedded:
-        found.append("nats.embedded.config has no effect while nats.embedded is false")
+    for key, file in (("config", config.nats.embedded_config), ("program", config.nats.embedded_program)):
+        if file is not None and not config.nats.embedded:
+            found.append(f"nats.embedded.{key} has no effect while nats.embedded is false")
     servers = given.get("nats.servers")
     if servers is not None and servers.origin == sources.COMMAND_LINE and "@" in str(servers.value):
         found.append(

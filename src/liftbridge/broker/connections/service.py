@@ -57,6 +57,7 @@ class EmbeddedNatsService(BaseServerService):
             token=nats.token or "",
             log_to=logging.getLogger("liftbridge.nats.server"),
             runtime_dir=services.data.path / "nats",
+            program=nats.embedded_program,
             withheld=SECRET_VARIABLES,
         )
         self.urls = list(nats.servers)
