@@ -56,6 +56,7 @@ class Leader:
         self.wire, self.admitted = Wire(read_cycle), True
         self.copies = Copies(read_cycle, self.wire)
         self.copies.enabled = True
+        self.router = AckRouter(b"ack")
         self.sink = PartitionSink(
             self,
             stream=b"s",
@@ -66,6 +67,7 @@ class Leader:
             max_message_bytes=max_message_bytes,
             batch_max_messages=1 << 20,
             check_offsets=False,
+            router=self.router,
             mark=copy_mark(bytes(16), 0),
         )
         self.sink.path = DirectPublishState(self.copies, 7)
@@ -74,13 +76,18 @@ class Leader:
         table, route = RouteTable(self.copies), StreamRoute(b"s", b"s", 1, False)
         table.put(route)
         route.sinks[0] = self.sink
-        self.call = AckRouter(b"ack").open(self, table, self.wire)
+        self.call = self.router.open(self, table, self.wire)
+        self.batch_call = self.router.open(self, table, self.wire)
+        self.batch_call.batches = True
         self.deliver(*self.publish(first))
 
     def admits(self):
         return self.admitted
 
     def on_messages(self):
+        pass
+
+    def answered(self):
         pass
 
     def publish(self, *values):
@@ -204,3 +211,45 @@ def test_copy_above_a_lowered_limit_is_not_sent_again():
     leader.copies.lose()
     leader.copies.send()
     assert (leader.wire.take(), leader.copies.dropped, leader.copies.count) == ([first, last], 1, 2)
+
+
+def test_pipelining_publisher_waits_once_for_the_path_to_open():
+    leader = Leader()
+    in_flight = leader.publish(*[bytes(100_000)] * 5)
+    assert (len(in_flight), leader.call.obstacle) == (3, PublishWaitReason.MESSAGES_IN_FLIGHT)
+    leader.call.arrival_awaited = True
+    in_flight += leader.publish(b"a", b"b")
+    assert len(in_flight) == 5
+    leader.deliver(*in_flight)
+    assert leader.is_direct(bytes(100_000))
+
+
+def test_copies_without_an_echo_are_neither_overtaken_nor_missed():
+    leader, ingest = Leader(), Wire(ReadCycle())
+    leader.copies.use(ingest, is_echoed=False)
+    assert leader.publish(b"a", bytes(1000)) == []
+    assert (len(ingest.take()), leader.call.obstacle) == (1, PublishWaitReason.COPIES_UNCONFIRMED)
+    leader.copies.use(leader.wire, is_echoed=True)
+    leader.deliver(*leader.publish(b"b"))
+    assert leader.is_direct()
+
+
+@pytest.mark.parametrize("is_appended", [True, False])
+def test_shared_ack_answers_each_message_of_a_batch(is_appended):
+    leader = Leader()
+    request = api_pb2.PublishBatchRequest(stream="s", messages=[{}] * 120)
+    leader.batch_call.feed(message_frame(request.SerializeToString()))
+    assert len(leader.sink.leader_acks) == 121
+    if is_appended:
+        leader.sink.release(120, 0, FUTURE)
+        assert not leader.batch_call.take_answers()
+        leader.sink.release(121, 0, FUTURE)
+    else:
+        leader.sink.refuse(FUTURE)
+        leader.parser.attach(2, leader.router)
+        leader.parser.feed(re.sub(rb"PUB (\S+)", rb"MSG \1 2", leader.sink.refusals()))
+        leader.parser.dispatch_messages(FUTURE)
+    response = api_pb2.PublishBatchResponse.FromString(leader.batch_call.take_answers()[5:])
+    assert list(response.offsets) == (list(range(1, 121)) if is_appended else [-1] * 120)
+    assert [list(each.indexes) for each in response.refusals] == ([] if is_appended else [list(range(120))])
+    assert not leader.sink.acks_wait

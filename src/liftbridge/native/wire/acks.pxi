@@ -150,7 +150,7 @@ cdef class AckRouter(SubscriptionSink):
             self.acks_late += 1
             return 0
         call = self.slots[slot]
-        status = (<PublishCall> call).add_ack(ack, payload_length - (ack - payload), number, message)
+        status = (<PublishCall> call).add_ack(ack, payload_length - (ack - payload), number, message, self.repeats)
         if status != ACK_ANSWERED:
             self.acks_malformed += status == ACK_INVALID
             return 0

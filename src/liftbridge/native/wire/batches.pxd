@@ -29,7 +29,7 @@ cdef class PendingBatch:
     cdef dict refusals  # the indexes of refused messages, by their serialized error
     cdef dict failures  # the reason and the text for each partition that the batch has waited for in vain
 
-    cdef int acknowledge(self, uint32_t index, const DecodedAck* ack) except -1 nogil
+    cdef int acknowledge(self, uint32_t index, const DecodedAck* ack, int64_t offset) except -1 nogil
     cdef int refuse(self, uint32_t index, bytes error) except -1
     # Append the `PublishBatchResponse` with its gRPC prefix.
     cdef int put_response(self, ByteBuffer* b) except -1

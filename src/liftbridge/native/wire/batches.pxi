@@ -38,6 +38,7 @@ cdef Py_ssize_t decode_batch(const uint8_t* p, const uint8_t* end, DecodedReques
 cdef inline int decode_batch_message(const ProtoField* message, DecodedRequest* request) noexcept nogil:
     cdef const uint8_t* p = message.data
     cdef ProtoField field
+    field.value = 0
     request.start, request.end = p, p + message.length
     while p < request.end:
         p = get_field(p, request.end, &field)
@@ -52,6 +53,8 @@ cdef inline const uint8_t* next_message(
     cdef ProtoField field
     while p < common.end:
         p = get_field(p, common.end, &field)
+        if p == NULL:
+            break
         if field.number == BATCH_MESSAGE_FIELD and field.wire == 2:
             request[0] = common[0]
             request.correlation_length = 0
@@ -96,13 +99,13 @@ cdef class PendingBatch:
         free(self.results)
         bytes_free(&self.last_ack)
 
-    cdef int acknowledge(self, uint32_t index, const DecodedAck* ack) except -1 nogil:
+    cdef int acknowledge(self, uint32_t index, const DecodedAck* ack, int64_t offset) except -1 nogil:
         cdef MessageResult* result = &self.results[index]
         self.last_ack.length = 0
         if bytes_reserve(&self.last_ack, ack.length) < 0:
             return out_of_memory()
         put(&self.last_ack, ack.data, ack.length)
-        result.offset, result.timestamp, result.duplicate = ack.offset, ack.reception, ack.duplicate
+        result.offset, result.timestamp, result.duplicate = offset, ack.reception, ack.duplicate
         self.unanswered -= 1
         return 0
 

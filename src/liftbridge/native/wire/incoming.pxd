@@ -10,6 +10,9 @@ cdef struct IncomingMessage:
     Envelope envelope  # a plain message gets one too
     bint has_conditions
     PublishConditions conditions  # of a JetStream publisher
+    # Consecutive messages that a `PublishBatches` call stores directly share an ack. For others, `call` is 0.
+    uint64_t call  # the generation of the call
+    uint64_t number  # in the call; the ack inbox ends with it
     # The results of the steps of `PartitionSink.store`:
     bint is_misplaced  # whether its key belongs to another partition
     bint has_new_id

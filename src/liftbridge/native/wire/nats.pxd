@@ -7,6 +7,7 @@ cdef class SubscriptionSink:
     # The current message:
     cdef int64_t ttl  # ns, or TTL_NONE or TTL_BAD
     cdef size_t header_size  # of the NATS header block before the payload, or 0
+    cdef uint32_t repeats  # of a local ack: how many further messages it stands for
 
     # Add a message. Returns 1 if the owner must empty the sink first, otherwise 0.
     cdef int add(

@@ -5,6 +5,7 @@ cdef enum:
 cdef struct EnvelopeLayout:
     size_t stream  # the number of the stream in the call
     bint waits  # whether the message expects an ack
+    uint64_t call, number  # as in `IncomingMessage`
     bint direct  # whether it bypasses NATS
     const uint8_t* subject  # this and the inbox are in `PublishCall.address`
     const uint8_t* inbox

@@ -73,6 +73,7 @@ cdef int store_directly(
     message.subject, message.subject_length = layout.subject, layout.subject_length
     message.reply, message.reply_length = layout.subject, 0
     message.size, message.timestamp, message.enveloped, message.has_conditions = layout.size, now, True, False
+    message.call, message.number = layout.call, layout.number
     envelope.key, envelope.key_length = request.key, <Py_ssize_t> request.key_length or -1
     envelope.value, envelope.value_length = request.value, request.value_length
     if not request.value_length:

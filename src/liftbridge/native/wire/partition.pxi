@@ -636,13 +636,15 @@ cdef class PartitionSink(SubscriptionSink):
         cdef const Envelope* envelope = &message.envelope
         cdef AckEntry entry
         cdef int status
-        if not envelope.inbox_length:
+        cdef bint is_stored = refusal == NULL and offset == message.offset
+        if not envelope.inbox_length or (is_stored and queue.extend(message, self.batch_offset)):
             return 0
         entry.offset, entry.policy, entry.reception = offset, <int> envelope.policy, message.timestamp
         entry.local = (
             queue.router is not None and not envelope.json and envelope.inbox_length > self.local_length
             and memcmp(envelope.inbox, self.local_data, self.local_length) == 0
         )
+        entry.call, entry.number, entry.repeats = message.call if is_stored and entry.local else 0, message.number, 0
         status = self.acks.encode(&queue.data, queue.base, &entry, message, message.timestamp, refusal, duplicate)
         if status == 1:
             entry.offset = self.batch_offset + self.builder.count - 1  # keeps the queue sorted by offset
@@ -675,10 +677,7 @@ cdef class PartitionSink(SubscriptionSink):
         return self.count_acks() > 0
 
     cdef inline size_t count_acks(self) noexcept:
-        return (
-            self.leader_acks.count - self.leader_acks.head + self.commit_acks.count - self.commit_acks.head
-            + self.conflicts.count - self.conflicts.head
-        )
+        return self.leader_acks.waiting + self.commit_acks.waiting + self.conflicts.waiting
 
     cpdef int appended(self, int64_t next_offset) except -1:
         """Start a new batch after the current one was appended. `next_offset` is the new end of the log."""

@@ -74,8 +74,10 @@ cdef class PublishCall(InlineRequestHandler):
 
     # Send the pending responses inline if possible, otherwise notify the owner.
     cdef int send_answers(self) except -1
-    # Handle a serialized Ack for a message to stream `number`.
-    cdef int add_ack(self, const uint8_t* data, size_t length, uint64_t number, uint64_t message) except -1 nogil
+    # Handle a serialized Ack for a message to stream `number`, which also stands for the next `repeats` messages.
+    cdef int add_ack(
+        self, const uint8_t* data, size_t length, uint64_t number, uint64_t message, uint32_t repeats,
+    ) except -1 nogil
     # Return how many of the waiting messages are larger than this.
     cdef size_t count_larger(self, size_t limit) noexcept
     # Fail the unacked messages larger than `limit`, and the later ones with the cause `behind` unless it is None.
@@ -112,7 +114,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int answer_if_complete(self, PendingBatch batch) except -1
     cdef bint counts(self, uint64_t number, const uint8_t* stream, size_t length) noexcept nogil
     cdef int put_ack(self, const DecodedAck* ack, uint64_t chosen) except -1 nogil
-    cdef int add_to_batch(self, const DecodedAck* ack, SentMessage* sent, uint64_t message) except -1 nogil
+    cdef int add_to_batches(self, const DecodedAck* ack, uint64_t message, uint32_t repeats) except -1 nogil
     cdef int complete(self, void* batch) except -1 nogil
     cdef int put_negative(self, const DecodedAck* ack, uint64_t message) except -1 nogil
     cdef int fail(self, uint64_t number, bytes error) except -1

@@ -424,6 +424,7 @@ cdef class PublishCall(InlineRequestHandler):
         """Choose the subject and the inbox of a message, and compute its size."""
         layout.stream = self.number if route is self.sent else self.number_of(route)
         layout.waits = not self.silent and request.policy != POLICY_NONE
+        layout.call, layout.number = self.generation if self.batches else 0, self.unacked.next_number()
         self.put_address(request, route, layout)
         measure_envelope(request, route, layout)
         return 0
@@ -469,7 +470,7 @@ cdef class PublishCall(InlineRequestHandler):
         put_decimal(b, layout.stream)
         if layout.waits:
             put_byte(b, 45)
-            put_decimal(b, <size_t> self.unacked.next_number())
+            put_decimal(b, layout.number)
         layout.inbox, layout.inbox_length = b.data + layout.subject_length, b.length - layout.subject_length
         return 0
 
@@ -645,11 +646,13 @@ cdef class PublishCall(InlineRequestHandler):
         """Handle a NATS message that arrived on the custom ack inbox of a unary publish request."""
         cdef const uint8_t* p = envelope
         cdef const uint8_t* ack = envelope_payload(p, len(envelope), TYPE_ACK)
-        if ack == NULL or self.add_ack(ack, len(envelope) - (ack - p), 0, 0) == ACK_INVALID:
+        if ack == NULL or self.add_ack(ack, len(envelope) - (ack - p), 0, 0, 0) == ACK_INVALID:
             self.fail_each("INTERNAL", "the message that arrived on the ackInbox is not an ack", NULL, 0, 0)
         self.send_answers()
 
-    cdef int add_ack(self, const uint8_t* data, size_t length, uint64_t number, uint64_t message) except -1 nogil:
+    cdef int add_ack(
+        self, const uint8_t* data, size_t length, uint64_t number, uint64_t message, uint32_t repeats,
+    ) except -1 nogil:
         cdef DecodedAck ack
         cdef SentMessage* sent = self.unacked.find(message)
         cdef uint64_t chosen = sent.partition if sent != NULL and sent.by_key else 0
@@ -660,7 +663,7 @@ cdef class PublishCall(InlineRequestHandler):
         if self.sent is not None and number == self.number:
             self.sent.acked = True
         if self.batches:
-            return self.add_to_batch(&ack, sent, message)
+            return self.add_to_batches(&ack, message, repeats)
         if message != NO_NUMBER and not self.unacked.take(message) and (self.unary or message < self.given_up):
             return ACK_IGNORED
         if ack.error != ACK_OK and self.subject_route is None:
@@ -688,16 +691,20 @@ cdef class PublishCall(InlineRequestHandler):
             put_varint(b, chosen)
         return 0
 
-    cdef int add_to_batch(self, const DecodedAck* ack, SentMessage* sent, uint64_t message) except -1 nogil:
+    cdef int add_to_batches(self, const DecodedAck* ack, uint64_t message, uint32_t repeats) except -1 nogil:
+        cdef SentMessage* sent
         cdef void* batch
-        if ack.error != ACK_OK and (sent != NULL or message == NO_NUMBER):
-            self.put_negative(ack, message)
-        elif sent != NULL:
-            batch = sent.batch
-            (<PendingBatch> batch).acknowledge(sent.index, ack)
-            self.unacked.take(message)
-            if not (<PendingBatch> batch).unanswered:
-                self.complete(batch)
+        cdef uint32_t i
+        for i in range(repeats + 1):
+            sent = self.unacked.find(message + i)
+            if ack.error != ACK_OK and (sent != NULL or message == NO_NUMBER):
+                self.put_negative(ack, message + i)
+            elif sent != NULL:
+                batch = sent.batch
+                (<PendingBatch> batch).acknowledge(sent.index, ack, ack.offset + i)
+                self.unacked.take(message + i)
+                if not (<PendingBatch> batch).unanswered:
+                    self.complete(batch)
         return ACK_ANSWERED if self.answers.length or self.awaited else ACK_IGNORED
 
     cdef int complete(self, void* batch) except -1 with gil:
