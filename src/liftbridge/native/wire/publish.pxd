@@ -117,6 +117,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int add_to_batches(self, const DecodedAck* ack, uint64_t message, uint32_t repeats) except -1 nogil
     cdef int complete(self, void* batch) except -1 nogil
     cdef int put_negative(self, const DecodedAck* ack, uint64_t message) except -1 nogil
+    cdef int give_up_before(self, uint64_t number) except -1
     cdef int fail(self, uint64_t number, bytes error) except -1
     cdef uint64_t fail_each(self, str reason, str text, Destination* place, size_t least, uint64_t since) except? 0
     cdef int forget_oldest(self) except -1

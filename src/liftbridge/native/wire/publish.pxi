@@ -715,12 +715,27 @@ cdef class PublishCall(InlineRequestHandler):
         """Pass on a negative ack. `message` is NO_NUMBER unless the message is still in `unacked`."""
         cdef PendingBatch report
         if message != NO_NUMBER:
+            if ack.reason.data[:ack.reason.length] == b"EARLIER_MESSAGES_MISSING":
+                self.give_up_before(message)
             return self.fail(message, error_in(ack))
         if not self.batches:
             return self.put_error(ack.correlation.data, ack.correlation.length, error_in(ack))
         report = PendingBatch(ack.correlation.data[:ack.correlation.length], 0)
         report.refusals[error_in(ack)] = []
         return report.put_response(&self.answers)
+
+    cdef int give_up_before(self, uint64_t number) except -1:
+        """Stop waiting for the earlier messages of a batch, because the leader has missed the one before `number`."""
+        cdef SentMessage refused = self.unacked.find(number)[0]
+        cdef SentMessage* earlier = self.unacked.find(number - 1)
+        cdef uint64_t each
+        if earlier == NULL or earlier.batch != refused.batch or earlier.index + 1 != refused.index:
+            return 0
+        for each in range(number - min(number, refused.index), number):
+            earlier = self.unacked.find(each)
+            if earlier != NULL and earlier.batch == refused.batch:
+                self.fail(each, ACK_MISSING)
+        return 0
 
     cdef int fail(self, uint64_t number, bytes error) except -1:
         """Answer an unacked message with a serialized PublishAsyncError."""
