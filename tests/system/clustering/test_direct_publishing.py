@@ -57,3 +57,18 @@ def test_server_that_does_not_lead_sends_messages_through_nats(three):
         for offset in range(20):
             assert publish(api, name, b"v", ackPolicy=api_pb2.ALL).offset == offset
             assert not api_pb2.Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]).copyOf
+
+
+def test_stream_without_copies_takes_messages_through_every_server_and_leader(three):
+    name = create(three.any_api(), replicationFactor=3, natsCopies=api_pb2.NullableBool(value=False))
+    leader = three.leader_of(name)
+    with NatsClient(three.nats.url) as nats:
+        arrived = nats.subscribe(name)
+        for server in three.all * 2:
+            publish(server.api(), name, b"v", ackPolicy=api_pb2.ALL)
+        assert leader.stop() == 0
+        successor = three.leader_of(name)
+        publish(successor.api(), name, b"v", ackPolicy=api_pb2.ALL)
+        nats.publish(name, b"end")
+        assert arrived.get(timeout=TIMEOUT).data == b"end"
+    assert values(successor.api(), name, 8) == [b"v"] * 7 + [b"end"]

@@ -1,0 +1,138 @@
+"""Copies on NATS under load, when they avoid the way back, and streams that send none."""
+
+import re
+import urllib.request
+
+import grpc
+import pytest
+from calls import TIMEOUT, NatsClient, create, fresh, nullable, publish, read, read_all, refused, until
+from chaos.proxy import Proxies
+from harness import Nats, Server, run_command
+
+from liftbridge.proto import api_pb2
+
+METRICS = {"http.listen": "127.0.0.1:0"}
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("copies"), METRICS) as running:
+        yield running
+        assert "Traceback" not in running.log
+
+
+@pytest.fixture
+def nats(server):
+    with NatsClient(server.nats_url) as client:
+        yield client
+
+
+def metrics(server):
+    url = re.findall(r"metrics and health at (http://[\d.:]+)", server.log)[-1]
+    with urllib.request.urlopen(f"{url}/metrics", timeout=TIMEOUT) as response:
+        found = re.findall(r"^liftbridge_(\w+) (\S+)", response.read().decode(), re.MULTILINE)
+    return {name: float(value) for name, value in found}
+
+
+class Load:
+    """Publishes numbered messages to a new stream, and collects the numbers that a NATS subscriber gets."""
+
+    def __init__(self, server, nats, **settings):
+        self.server, self.api = server, server.api()
+        self.stream = create(self.api, **settings)
+        self.arrived = nats.subscribe(self.stream)
+        self.count, self.seen = 0, []
+
+    def publish(self, batches):
+        def requests():
+            for _ in range(batches):
+                values = [b"%06d" % number + bytes(20_000) for number in range(self.count, self.count + 10)]
+                self.count += 10
+                yield api_pb2.PublishBatchRequest(stream=self.stream, messages=[{"value": v} for v in values])
+
+        first = self.count
+        responses = list(self.api.PublishBatches(requests(), timeout=TIMEOUT))
+        assert [offset for each in responses for offset in each.offsets] == list(range(first, self.count))
+
+    def receive(self):
+        while self.seen[-1:] != [self.count - 1]:
+            message = api_pb2.Message.FromString(self.arrived.get(timeout=TIMEOUT).data[8:])
+            self.seen.append(int(message.value[:6]))
+
+    def avoids_echo(self):
+        """Publish a burst and one message through NATS, behind which all echoes have arrived."""
+        before = metrics(self.server)
+        self.publish(40)
+        last = api_pb2.PublishToSubjectRequest(subject=self.stream, value=b"%06d" % self.count)
+        assert self.api.PublishToSubject(last, timeout=TIMEOUT).ack.offset == self.count
+        self.count += 1
+        self.receive()
+        change = {
+            name: value - before[name] for name, value in metrics(self.server).items() if name in before
+        }
+        return change["copies_returned_total"] < change["messages_direct_total"]
+
+
+def test_copies_under_load_do_not_return_and_keep_their_order(server, nats):
+    load = Load(server, nats)
+    for _ in range(3):
+        until(load.avoids_echo)
+    assert load.seen == list(range(load.count))
+    assert [int(each.value[:6]) for each in read_all(load.api, load.stream)] == load.seen
+
+
+def test_subscribers_get_every_copy_although_the_connections_break_under_load(tmp_path):
+    with Nats(tmp_path / "nats") as shared, Proxies(dict) as proxies, NatsClient(shared.url) as nats:
+        port = proxies.listen("nats", lambda: ("127.0.0.1", shared.port), "server")
+        config = {"nats.servers": [f"nats://127.0.0.1:{port}"], **METRICS}
+        with Server(tmp_path / "server", config, embedded=False) as server:
+            load = Load(server, nats)
+            until(load.avoids_echo)
+            load.publish(60)
+            proxies.reset("server", "nats")
+            load.receive()
+            assert list(dict.fromkeys(load.seen)) == list(range(load.count))
+            assert len(read_all(load.api, load.stream)) == load.count
+
+
+@pytest.mark.parametrize("plain", [False, True])
+def test_stream_without_copies_sends_subscribers_nothing_and_still_records(server, nats, plain):
+    load = Load(server, nats, natsCopies=nullable(False), natsPlain=nullable(plain))
+    load.publish(5)
+    nats.publish(load.stream, b"from NATS")
+    assert load.arrived.get(timeout=TIMEOUT).data == b"from NATS"
+    stored = read(load.api, load.stream, 51)
+    assert (stored[-1].value, {each.subject for each in stored}) == (b"from NATS", {load.stream})
+
+
+def test_copies_can_be_turned_off_and_on(server, nats):
+    api = server.api()
+    arrived = nats.subscribe(stream := create(api))
+    edits = ["--no-nats-copies", "--nats-copies", "--no-nats-copies", "--reset=nats-copies"]
+    for edit in edits:
+        done = run_command("stream", "edit", stream, edit, "--server", server.address)
+        assert done.status == 0, done
+        publish(api, stream, edit.encode())
+    seen = [
+        api_pb2.Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]).value.decode() for _ in range(2)
+    ]
+    assert seen == edits[1::2]
+    assert [each.value.decode() for each in read_all(api, stream)] == edits
+
+
+@pytest.mark.parametrize("copies", [(True, False), (False, True)])
+def test_second_stream_on_the_subject_causes_a_warning(server, copies):
+    api, subject = server.api(), fresh()
+    first, second = (
+        api.CreateStream(
+            api_pb2.CreateStreamRequest(name=fresh(), subject=subject, natsCopies=nullable(each))
+        )
+        for each in copies
+    )
+    assert not first.warnings
+    assert "--nats-copies" in second.warnings[0]
+
+
+def test_load_balance_group_needs_its_copies(server):
+    with refused(grpc.StatusCode.INVALID_ARGUMENT, "load-balance group"):
+        create(server.api(), group="workers", natsCopies=nullable(False))
