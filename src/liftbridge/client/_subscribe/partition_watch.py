@@ -10,10 +10,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
+from types import TracebackType
 
 import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
+from liftbridge.client._subscribe.responses import Response
 from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec
 from liftbridge.client.errors import ClientClosedError, RpcError
 from liftbridge.client.options import Options
@@ -69,7 +73,11 @@ class PartitionWatcher:
 
 
 class DefaultPartitionSubscription(Subscription):
-    """A subscription that defaults to partition 0, and warns once if the stream has more partitions."""
+    """A subscription without a given partition.
+
+    With keys of a keyed stream, it reads their partitions. Otherwise it reads partition 0, and warns once if
+    the stream has more.
+    """
 
     def __init__(
         self,
@@ -81,8 +89,16 @@ class DefaultPartitionSubscription(Subscription):
     ) -> None:
         super().__init__(router, wanted, options, on_gap)
         self._watch = watch
+        self._merged: AllPartitionsSubscription | None = None  # reads the keys of several partitions
 
     async def __aenter__(self) -> DefaultPartitionSubscription:
+        if keys := self._wanted.keys:
+            self._router.forget(self._wanted.stream)  # it may have been recreated with other partitions
+            info = await self._router.stream(self._wanted.stream)
+            self._metadata_is_fresh = True
+            if info.keyed:
+                await self._open_partitions(info.partitions_with(keys))
+                return self
         await super().__aenter__()
         try:
             await self._check_partition_count(self._wanted.stream)
@@ -90,6 +106,38 @@ class DefaultPartitionSubscription(Subscription):
             self.close()
             raise
         return self
+
+    async def _open_partitions(self, partitions: list[int]) -> None:
+        if len(partitions) == 1:
+            self._wanted = replace(self._wanted, partition=partitions[0])
+            await super().__aenter__()
+            return
+        merged = AllPartitionsSubscription(
+            self._router, self._wanted, self._options, self._on_gap, self._watch
+        )
+        merged._on_caught_up = self._on_caught_up
+        self._merged = await merged.__aenter__()
+        self.deletions_removed = merged.deletions_removed
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await super().__aexit__(kind, error, trace)
+        if self._merged is not None:
+            await self._merged.__aexit__(kind, error, trace)
+
+    @property
+    def live(self) -> bool:
+        return super().live if self._merged is None else self._merged.live
+
+    async def _receive(self, *, positions: bool = False) -> list[Response]:
+        if (merged := self._merged) is None:
+            return await super()._receive(positions=positions)
+        try:
+            return await merged._receive(positions=positions)
+        finally:
+            self._reached, self._ended = merged._reached, merged._ended
+            self.faults, self.missing = merged.faults, merged.missing
 
     async def _check_partition_count(self, stream: str) -> None:
         if stream in self._watch.warned:
@@ -100,6 +148,8 @@ class DefaultPartitionSubscription(Subscription):
 
     def close(self) -> None:
         self._watch.end(self._warn)
+        if self._merged is not None:
+            self._merged.close()
         super().close()
 
     def _warn(self, info: StreamInfo) -> None:

@@ -208,7 +208,6 @@ class Subscription:
         self._time_slice = TimeSliceTimer()
         # None if tracing is off, or if a wrapper such as the synchronous client creates the spans.
         self._spans: SubscriberSpanTracker | None = None
-        self._name = f"partition {wanted.partition} of stream {wanted.stream!r}"
         self._request = api_pb2.SubscribeRequest()
         self._call: GrpcClientCall | None = None
         self._arrived: Iterator[Message] = iter(())
@@ -261,6 +260,10 @@ class Subscription:
         if self._spans is not None:
             self._spans.finish(error)
         self.close()
+
+    @property
+    def _name(self) -> str:
+        return f"partition {self._wanted.partition} of stream {self._wanted.stream!r}"
 
     @property
     def _rest(self) -> SubscriptionSpec:
