@@ -47,8 +47,8 @@ class FilterableMessage(Protocol):
 class SubscriptionFilter:
     """A message filter that requires one of the subjects, one of the keys, and all of the headers.
 
-    An empty set allows every message, and a filter whose sets are all empty is falsy. In a stream with
-    several partitions, a subject matches with or without the partition number suffix.
+    An empty set allows every message, and a filter whose sets are all empty is falsy. In a stream whose
+    partitions add their number to the subjects, a subject matches with or without that suffix.
 
     Raises:
         ValueError: A subject is invalid, or a set exceeds its limit.
@@ -118,7 +118,7 @@ class SubscriptionFilter:
     ) -> tuple[list[bytes], list[bytes], list[tuple[bytes, bytes | None]]]:
         """Return the subjects, keys and headers in the form that the native matchers take.
 
-        `partition` is the partition being read, or None if the stream has only one.
+        `partition` is the partition being read, or None if the stream's subjects have no partition suffixes.
         """
         subjects = set(self.subjects)
         if partition is not None:

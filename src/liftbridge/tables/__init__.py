@@ -65,15 +65,17 @@ def table_of_source(source: str | os.PathLike[str], query: TableQuery) -> Table:
     """Create a table with the reader that matches the kind of source. This blocks."""
     if query.latest_per_key:
         raise ValueError("the latest message per key needs a running server: leave the source out")
+    rows: ObjectBackupSource | DataDirectorySource | BackupFileSource
     if is_url(source):
         from liftbridge.tables.object_backup import ObjectBackupSource
 
-        return Table(query, ObjectBackupSource(str(source), query))
-    path = Path(source).absolute()
-    if path.is_dir():
+        rows = ObjectBackupSource(str(source), query)
+    elif (path := Path(source).absolute()).is_dir():
         from liftbridge.tables.directory import DataDirectorySource
 
-        return Table(query, DataDirectorySource(path, query))
-    from liftbridge.tables.backup import BackupFileSource
+        rows = DataDirectorySource(path, query)
+    else:
+        from liftbridge.tables.backup import BackupFileSource
 
-    return Table(query, BackupFileSource(path, query))
+        rows = BackupFileSource(path, query)
+    return Table(query, rows, shares_subjects=rows.shares_subjects)

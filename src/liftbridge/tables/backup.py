@@ -31,7 +31,9 @@ class BackupFileSource:
         self._path = path
         self._query = query
         self._identity: tuple[int, int, int] | None = None
-        self.partition_count = self._count_partitions()
+        definition = self._read_definition()
+        self.partition_count = max(1, definition.partitions)
+        self.shares_subjects = bool(definition.keyFromSubject.value)
         self._partitions = query.chosen(range(self.partition_count))
 
     @contextmanager
@@ -54,15 +56,13 @@ class BackupFileSource:
         except BackupFileError as error:
             raise TableError(str(error)) from error
 
-    def _count_partitions(self) -> int:
+    def _read_definition(self) -> api_pb2.CreateStreamRequest:
         name, others = self._query.stream, []
         with self._opened() as file:
             for block in read_blocks(file, str(self._path)):
                 if block.HasField("stream"):
                     if block.stream.name == name:
-                        return max(
-                            1, api_pb2.CreateStreamRequest.FromString(block.stream.definition).partitions
-                        )
+                        return api_pb2.CreateStreamRequest.FromString(block.stream.definition)
                     others.append(block.stream.name)
                 elif block.HasField("messages"):  # all streams come before the first message
                     break

@@ -34,7 +34,7 @@ class DataDirectorySource:
         self._now = time.time_ns()  # expiry is evaluated at this time, so all queries see the same rows
         self._ranges: dict[PartitionSegmentReader, range] = {}
         with _table_errors(path):
-            directory, purged = _find_stream(path, query.stream)
+            directory, purged, self.shares_subjects = _find_stream(path, query.stream)
             self.partition_count = len(purged)
             for number in query.chosen(purged):
                 if not (directory / str(number)).is_dir():
@@ -77,20 +77,21 @@ def _table_errors(path: Path) -> Iterator[None]:
         raise TableError(f"{path} cannot be read: {error}; `liftbridge log verify` checks it") from error
 
 
-def _find_stream(path: Path, name: str) -> tuple[Path, dict[int, int]]:
-    """Return a stream's directory, and for each partition the offset below which it was purged.
+def _find_stream(path: Path, name: str) -> tuple[Path, dict[int, int], bool]:
+    """Return a stream's directory, the offset below which each partition was purged, and `shares_subjects`.
 
     `name` may also be the stream's UUID, which works even if the server has lost its metadata.
     """
     with suppress(ValueError, FileNotFoundError):
         directory = path / "streams" / str(uuid.UUID(name))
-        return directory, {int(each.name): 0 for each in directory.iterdir() if each.name.isdecimal()}
+        return directory, {int(each.name): 0 for each in directory.iterdir() if each.name.isdecimal()}, False
     streams = _streams(path)
     if name not in streams:
         text = f"{path} has no stream {name!r}; it has {', '.join(sorted(streams)) or 'none'}"
         raise NotFoundError.of(Reason.STREAM_NOT_FOUND, text)
     stream = streams[name]
-    return path / "streams" / str(stream.stream_id), {each.id: each.purged for each in stream.partitions}
+    purged = {each.id: each.purged for each in stream.partitions}
+    return path / "streams" / str(stream.stream_id), purged, stream.shares_subjects
 
 
 def _streams(path: Path) -> Mapping[str, StreamRecord]:

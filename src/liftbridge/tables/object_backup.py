@@ -39,6 +39,7 @@ class ObjectBackupSource:
             raise NotFoundError.of(Reason.STREAM_NOT_FOUND, text)
         definition = api_pb2.CreateStreamRequest.FromString(manifest.streams[query.stream].definition)
         self.partition_count = max(1, definition.partitions)
+        self.shares_subjects = bool(definition.keyFromSubject.value)
         numbers = query.chosen(range(self.partition_count))
         stored = manifest.partitions.get(query.stream, {})
         self._partitions = [stored[number] for number in numbers if number in stored]

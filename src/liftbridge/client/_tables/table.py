@@ -89,15 +89,25 @@ class Table:
     """
 
     def __init__(
-        self, query: TableQuery, source: TableRowSource, check: Callable[[], None] = lambda: None
+        self,
+        query: TableQuery,
+        source: TableRowSource,
+        check: Callable[[], None] = lambda: None,
+        *,
+        shares_subjects: bool = False,
     ) -> None:
-        """Create the table. With `value="json"` this blocks to read a sample, which `check` may abort."""
+        """Create the table. With `value="json"` this blocks to read a sample, which `check` may abort.
+
+        `shares_subjects` says that the partitions add no suffix to the subjects. It matters only for files,
+        because a server that has such streams applies the filter itself.
+        """
         self.missing = 0
         self.error: Exception | None = None
         self.on_progress: Callable[[float], None] | None = None
         self.on_misfit: Callable[[ColumnTypeMismatch], None] | None = None
         self._query = query
         self._source = source
+        self._has_suffixes = source.partition_count > 1 and not shares_subjects
         self._lock = threading.RLock()  # reentrant, as the garbage collector may close a scan at any time
         self._misfits: dict[str, int] = {}
         self._rules = lru_cache(_CACHED_RULES)(lambda number: FilterRules(*query.filter.encoded(number)))
@@ -162,7 +172,7 @@ class Table:
         The filter is applied here because file sources and older servers return all messages.
         """
         if self._query.filter:
-            rows.set_filter(self._rules(chunk.partition if self._source.partition_count > 1 else None))
+            rows.set_filter(self._rules(chunk.partition if self._has_suffixes else None))
         return rows
 
     def _document(self) -> TableColumnSpec | None:
