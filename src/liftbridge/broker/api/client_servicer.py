@@ -48,6 +48,7 @@ from liftbridge.broker.partitions.subscriptions import (
     refuse_paused,
     resolve,
 )
+from liftbridge.broker.partitions.watchers import WatcherRegistry
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import replicates_paused
@@ -111,6 +112,7 @@ class ApiServicer(PublishServicer):
         self.forwarder = forwarder
         self.guard: Guard | None = None  # authorizes the calls that are served inline
         self._frame_cache = EncodedMessageCache(config.streams.read_cache_max_bytes)
+        self._watchers = WatcherRegistry(tasks)
 
     # -- streams ---------------------------------------------------------------------------------------
 
@@ -340,7 +342,7 @@ class ApiServicer(PublishServicer):
         if request.context.method == SUBSCRIBE_BATCHES:
             limit = max_batch_bytes(input_message.maxBatchBytes)
             framing = limit if throttle is None else min(limit, throttle.slice_bytes)
-        delivery = Delivery(framing, throttle or request.outlet, self._frame_cache)
+        delivery = Delivery(framing, throttle or request.outlet, self._frame_cache, self._watchers)
         is_per_key = input_message.startPosition == api_pb2.LATEST_PER_KEY
         values = current_values(partition, input_message, wanted, delivery) if is_per_key else None
         responses = deliver(partition, wanted, delivery, values)

@@ -31,10 +31,11 @@ class CommitWaiters:
     """The tasks that wait for commits on one partition. `waiting` is never rebound, because C code keeps a
     reference to that dict."""
 
-    __slots__ = ("waiting",)
+    __slots__ = ("on_change", "waiting")
 
     def __init__(self) -> None:
         self.waiting: dict[trio.lowlevel.Task, OnCommit | None] = {}
+        self.on_change: Callable[[], None] | None = None  # wakes the partition's watchers (`watchers.py`)
 
     async def wait(self, on_commit: OnCommit | None = None) -> None:
         """Wait for a change. A commit only wakes the task if `on_commit` returns False or is None."""
@@ -59,3 +60,5 @@ class CommitWaiters:
         for task in self.waiting:
             trio.lowlevel.reschedule(task)
         self.waiting.clear()
+        if self.on_change is not None:
+            self.on_change()

@@ -2,6 +2,7 @@
 
 The key table gives the offsets of the current values, so the time to send them does not depend on how many
 older messages the log has. Writers continue meanwhile, and a key that changes may be missing from that part.
+A reader holds these offsets as a bitmap, for one window of the log at a time.
 
 Invariant: the report that the reader has caught up follows all messages that the log had when the last
 current value was sent. By then the reader has a value of every key that is not deleted.
@@ -14,14 +15,16 @@ from __future__ import annotations
 import time
 from array import array
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Iterable
 from dataclasses import replace
 from functools import partial
 
 import trio
 
+from liftbridge._log import KeyTable, NewestOffsets
 from liftbridge.broker.partitions.key_reads import check_keyed
 from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.read_limits import read_limits
 from liftbridge.broker.partitions.scans import FilteredScan, scan_of
 from liftbridge.broker.partitions.subscriptions import (
     Delivery,
@@ -31,7 +34,6 @@ from liftbridge.broker.partitions.subscriptions import (
     read_batch,
     wait_committed,
 )
-from liftbridge.log import Log
 from liftbridge.log.reader import Framing
 from liftbridge.net.rpc import EncodedGrpcMessages, rpc_error
 from liftbridge.proto import api_pb2
@@ -41,6 +43,8 @@ from liftbridge.protocol.reasons import Reason
 
 # One read covers at most this many offsets, so that it scans little between values that are far apart.
 _OFFSETS_PER_READ = 2048
+# A window takes one pass over the key table, and at most 512 KiB.
+_OFFSETS_PER_WINDOW = 1 << 22
 
 
 def resolve_current(
@@ -55,14 +59,9 @@ def resolve_current(
             "LATEST_PER_KEY cannot be combined with reverse, readISRReplica, a consumer group, or a stop "
             "position other than STOP_LATEST",
         )
-    if (keys := partition.data.log.keys) is None or not keys.is_complete:
-        raise rpc_error(
-            Reason.UNAVAILABLE,
-            f"the newest messages of {partition} are not known, because its index is being built or its log "
-            "is damaged; try again, or see `liftbridge cluster status`",
-        )
+    _key_table(partition)
     start = max(request.startOffset, 0)
-    scan = scan_of(request, partition.settings.log, len(partition.stream.partitions))
+    scan = scan_of(request, partition.settings.log, partition.stream)
     return SubscriptionRange(start, None, reverse=False, due=start if report_gaps else None, scan=scan)
 
 
@@ -100,35 +99,60 @@ async def _values_below(
     wanted: SubscriptionRange,
     framing: Framing,
 ) -> AsyncIterator[EncodedGrpcMessages]:
-    log = partition.data.log
-    offsets = await _newest_offsets(log, keys, wanted.start, end)
-    # A value is left out in favor of a newer one only if no later leader can lack the newer one.
-    await wait_committed(partition, log.next_offset - 1, replica=False)
-    scan, next_offset = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False), 0
-    while True:
+    scan, offset = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False), wanted.start
+    while offset < end:
         check_running(partition, wanted)
-        at = bisect_left(offsets, max(next_offset, partition.data.start_offset))
-        if at == len(offsets):
-            return
-        wanted.sent.noted = offsets[at]
-        part = offsets[at : bisect_left(offsets, offsets[at] + _OFFSETS_PER_READ)]
-        scan.only.keep_offsets(part)
-        frames, next_offset = await read_batch(
-            partition, part[0], part[-1] + 1, scan, reverse=False, framing=framing
-        )
-        scan.only.keep_offsets(None)
-        if frames:
-            partition.data.sent.add(scan.only.passed, len(frames), time.monotonic())
-            yield EncodedGrpcMessages(frames)
+        log = partition.data.log
+        # A reader that continues after an interruption may have a value of a key that was deleted since.
+        tombstones = wanted.start > 0 or not (log.options.compact and log.options.tombstones)
+        window = await _newest_offsets(_key_table(partition), keys, range(offset, end), tombstones=tombstones)
+        # A value is left out in favor of a newer one only if no later leader can lack the newer one.
+        await wait_committed(partition, log.next_offset - 1, replica=False)
+        check_running(partition, wanted)
+        while part := window.part(max(offset, partition.data.start_offset), _OFFSETS_PER_READ):
+            wanted.sent.noted = part[0]
+            scan.only.keep_offsets(part)
+            frames, offset = await read_batch(
+                partition, part[0], part[-1] + 1, scan, reverse=False, framing=framing
+            )
+            scan.only.keep_offsets(None)
+            if frames:
+                partition.data.sent.add(scan.only.passed, len(frames), time.monotonic())
+                yield EncodedGrpcMessages(frames)
+            check_running(partition, wanted)
+        offset = window.next_offset
 
 
-async def _newest_offsets(log: Log, keys: Collection[bytes], start: int, end: int) -> memoryview:
-    """Return the ascending offsets in a range that are the newest of these keys, or of any key."""
-    table = log.keys
-    assert table is not None, "`resolve_current` has checked that"
-    # A reader that continues after an interruption may have a value of a key that was deleted since.
-    tombstones = start > 0 or not (log.options.compact and log.options.tombstones)
+class _ListedOffsets:
+    """A few offsets, with the interface of `NewestOffsets`."""
+
+    def __init__(self, offsets: Iterable[int], next_offset: int) -> None:
+        self._offsets = memoryview(array("q", sorted(offsets)))
+        self.next_offset = next_offset
+
+    def part(self, offset: int, span: int) -> memoryview:
+        rest = self._offsets[bisect_left(self._offsets, offset) :]
+        return rest[: bisect_left(rest, rest[0] + span)] if rest else rest
+
+
+async def _newest_offsets(
+    table: KeyTable, keys: Collection[bytes], offsets: range, *, tombstones: bool
+) -> NewestOffsets | _ListedOffsets:
+    """Return the offsets in the first window of a range that are the newest of these keys, or of any key."""
     if keys:
         found = {table.newest(key, tombstones) for key in keys}
-        return memoryview(array("q", sorted(each for each in found if start <= each < end)))
-    return await trio.to_thread.run_sync(partial(table.offsets, start, end, tombstones=tombstones))
+        return _ListedOffsets((each for each in found if each in offsets), offsets.stop)
+    window = offsets[:_OFFSETS_PER_WINDOW]
+    find = partial(NewestOffsets, table, window.start, window.stop, tombstones=tombstones)
+    return await trio.to_thread.run_sync(find, limiter=read_limits().key_tables)
+
+
+def _key_table(partition: PartitionReplica) -> KeyTable:
+    """Return the key table of a partition. Raises RpcFailedError unless it knows every key."""
+    if (table := partition.data.log.keys) is None or not table.is_complete:
+        raise rpc_error(
+            Reason.UNAVAILABLE,
+            f"the newest messages of {partition} are not known, because its index is being built or its log "
+            "is damaged; try again, or see `liftbridge cluster status`",
+        )
+    return table

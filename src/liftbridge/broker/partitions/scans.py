@@ -10,6 +10,7 @@ this position in a report: an empty message, and a message with `skipped`, `offs
 Invariants:
 - A report follows all messages up to its offset.
 - Skipped messages are reported after `REPORT_SECONDS` or `REPORT_OFFSETS`, before a gap, and before the end.
+  Reports to watchers may take longer (`watchers.py`).
 
 Tests: tests/system/server/test_server_filters.py.
 """
@@ -24,6 +25,8 @@ import trio
 
 from liftbridge._log import RecordFilter
 from liftbridge.broker.partitions.frame_cache import Read
+from liftbridge.broker.partitions.read_limits import read_limits
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log import LogOptions
 from liftbridge.log.search import FilteredLogReader
 from liftbridge.native._wire import TrafficMeter
@@ -41,23 +44,11 @@ _MAX_LOOP_COMPARISONS = 16
 # Reads of at most this many offsets bypass the shared lock, so subscribers at the end of a log do not wait
 # for each other.
 _FEW_OFFSETS = 64
-_DISK_THREADS = 8  # limits filtered reads, so that they cannot occupy all worker threads
-
-_SharedLimits = tuple[trio.Lock, trio.CapacityLimiter, trio.CapacityLimiter]
-_limits: trio.lowlevel.RunVar[_SharedLimits] = trio.lowlevel.RunVar("turns of scans")
 
 
-def _shared_limits() -> _SharedLimits:
-    """Return the limits that all scans share: an event loop lock, a thread for slow filters, and
-    disk threads."""
-    try:
-        return _limits.get()
-    except LookupError:
-        _limits.set((trio.Lock(), trio.CapacityLimiter(1), trio.CapacityLimiter(_DISK_THREADS)))
-        return _limits.get()
-
-
-def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: int) -> FilteredScan | None:
+def scan_of(
+    request: api_pb2.SubscribeRequest, options: LogOptions, stream: StreamRecord
+) -> FilteredScan | None:
     """Return the scan for a request, or None if it has no filter. Raises RpcFailedError."""
     has_filter = request.subjects or request.keys or request.headers or request.headerNames
     has_placeholders = request.forCopy and options.compact
@@ -69,7 +60,7 @@ def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: 
         wanted = SubscriptionFilter.of_request(request)
     except ValueError as error:
         raise rpc_error(Reason.INVALID_ARGUMENT, str(error)) from error
-    partition = request.partition if partitions > 1 else None
+    partition = request.partition if len(stream.partitions) > 1 and not stream.shares_subjects else None
     scan = FilteredScan(wanted, partition, reports=request.reportSkipped, newest_only=request.newestOnly)
     if request.newestOnly:
         # A lookup of a deleted key must not return an older value that compaction has yet to remove.
@@ -77,6 +68,7 @@ def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: 
         scan.only.keep_newest(expired_deletes=by_key, tombstone_deletes=by_key and options.tombstones)
     elif has_placeholders:
         scan.only.keep_placeholders()
+        scan.is_indexable = False  # the index does not see expired messages
     return scan
 
 
@@ -87,6 +79,8 @@ class FilteredScan:
         only: the filter for reads of the log.
         search: reads the log with that filter.
         slow: whether its reads must not run in the event loop.
+        is_indexable: whether it can wait for new messages as a watcher.
+        reports: whether the client wants position reports.
         newest_only: whether it ends at the first message that matches the filter.
     """
 
@@ -106,36 +100,43 @@ class FilteredScan:
             self.only, skips=bool(wanted.subjects or wanted.keys), keys=wanted.keys
         )
         self.slow = self.only.comparisons > _MAX_LOOP_COMPARISONS
+        self.is_indexable = bool(wanted.subjects or wanted.keys)
         self.newest_only = newest_only
-        self._reports = reports
+        self.reports = reports
         self._skipped = 0
         self._offset = self._timestamp = 0
         self._reported = trio.current_time()
 
     async def read(self, read: Callable[..., Read], offsets: int) -> Read:
         """Run a log read of at most `offsets` offsets, sharing the event loop fairly with other scans."""
-        lock, thread, disk = _shared_limits()
+        limits = read_limits()
         self.only.reset()  # a read may return without using the filter, leaving stale counts
         if self.slow:
-            return await trio.to_thread.run_sync(read, limiter=thread)
+            return await trio.to_thread.run_sync(read, limiter=limits.slow_filters)
         try:
             if offsets <= _FEW_OFFSETS:
                 await trio.lowlevel.checkpoint()
                 return read(nowait=True)
-            async with lock:
+            async with limits.event_loop:
                 return read(nowait=True)
         except BlockingIOError:
-            return await trio.to_thread.run_sync(read, limiter=disk)
+            return await trio.to_thread.run_sync(read, limiter=limits.filtered_reads)
 
     def note(self, offset: int, next_offset: int, size: int, sent: TrafficMeter) -> None:
         """Update the traffic counters and the scan position after a read that returned `size` bytes. The read
         started at `offset`, and the next one starts at `next_offset`."""
         if size:
             sent.add(self.only.passed, size, time.monotonic())
-        if self._reports and next_offset != offset:
+        if self.reports and next_offset != offset:
             self._skipped += abs(next_offset - offset) - self.only.passed
             self._offset = next_offset - 1 if next_offset > offset else next_offset + 1
             self._timestamp = self.only.timestamp
+
+    def skip(self, offset: int, next_offset: int, timestamp: int) -> None:
+        """Advance over offsets that are known not to match. `timestamp` is that of the last one."""
+        if self.reports:
+            self._skipped += next_offset - offset
+            self._offset, self._timestamp = next_offset - 1, timestamp
 
     @property
     def deadline(self) -> float:

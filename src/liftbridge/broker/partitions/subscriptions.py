@@ -10,7 +10,7 @@ oldest message. A client that sends the metadata `liftbridge-gaps` is notified b
 by a message that contains only the offset where the subscription continues.
 
 A subscription with a filter has a `FilteredScan` (`scans.py`). Its reads return only the messages that match,
-and bypass the frame cache.
+and bypass the frame cache. At the end of the log, a filter by key or subject waits in `watchers.py`.
 
 The first response of a subscription is an empty message, called the handshake. The request is validated
 completely before the handshake is sent.
@@ -37,7 +37,9 @@ from liftbridge.broker.forwarding.errors import CutOffError, not_leader
 from liftbridge.broker.partitions.decoding import first_offset
 from liftbridge.broker.partitions.frame_cache import EncodedMessageCache, Read
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.read_limits import read_soon
 from liftbridge.broker.partitions.scans import FilteredScan, scan_of
+from liftbridge.broker.partitions.watchers import Watcher, WatcherRegistry
 from liftbridge.core.metadata.deletions import may_have_missed
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
 from liftbridge.log.reader import Framing
@@ -70,7 +72,7 @@ class DeliveryPosition:
     """The delivery position of a subscription, which both its task and its `_LiveMessageSender` advance."""
 
     noted: int | None = None
-    tail: _LiveMessageSender | None = None
+    tail: _LiveMessageSender | Watcher | None = None
 
     def next_offset(self, start: int) -> int:
         """Return the offset that is sent next."""
@@ -119,6 +121,7 @@ class Delivery:
     framing: Framing
     outlet: NonblockingResponseSender
     cache: EncodedMessageCache
+    watchers: WatcherRegistry
 
 
 async def confirm_leader(partition: PartitionReplica, *, established: bool = False) -> None:
@@ -177,7 +180,7 @@ async def resolve(
 ) -> SubscriptionRange:
     """Return the range for a request. Raises RpcFailedError."""
     replica = request.readISRReplica
-    scan = scan_of(request, partition.settings.log, len(partition.stream.partitions))
+    scan = scan_of(request, partition.settings.log, partition.stream)
     try:
         start = await _start(partition, request)
         if not _may_be_read(partition, replica=replica):
@@ -347,6 +350,8 @@ async def deliver(
         raise
     finally:
         partition.subscribers -= 1
+        if isinstance(wanted.sent.tail, Watcher):
+            wanted.sent.tail.close()
 
 
 async def forward(
@@ -357,9 +362,7 @@ async def forward(
     """Yield the messages of a range in ascending order, and wait for those that are not committed yet."""
     offset = wanted.start if wanted.due is None else wanted.due
     scan = wanted.scan
-    tail = None
-    if wanted.stop is None and not (scan is not None and scan.slow):
-        tail = wanted.sent.tail = _LiveMessageSender(partition, wanted, delivery)
+    tail = wanted.sent.tail = _tail_of(partition, wanted, delivery)
     while True:
         wanted.sent.noted = offset
         if scan is not None and scan.deadline <= trio.current_time():
@@ -383,7 +386,7 @@ async def forward(
                 raise _readonly_end_error()
             if _withholds(partition, offset):
                 await wait_established(partition)
-            elif scan is not None:
+            elif scan is not None and not isinstance(tail, Watcher):
                 offset = await _wait_filtered(partition, scan, tail, offset)
             elif tail is None:
                 await partition.waiters.wait()
@@ -411,6 +414,18 @@ async def forward(
             partition.data.sent.add(offset - first, len(data), time.monotonic())
         if data:
             yield EncodedGrpcMessages(data)
+
+
+def _tail_of(
+    partition: PartitionReplica, wanted: SubscriptionRange, delivery: Delivery
+) -> _LiveMessageSender | Watcher | None:
+    """Return what follows the end of the log while the task sleeps. `deliver` closes a watcher."""
+    if wanted.stop is not None:
+        return None
+    scan, sender = wanted.scan, _LiveMessageSender(partition, wanted, delivery)
+    if scan is not None and scan.is_indexable:
+        return delivery.watchers.watch(partition, scan, sender, delivery.outlet)
+    return None if scan is not None and scan.slow else sender
 
 
 async def _wait_filtered(
@@ -460,10 +475,11 @@ class _LiveMessageSender:
     async def follow(self, offset: int) -> int:
         """Send messages from `offset` on each commit until the task is woken. Return the next offset."""
         self.offset = offset
-        await self._partition.waiters.wait(self._serve)
+        await self._partition.waiters.wait(self.serve)
         return self.offset
 
-    def _serve(self) -> bool:
+    def serve(self) -> bool:
+        """Send the committed messages, or return False to leave that to the task."""
         partition, offset = self._partition, self.offset
         limit = partition.data.high_watermark + 1
         # In these cases the subscription ends, and its task has to send the reason.
@@ -509,7 +525,8 @@ class _LiveMessageSender:
         deadline = scan.deadline
         scan.note(self.offset, next_offset, len(data), self._partition.data.sent)
         self.offset = next_offset
-        return next_offset >= limit and scan.deadline == deadline  # False wakes the task to reset its timer
+        # Unless it is a watcher, the task has a timer for reports, and must be woken to reset it.
+        return next_offset >= limit and (scan.is_indexable or scan.deadline == deadline)
 
 
 def _shareable(partition: PartitionReplica, offset: int) -> bool:
@@ -569,14 +586,6 @@ async def read_batch(
 
     run = partial(read_soon, read) if scan is None else partial(scan.read, read, abs(bound - offset))
     return await read_log(partition, offset, run)
-
-
-async def read_soon(read: Callable[..., Read]) -> Read:
-    """Call a read of the log, in a worker thread if its data is not in memory."""
-    try:
-        return read(nowait=True)
-    except BlockingIOError:
-        return await trio.to_thread.run_sync(partial(read, nowait=False))
 
 
 async def read_log(partition: PartitionReplica, offset: int, read: Callable[[], Awaitable[Read]]) -> Read:

@@ -399,6 +399,29 @@ static size_t keys_offsets(key_table *table, int64_t first, int64_t limit, int t
     return count;
 }
 
+/* Sets the bit `offset - first` for each offset in the table with first <= offset < limit. Returns the lowest offset
+ * from `limit` on, or INT64_MAX. Tombstones count only if `tombstones` is set. */
+static int64_t keys_mark(key_table *table, int64_t first, int64_t limit, int tombstones, uint64_t *bits)
+{
+    int64_t next = INT64_MAX;
+    for (const key_shard *shard = table->shards; shard < table->shards + KEY_SHARDS; shard++) {
+        pthread_mutex_lock(&table->lock);
+        for (uint32_t at = 0; at < shard->capacity; at++) {
+            uint64_t link = shard->slots[at].link;
+            int64_t offset = link_offset(link);
+            if (offset < first || offset >= next || (link & LINK_TOMBSTONE && !tombstones) ||
+                table_meaning(table, link) == 0)
+                continue;
+            if (offset < limit)
+                bits[(offset - first) / 64] |= 1ull << (offset - first) % 64;
+            else
+                next = offset;
+        }
+        pthread_mutex_unlock(&table->lock);
+    }
+    return next;
+}
+
 /* A time before which no key's newest record expires. */
 static int64_t keys_next_expiry(key_table *table)
 {

@@ -49,6 +49,7 @@ cdef extern from "native/log/keys.h" nogil:
     int keys_merge(key_table* table, const uint8_t* dump, size_t length, int64_t first, int64_t limit)
     size_t keys_offsets(
         key_table* table, int64_t first, int64_t limit, bint tombstones, int64_t now, int64_t* out, size_t room)
+    int64_t keys_mark(key_table* table, int64_t first, int64_t limit, bint tombstones, uint64_t* bits)
     int64_t keys_next_expiry(key_table* table)
     size_t keys_expired(key_table* table, int64_t now, int64_t* out, size_t room)
     void keys_hide(key_table* table, const int64_t* erased, size_t count, erased_keys keys)
@@ -246,6 +247,44 @@ cdef class KeyTable:
         info.raw_length = <uint32_t>(builder.length - BATCH_HEADER)
         if builder.count:
             keys_step(<key_table*> self.table, builder.buf + BATCH_HEADER, &info, <key_step> step)
+
+
+cdef class NewestOffsets:
+    """The offsets of the keys' newest records in a range, with one bit for each offset. Creating it blocks.
+
+    A key that gets a new record meanwhile may be left out.
+    """
+
+    cdef uint64_t* bits
+    cdef int64_t first, size
+    cdef readonly int64_t next_offset  # the lowest such offset after the range, or INT64_MAX
+
+    def __cinit__(self, KeyTable table not None, int64_t first, int64_t limit, *, bint tombstones):
+        assert 0 <= first <= limit, (first, limit)
+        self.first, self.size = first, limit - first
+        self.bits = <uint64_t*> calloc(self.size // 64 + 1, sizeof(uint64_t))
+        if self.bits == NULL:
+            raise MemoryError
+        with nogil:
+            self.next_offset = keys_mark(<key_table*> table.table, first, limit, tombstones, self.bits)
+
+    def __dealloc__(self):
+        free(self.bits)
+
+    def part(self, int64_t offset, uint16_t span):
+        """Return the first of the offsets from `offset` on, and those that are less than `span` above it."""
+        cdef bytes found = PyBytes_FromStringAndSize(NULL, span * sizeof(int64_t))
+        cdef int64_t* out = <int64_t*> PyBytes_AS_STRING(found)
+        cdef int64_t at = max(offset, self.first) - self.first, end = self.size, count = 0
+        cdef uint64_t rest
+        while at < end and count < span:
+            rest = self.bits[at >> 6] >> (at & 63)
+            if rest & 1:
+                out[count] = self.first + at
+                count += 1
+                end = min(end, at + span)
+            at = at + 1 if rest else (at | 63) + 1
+        return memoryview(found).cast("q")[:count]
 
 
 cdef class _BatchScan:
