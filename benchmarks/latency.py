@@ -1,6 +1,6 @@
 """The time to an ack at a steady rate, with three replicas and syncs, beside JetStream. Needs Go.
 
-    python benchmarks/latency.py [--rate 2000] [--mib 1024] [--repeat 3]
+    python benchmarks/latency.py [--rate 2000] [--mib 1024] [--repeat 3] [--catch-up]
 
 It is measured three times: alone, while a reader replays another stream that is not in the page cache, and
 while a third replica of that stream catches up.
@@ -107,6 +107,8 @@ def measure(name: str, program: Path, options: argparse.Namespace) -> dict[str, 
         results = {}
 
         def phase(title: str, run: Callable[[], object]) -> None:
+            if options.catch_up and "catch-up" not in title:
+                return
             evict(directory)
             time.sleep(SETTLE_SECONDS)
             latencies()
@@ -130,6 +132,7 @@ def main() -> None:
     parser.add_argument("--mib", type=int, default=1024, help="size of the other stream (1024)")
     parser.add_argument("--repeat", type=int, default=3, help="runs, each with new servers (3)")
     parser.add_argument("--only", default="", help="deployments whose names contain this text")
+    parser.add_argument("--catch-up", action="store_true", help="measure only during the catch-up")
     parser.add_argument("--python", default=sys.executable, help="the interpreter that runs Liftbridge")
     parser.add_argument("--data-dir", type=Path, help="where the servers keep their data (a temporary one)")
     options = parser.parse_args()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from liftbridge.broker.replication.fill_rate import CatchUpThrottle
+from liftbridge.broker.replication.fill_rate import WINDOW_BYTES, CatchUpThrottle, CatchUpWindow
 
 
 @pytest.mark.parametrize("size", [10, 300, 5000])
@@ -36,11 +36,33 @@ def test_rate_without_limit_has_no_delay():
     ("led_rate", "follows", "expected"),
     [(0, False, 1000), (0, True, 125), (10, False, 142.5), (400, False, 825), (900, False, 1000)],
 )
-def test_the_backlog_yields_to_new_messages_but_two_followers_still_catch_up(led_rate, follows, expected):
+def test_a_full_window_yields_to_new_messages_but_two_followers_still_catch_up(led_rate, follows, expected):
     rate, now, sent = CatchUpThrottle(1000_000), 0.0, 0
     while now < 10:
         rate.observe(int(led_rate * 1000 * now), sent * follows, now)
         rate.sent(1000, now)
         sent += 1
-        now += max(rate.delay(now), 0)
+        now += max(rate.delay(now, WINDOW_BYTES), 0)
     assert sent / now == pytest.approx(expected, rel=0.02)
+
+
+def test_open_window_gets_the_whole_rate_of_a_busy_server_and_leaves_no_debt():
+    rate, now = CatchUpThrottle(1000), 0.0
+    for appends in range(1000):
+        rate.observe(0, appends, now)
+        rate.sent(10, now)
+        now += max(rate.delay(now, WINDOW_BYTES - 1), 0)
+    assert now == pytest.approx(10, rel=0.01)
+    assert rate.delay(now, WINDOW_BYTES) == pytest.approx(0.07)
+
+
+def test_window_is_released_by_confirmations_and_by_the_end_of_a_session():
+    window = CatchUpWindow()
+    for key, next_offset, size in ("a", 5, 1), ("a", 9, 10), ("b", 2, 100):
+        window.sent(key, next_offset, size)
+    window.confirm("a", 8)
+    window.confirm("in sync", 8)
+    assert window.size == 110
+    window.forget("a")
+    window.confirm("a", 9)
+    assert window.size == 100

@@ -4,7 +4,9 @@ A server with an empty disk fetches everything from all leaders at once. Without
 disk or network bandwidth for clients. In-sync replicas are never throttled, because acks wait for them.
 
 Even within the limit, old messages share syncs, links and processors with new ones and delay their acks.
-While this server appends new messages, the backlog therefore gets only a fraction of the rate.
+While this server appends new messages, a follower therefore gets its backlog `WINDOW_BYTES` at a time.
+A new message waits behind no more than that, and whatever delays the follower's confirmations also slows the
+catch-up down. A fraction of the rate is exempt from the window, for distant and overloaded followers.
 
 Invariants:
 - A batch is always sent whole. If it exceeds the rate, the next batch is delayed accordingly.
@@ -13,15 +15,44 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import deque
 from math import inf
 
+from liftbridge.core.metadata.model import PartitionKey
+
+WINDOW_BYTES = 1 << 20
 # After an idle period, this many seconds' worth of bytes may be sent in one burst.
 _BURST_SECONDS = 0.02
-# The backlog is sent this many times slower until _BUSY_SECONDS after the last append.
+# Beyond the window, the backlog is sent this many times slower until _BUSY_SECONDS after the last append.
 _BUSY_SLOWDOWN = 8
 _BUSY_SECONDS = 0.1
 # Bytes that were appended long before a catch-up began are part of its backlog.
 _MAX_NEW_BYTES = 8 << 20
+
+
+class CatchUpWindow:
+    """The backlog that was sent on one link and is not confirmed yet. `size` is its number of bytes."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._sent: dict[PartitionKey, deque[tuple[int, int]]] = {}
+
+    def sent(self, key: PartitionKey, next_offset: int, size: int) -> None:
+        """Count batches that end before `next_offset`."""
+        self._sent.setdefault(key, deque()).append((next_offset, size))
+        self.size += size
+
+    def confirm(self, key: PartitionKey, next_offset: int) -> None:
+        """Release the batches that the follower has stored."""
+        sent = self._sent.get(key)
+        while sent and sent[0][0] <= next_offset:
+            self.size -= sent.popleft()[1]
+        if not sent:
+            self._sent.pop(key, None)
+
+    def forget(self, key: PartitionKey) -> None:
+        """Release all batches of a fetch session that has ended."""
+        self.size -= sum(size for _, size in self._sent.pop(key, ()))
 
 
 class CatchUpThrottle:
@@ -30,6 +61,7 @@ class CatchUpThrottle:
     def __init__(self, bytes_per_second: int) -> None:
         self._rate = bytes_per_second
         self._free_at = -inf  # the earliest time at which more may be sent
+        self._exempt_at = -inf  # the same for a link whose window is full
         self._busy_until = -inf
         self._appends = (0, 0)
         self._new_bytes = 0  # how much may still be sent at the full rate while the server is busy
@@ -47,8 +79,10 @@ class CatchUpThrottle:
             new = min(size, self._new_bytes)
             self._new_bytes -= new
             cost = new + (size - new) * (_BUSY_SLOWDOWN if now < self._busy_until else 1)
-            self._free_at = max(self._free_at, now - _BURST_SECONDS) + cost / self._rate
+            self._free_at = max(self._free_at, now - _BURST_SECONDS) + size / self._rate
+            # What the window has let through early leaves no debt.
+            self._exempt_at = max(min(self._exempt_at, now), now - _BURST_SECONDS) + cost / self._rate
 
-    def delay(self, now: float) -> float:
-        """Return the seconds to wait before sending more; 0 or less if sending is allowed now."""
-        return self._free_at - now
+    def delay(self, now: float, unconfirmed: int = 0) -> float:
+        """Return the seconds to wait on a link with this many unconfirmed bytes; 0 or less to send now."""
+        return max(self._free_at, self._exempt_at if unconfirmed >= WINDOW_BYTES else -inf) - now

@@ -24,6 +24,7 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.peers import LinkToFollower
 from liftbridge.broker.periodic import next_check
+from liftbridge.broker.replication.fill_rate import CatchUpWindow
 from liftbridge.broker.replication.replica import ReplicatedLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.brokers import BrokerState
@@ -70,6 +71,7 @@ class FollowerLink:
         wake: wakes the link's task. It is unset only while the task is idle.
         early_fetches: fetch positions that arrived before this broker learned that it is the leader.
         held_back: partitions that the catch-up throttle is delaying, because this follower is out of sync.
+        window: what such partitions have sent and the follower has not confirmed.
     """
 
     def __init__(self, link: LinkToFollower, send_in_turn: Callable[[], None]) -> None:
@@ -78,6 +80,7 @@ class FollowerLink:
         self.wake.set()
         self._send_in_turn = send_in_turn
         self.held_back: dict[PartitionKey, None] = {}
+        self.window = CatchUpWindow()
         self.early_fetches: dict[PartitionKey, FetchPosition] = {}
 
     def send_soon(self) -> None:
@@ -374,6 +377,7 @@ class PartitionFollowerTracker:
     def end_session(self, follower: FollowerLink) -> int | None:
         """Remove a follower's fetch session, and return its session number, or None if it had none."""
         session = self._sessions.pop(follower, None)
+        follower.window.forget(self.key)
         return None if session is None else session.number
 
     def begins_anew(self) -> None:
@@ -417,6 +421,9 @@ class PartitionFollowerTracker:
         answer = machine.handle_fetch(fetch, now)
         if begins:
             self._sessions[follower] = _FetchSession(key, fetch.session)
+            follower.window.forget(key)
+        elif follower.window.size:
+            follower.window.confirm(key, fetch.next_offset)
         if begins or not isinstance(answer, FetchAcceptedResponse):
             follower.link.send(key, answer)
         if isinstance(answer, FetchAcceptedResponse):
@@ -452,6 +459,12 @@ class PartitionFollowerTracker:
         data = self._data(follower, place, described)
         if data is None:
             return 0, self.machine.has_more(follower.link.broker)
+        if (
+            described
+            and follower in self._sessions
+            and follower.link.broker not in self.machine.isr.committed
+        ):
+            follower.window.sent(self.key, described[-1][1], len(payload))
         await follower.link.send_data(self.key, data, payload)
         return len(payload), self.machine.has_more(follower.link.broker)
 

@@ -58,6 +58,8 @@ READ_BYTES = 256 * 1024
 IDLE_REPORT_FRACTION = 2 / 3
 # The minimum interval between these periodic reports, which cover all partitions.
 MIN_IDLE_REPORT_INTERVAL = 0.5
+# How often a link without credit checks its partitions that are held back.
+CREDIT_POLL_INTERVAL = 0.1
 
 logger = logging.getLogger("liftbridge.replication")
 
@@ -266,6 +268,8 @@ class PartitionReplicator:
             self._handle_fetch(follower, key, fetch)
         if link.turns.waits:  # the follower may have granted more flow-control credit
             follower.send_soon()
+        if follower.held_back and self._catch_up_delay(follower) <= 0:
+            follower.wake.set()
 
     def _handle_fetch(self, follower: FollowerLink, key: PartitionKey, fetch: FetchPosition) -> None:
         followers = self._led.partitions.get(key)
@@ -296,10 +300,16 @@ class PartitionReplicator:
     async def _send(self, follower: FollowerLink) -> None:
         link = follower.link
         while True:
+            # Partitions that are held back take turns, so a wakeup costs the same however many there are.
+            if (delay := self._catch_up_delay(follower)) <= 0:
+                link.turns.offer(oldest := next(iter(follower.held_back)))
+                del follower.held_back[oldest]
             turn = link.turns.next()
             if turn is None:
                 follower.wake = trio.Event()
-                await follower.wake.wait()
+                with trio.move_on_after(delay if delay > 0 else CREDIT_POLL_INTERVAL):
+                    await follower.wake.wait()
+                follower.wake.set()
                 continue
             key, size = turn
             followers = self._led.partitions.get(key)
@@ -307,13 +317,15 @@ class PartitionReplicator:
                 link.turns.remove(key)
                 continue
             catching_up = link.broker not in followers.machine.isr.committed
-            if catching_up and (delay := self._fill_rate.delay(trio.current_time())) > 0:
+            if catching_up and self._fill_rate.delay(self._led.now(), follower.window.size) > 0:
                 link.turns.remove(key)
-                self._offer_later(follower, key, delay)
+                follower.held_back[key] = None
                 continue
             sent, more = await followers.send(follower, min(size, READ_BYTES))
-            link.turns.sent(key, sent, more=more)
+            link.turns.sent(key, sent, more=more and not catching_up)
             if catching_up:
+                if more:
+                    follower.held_back[key] = None
                 now = trio.current_time()
                 self._fill_rate.observe(self._led.appended_bytes, self.other_appends, now)
                 self._fill_rate.sent(sent, now)
@@ -340,20 +352,11 @@ class PartitionReplicator:
             link.turns.sent(key, sent[0], more=sent[1])
         follower.wake.set()
 
-    def _offer_later(self, follower: FollowerLink, key: PartitionKey, delay: float) -> None:
-        """Requeue a throttled partition after `delay` seconds."""
-
-        async def offer() -> None:
-            await trio.sleep(delay)
-            held_back, follower.held_back = follower.held_back, {}
-            for each in held_back:
-                if each in self._led.partitions:
-                    follower.link.turns.offer(each)
-            follower.wake.set()
-
-        if not follower.held_back:
-            self.spawn(offer)
-        follower.held_back[key] = None
+    def _catch_up_delay(self, follower: FollowerLink) -> float:
+        """Return the seconds until a partition that is held back may send, or infinity if there is none."""
+        return (
+            self._fill_rate.delay(self._led.now(), follower.window.size) if follower.held_back else math.inf
+        )
 
     # -- for partitions
 
