@@ -2,6 +2,13 @@
 #
 # Invariant: the constructor of `ReceivedBatches` validates all batches and their order, so later code need not.
 
+cdef extern from "native/shared/unawaited.h" nogil:
+    ctypedef struct fingerprint:
+        pass
+
+    fingerprint* batch_fingerprints(const uint8_t* records, const batch_info* info, fingerprint* out)
+
+
 cdef class ReceivedBatches:
     """The validated batches that `LogSegment.read_batches` returned on another server.
 
@@ -134,6 +141,35 @@ cdef class ReceivedBatches:
                 keys_step(<key_table*> keys.table, records, info, KEYS_NOTE)
             if info.attributes & kinds:
                 learn_known(known, records, info, kinds)
+
+    def fingerprints(self, size_t first, opener):
+        """Return the offsets and hashes of the unawaited messages in the batches from number `first` on.
+
+        Returns None if a record is invalid. `opener` is the codec for compressed bodies.
+        """
+        cdef bytes opened
+        cdef const uint8_t* records
+        cdef fingerprint* found
+        cdef fingerprint* end
+        cdef size_t at, count = 0
+        for at in range(first, self.number):
+            count += self.infos[at].count
+        found = end = <fingerprint*> malloc((count + 1) * sizeof(fingerprint))
+        if found == NULL:
+            raise MemoryError
+        try:
+            for at in range(first, self.number):
+                records = self.at(at) + BATCH_HEADER
+                if self.infos[at].attributes & BATCH_CODEC:
+                    opened = decode_body(opener, self.at(at), &self.infos[at])
+                    records = <const uint8_t*> PyBytes_AS_STRING(opened)
+                with nogil:
+                    end = batch_fingerprints(records, &self.infos[at], end)
+                if end == NULL:
+                    return None
+            return PyBytes_FromStringAndSize(<char*> found, (end - found) * sizeof(fingerprint))
+        finally:
+            free(found)
 
     def records(self, size_t number):
         assert number < self.number

@@ -12,6 +12,9 @@ cdef class PartitionSink(SubscriptionSink):
     cdef SubscriptionSink router
     cdef DeduplicationState known
     cdef public DirectPublishState path
+    cdef public StandbyBuffer standby  # is offered each message first (standby.pxi)
+    cdef public object on_unawaited  # is called once, for the next unawaited message that is stored
+    cdef public int64_t unawaited_end  # the offset after the newest such message
     cdef bytes marked  # owns `mark`
     cdef bytes local_inboxes  # the prefix of this server's ack inboxes; None without `router`
     cdef bytes internal  # prefix of the subjects of skipped messages
@@ -43,6 +46,10 @@ cdef class PartitionSink(SubscriptionSink):
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
         const uint8_t* payload, size_t payload_length, int64_t now,
     ) except -1 nogil
+    cdef bint offer_to_standby(self, IncomingMessage* message, const Delivery* delivery) except -1 nogil
+    cdef inline bint is_unawaited(self, const IncomingMessage* message) noexcept nogil
+    cdef inline int note_unawaited(self, size_t start, int64_t offset) except -1 nogil
+    cdef inline bint route(self, IncomingMessage* message) noexcept nogil
     cdef bint accept(self, IncomingMessage* message) noexcept nogil
     cdef int store(self, IncomingMessage* message) except -1 nogil
     cdef inline bint is_full(self) noexcept nogil

@@ -5,7 +5,7 @@
 # appends the batches in order.
 #
 # Uses: bytes, ttl, delays, appends, envelope, reasons, nats_headers, jetstream, plain, direct, nats, incoming,
-# counters, ack_queue
+# counters, ack_queue, standby
 
 cdef enum:
     MAX_CLOCK_STEP_BACK = 1000000000  # ns
@@ -32,6 +32,10 @@ cdef Refusal KEY_IN_DOUBT = refusal_for(
 
 cdef inline Refusal bad_request(const char* text) noexcept nogil:
     return refusal_for(b"BAD_REQUEST", text, ACK_UNKNOWN)
+
+
+cdef inline bint has_text_subjects(const IncomingMessage* message) noexcept nogil:
+    return is_utf8(message.subject, message.subject_length) and is_utf8(message.reply, message.reply_length)
 
 
 @cython.final
@@ -191,29 +195,12 @@ cdef class PartitionSink(SubscriptionSink):
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
         const uint8_t* data, size_t header_size, size_t size,
     ) except -1 nogil:
-        cdef ByteBuffer* b = &self.held
-        cdef size_t length = subject_length + reply_length + size + 64
+        cdef Delivery delivery = Delivery(subject, subject_length, reply, reply_length, data, header_size, size)
         if self.is_internal(subject, subject_length):
             return 1
-        if b.length + length > MAX_HELD:
+        if self.held.length + subject_length + reply_length + size + 64 > MAX_HELD:
             return 0
-        if bytes_reserve(b, length) < 0:
-            return out_of_memory()
-        if header_size:
-            put_byte(b, 72)
-        put(b, b"MSG ", 4)
-        put(b, subject, subject_length)
-        put(b, b" 1 ", 3)
-        if reply_length:
-            put(b, reply, reply_length)
-            put_byte(b, 32)
-        if header_size:
-            put_decimal(b, header_size)
-            put_byte(b, 32)
-        put_decimal(b, size)
-        put(b, b"\r\n", 2)
-        put(b, data, size)
-        put(b, b"\r\n", 2)
+        put_delivery(&self.held, &delivery)
         return 1
 
     cdef void reject(self) noexcept nogil:
@@ -248,6 +235,10 @@ cdef class PartitionSink(SubscriptionSink):
         const uint8_t* payload, size_t payload_length, int64_t now,
     ) except -1 nogil:
         cdef IncomingMessage message
+        cdef Delivery delivery = Delivery(
+            subject, subject_length, reply, reply_length, payload - self.header_size, self.header_size,
+            self.header_size + payload_length,
+        )
         if self.is_internal(subject, subject_length):
             return 0
         if self.is_private(subject, subject_length):
@@ -259,6 +250,8 @@ cdef class PartitionSink(SubscriptionSink):
             return 0
         message.subject, message.subject_length = subject, subject_length
         message.reply, message.reply_length, message.timestamp = reply, reply_length, now
+        if self.standby is not None and self.offer_to_standby(&message, &delivery):
+            return 0
         decode_incoming(&message, payload, payload_length, self.acks.json_length > 0, &self.headers)
         if message.envelope.mark != NULL:
             self.take_copy(&message.envelope)  # the parser has dropped this partition's own copies
@@ -266,29 +259,69 @@ cdef class PartitionSink(SubscriptionSink):
             self.path.arrived(message.envelope.inbox, message.envelope.inbox_length, now)
         if not self.accept(&message):
             return 0
-        if self.header_size:
-            self.read_nats_headers(&message, payload - self.header_size)
+        if self.header_size and not self.read_nats_headers(&message, delivery.data):
+            self.counts.dropped_headers()
         return self.store(&message)
 
-    cdef bint accept(self, IncomingMessage* message) noexcept nogil:
-        """Count a message unless its key routes it to another partition, and return whether to go on with it."""
+    cdef bint offer_to_standby(self, IncomingMessage* message, const Delivery* delivery) except -1 nogil:
+        """Return whether `standby` has dealt with a message. This changes nothing in the sink."""
+        decode_incoming(
+            message, delivery.data + self.header_size, delivery.size - self.header_size, self.acks.json_length > 0,
+            &self.headers,
+        )
+        if not self.route(message):
+            return True
+        if self.header_size:
+            self.read_nats_headers(message, delivery.data)
+        if self.is_unawaited(message) and has_text_subjects(message) and self.validate(message).error == ACK_OK:
+            return self.standby.offer(delivery, message, &self.headers, self.id_key_length(message))
+        return self.standby.offer_awaited(delivery, message.timestamp)
+
+    cdef inline bint is_unawaited(self, const IncomingMessage* message) noexcept nogil:
+        """Return whether a program has published a message on NATS without asking for an ack. One with a condition
+        does not count, because another leader could accept what this one has refused."""
+        cdef const Envelope* envelope = &message.envelope
+        cdef const PublishConditions* conditions = &message.conditions
+        if envelope.relayed or envelope.mark != NULL or envelope.numbered.producer:
+            return False
+        if (envelope.json and message.reply_length) or (envelope.inbox_length and envelope.policy != POLICY_NONE):
+            return False
+        if self.key_tokens and envelope.stream_length:
+            return False  # it is stored under another subject, so its record would not match
+        if message.has_conditions:
+            return not (
+                conditions.sequence.value_length or conditions.subject_sequence.value_length
+                or conditions.message_id.value_length or conditions.unsupported.value_length
+            )
+        return not (
+            envelope.append.events or envelope.append.conditional
+            or (self.check_offsets and envelope.expected_offset != -1)
+        )
+
+    cdef inline bint route(self, IncomingMessage* message) noexcept nogil:
+        """Give a message its key, and return False if that leaves it to another partition."""
         cdef Envelope* envelope = &message.envelope
         take_key_from_subject(message, self.key_tokens)
         message.is_misplaced = (
             self.partitions > 1 and envelope.key_length > 0
             and partition_of_key(envelope.key, envelope.key_length, self.partitions) != self.partition
         )
-        if message.is_misplaced and self.key_tokens:
+        return not (message.is_misplaced and self.key_tokens)
+
+    cdef bint accept(self, IncomingMessage* message) noexcept nogil:
+        """Count a message unless its key routes it to another partition, and return whether to go on with it."""
+        if not self.route(message):
             return False
-        self.counts.received(message.size, 0 if envelope.relayed else message.size)
-        if is_utf8(message.subject, message.subject_length) and is_utf8(message.reply, message.reply_length):
+        self.counts.received(message.size, 0 if message.envelope.relayed else message.size)
+        if has_text_subjects(message):
             return True
         self.messages_undecodable += 1
         self.counts.refused(1)
         return False
 
     cdef int read_nats_headers(self, IncomingMessage* message, const uint8_t* block) except -1 nogil:
-        """Add the NATS headers of a message to those of its envelope, and collect its conditions."""
+        """Add the NATS headers of a message to those of its envelope, and collect its conditions. Returns whether they
+        can be stored."""
         cdef int status = 0
         if message.envelope.json:
             status = add_conditional_headers(block, self.header_size, &self.headers, &message.conditions)
@@ -300,14 +333,14 @@ cdef class PartitionSink(SubscriptionSink):
             status = add_nats_headers(block, self.header_size, &self.headers)
         if status == -2:
             return out_of_memory()
-        if status == 0:
-            self.counts.dropped_headers()
         if message.envelope.ttl == TTL_NONE:
             message.envelope.ttl = self.ttl
-        return 0
+        return status
 
     cdef int store(self, IncomingMessage* message) except -1 nogil:
         """Add a message to the batch, refuse it, or ack it as a duplicate. Returns whether the batch is full."""
+        cdef bint is_unawaited = self.is_unawaited(message)
+        cdef size_t start = self.builder.length
         if message.timestamp < self.last_timestamp <= message.timestamp + MAX_CLOCK_STEP_BACK:
             message.timestamp = self.last_timestamp
         message.offset, message.has_new_id = self.batch_offset + self.builder.count, False
@@ -329,11 +362,22 @@ cdef class PartitionSink(SubscriptionSink):
             self.add_under_key_subject(message)
         else:
             self.add_records(message)
+        if is_unawaited:
+            self.note_unawaited(start, message.offset)
         if message.envelope.policy == POLICY_LEADER:
             self.push_ack(self.leader_acks, message, message.offset, False, NULL)
         elif message.envelope.policy == POLICY_ALL:
             self.push_ack(self.commit_acks, message, message.offset, False, NULL)
         return self.is_full()
+
+    cdef inline int note_unawaited(self, size_t start, int64_t offset) except -1 nogil:
+        mark_unawaited(self.builder.buf + start)
+        self.unawaited_end = offset + 1
+        if self.on_unawaited is not None:
+            with gil:
+                self.on_unawaited()
+                self.on_unawaited = None
+        return 0
 
     cdef Refusal validate(self, IncomingMessage* message) noexcept nogil:
         """Return why a message is refused whatever the log contains."""

@@ -1,0 +1,95 @@
+cdef extern from "native/shared/unawaited.h" nogil:
+    ctypedef struct fingerprint:
+        int64_t offset
+        uint64_t hash
+
+    void mark_unawaited(uint8_t* record)
+    uint64_t record_hash(const uint8_t* record)
+    uint64_t xxh64(const uint8_t* data, size_t length)
+
+cdef struct Delivery:  # a message as NATS has delivered it
+    const uint8_t* subject
+    size_t subject_length
+    const uint8_t* reply
+    size_t reply_length
+    const uint8_t* data  # the header block and the payload
+    size_t header_size
+    size_t size
+
+# Append a message in the NATS protocol, with subscription id 1.
+cdef int put_delivery(ByteBuffer* b, const Delivery* delivery) except -1 nogil
+
+# What a `StandbyBuffer` does with the messages that its sink offers to it.
+cpdef enum StandbyMode:
+    STANDBY_FOLLOW  # holds unawaited messages, and drops the others
+    STANDBY_HOLD_ALL
+    STANDBY_HOLD_UNAWAITED  # and leaves the others to the sink
+    STANDBY_NOTE  # treats each message as a record at `noted_offset`
+    STANDBY_LEAD  # drops the messages whose records came first, and leaves the others to the sink
+
+# A heard message, or a record whose message was not heard yet. The subject, the reply subject, the data and the
+# `IdFields` of a message follow it.
+cdef struct StandbyEntry:
+    StandbyEntry* newer
+    StandbyEntry* next_equal
+    uint64_t hash
+    uint64_t position
+    int64_t offset  # of the record, or NO_RECORD or SETTLED
+    int64_t timestamp
+    uint32_t subject_length, reply_length, header_size, size, encoded_length, key_length
+    uint8_t is_record, is_awaited, is_doubtful
+
+cdef struct IdFields:  # what `DeduplicationState.find` needs
+    const uint8_t* headers
+    size_t length
+    const uint8_t* key
+    size_t key_length
+
+cdef struct EntryList:
+    StandbyEntry* oldest
+    StandbyEntry* newest
+
+cdef struct EqualEntries:  # the unmatched entries with one hash, which are all messages or all records
+    uint64_t hash
+    StandbyEntry* oldest  # NULL in an empty slot
+    StandbyEntry* newest
+
+
+cdef class StandbyMemory:
+    cdef readonly size_t limit, used
+    cdef size_t users  # the buffers that are not empty
+
+
+cdef class StandbyBuffer:
+    cdef StandbyMemory memory
+    cdef BatchBuilder scratch
+    cdef EntryList messages, records
+    cdef EqualEntries* slots
+    cdef size_t capacity, occupied
+    cdef bint is_aligned
+    cdef public StandbyMode mode
+    cdef public int64_t noted_offset
+    cdef readonly uint64_t position, evicted
+    cdef readonly size_t size
+
+    # Both return whether the buffer has dealt with the message, so that the sink must not. `key_length` is that of
+    # the key for which the message's id counts.
+    cdef bint offer_awaited(self, const Delivery* delivery, int64_t now) except -1 nogil
+    cdef bint offer(
+        self, const Delivery* delivery, const IncomingMessage* message, const ByteBuffer* headers, size_t key_length,
+    ) except -1 nogil
+
+    # Internal to this part:
+    cdef bint hear(
+        self, const Delivery* delivery, uint64_t hash, const IdFields* ids, int64_t now,
+    ) except -1 nogil
+    cdef int add_record(self, uint64_t hash, int64_t offset, bint is_awaited) except -1 nogil
+    cdef StandbyEntry* append(self, EntryList* entries, uint64_t hash, size_t length) except? NULL nogil
+    cdef bint has_room(self, size_t size) noexcept nogil
+    cdef void remove_oldest(self, EntryList* entries) noexcept nogil
+    cdef EqualEntries* slot_of(self, uint64_t hash) noexcept nogil
+    cdef int resize(self, size_t capacity) except -1 nogil
+    cdef int index(self, StandbyEntry* entry) except -1 nogil
+    cdef StandbyEntry* unindex(self, EqualEntries* slot) noexcept nogil
+    cdef bint settle(self, StandbyEntry* entry) noexcept nogil
+    cdef bytes unmatch(self)

@@ -1,0 +1,437 @@
+# Holds the messages that a replica has heard on NATS, and matches them with the records of its log.
+#
+# A message is *unawaited* if its publisher waits for no ack. The leader marks the records of those, and each such
+# record cancels the oldest equal message, or the next one to arrive. What stays unmatched is what the log lacks.
+# core/replication/standby.py decides when that is certain, and what to forget.
+#
+# A message is *doubtful* if an equal one may be stored although no record has cancelled it, because listening began in
+# the middle of the traffic. Doubt passes to each equal message that arrives while a doubtful one is unmatched.
+#
+# Invariants:
+# - The table has exactly the unmatched entries. Equal ones leave it in the order of their arrival.
+# - A matched message stays until its record is committed, so that a truncation can undo the match.
+# - All buffers of a server together stay within the limit of their `StandbyMemory`.
+#
+# Uses: bytes, envelope, incoming
+
+cdef int64_t NO_RECORD = 0x7FFFFFFFFFFFFFFF  # the offset of an unmatched message
+cdef enum:
+    SETTLED = -1  # the offset of an entry that only waits to be freed
+    ENTRY_OVERHEAD = 184  # an entry, the allocator's header, and up to four slots
+    MIN_SLOTS = 8
+    KEPT_SLOTS = 4096  # a larger table shrinks when it is nearly empty
+
+
+cdef int put_delivery(ByteBuffer* b, const Delivery* delivery) except -1 nogil:
+    if bytes_reserve(b, delivery.subject_length + delivery.reply_length + delivery.size + 64) < 0:
+        return out_of_memory()
+    if delivery.header_size:
+        put_byte(b, 72)
+    put(b, b"MSG ", 4)
+    put(b, delivery.subject, delivery.subject_length)
+    put(b, b" 1 ", 3)
+    if delivery.reply_length:
+        put(b, delivery.reply, delivery.reply_length)
+        put_byte(b, 32)
+    if delivery.header_size:
+        put_decimal(b, delivery.header_size)
+        put_byte(b, 32)
+    put_decimal(b, delivery.size)
+    put(b, b"\r\n", 2)
+    put(b, delivery.data, delivery.size)
+    put(b, b"\r\n", 2)
+    return 0
+
+
+cdef inline Delivery delivery_of(const StandbyEntry* entry) noexcept nogil:
+    cdef const uint8_t* subject = <const uint8_t*> (entry + 1)
+    cdef const uint8_t* reply = subject + entry.subject_length
+    return Delivery(
+        subject, entry.subject_length, reply, entry.reply_length, reply + entry.reply_length, entry.header_size,
+        entry.size,
+    )
+
+
+cdef inline bint is_unmatched(const StandbyEntry* entry) noexcept nogil:
+    return entry.offset != SETTLED if entry.is_record else entry.offset == NO_RECORD
+
+
+@cython.final
+cdef class StandbyMemory:
+    """The bytes that all buffers of a server may use."""
+
+    def __init__(self, size_t limit):
+        self.limit = limit
+
+
+@cython.final
+@cython.no_gc_clear
+cdef class StandbyBuffer:
+    """The messages of one partition that may still have to be stored. A `PartitionSink` offers them.
+
+    Attributes:
+        position: how many entries were added. Methods take earlier values of it in place of times.
+        evicted: how many entries were dropped for lack of memory. The oldest go first, so that keys get their newest
+            values.
+        size: the bytes in use.
+    """
+
+    def __cinit__(self, StandbyMemory memory not None):
+        self.memory, self.scratch = memory, BatchBuilder()
+        self.resize(MIN_SLOTS)
+
+    def __dealloc__(self):
+        while self.size:
+            self.remove_oldest(&self.messages if self.messages.oldest != NULL else &self.records)
+        free(self.slots)
+
+    def clear(self) -> None:
+        """Forget everything, including the alignment."""
+        while self.size:
+            self.remove_oldest(&self.messages if self.messages.oldest != NULL else &self.records)
+        self.resize(MIN_SLOTS)
+        self.is_aligned, self.evicted = False, 0
+
+    # -- messages and records
+
+    cdef bint offer_awaited(self, const Delivery* delivery, int64_t now) except -1 nogil:
+        cdef uint64_t hash
+        if self.mode in (STANDBY_FOLLOW, STANDBY_HOLD_UNAWAITED):
+            return self.mode == STANDBY_FOLLOW
+        hash = xxh64(delivery.subject, delivery.subject_length) * 31 + xxh64(delivery.reply, delivery.reply_length)
+        return self.hear(delivery, hash * 31 + xxh64(delivery.data, delivery.size), NULL, now)
+
+    cdef bint offer(
+        self, const Delivery* delivery, const IncomingMessage* message, const ByteBuffer* headers, size_t key_length,
+    ) except -1 nogil:
+        cdef const Envelope* envelope = &message.envelope
+        cdef IdFields ids = IdFields(headers.data, headers.length, envelope.key, key_length if headers.length else 0)
+        cdef size_t start = self.scratch.length
+        cdef uint64_t hash
+        self.scratch.add(
+            message.subject, message.subject_length, message.reply, message.reply_length,
+            envelope.key, envelope.key_length, envelope.value if envelope.value_length else <const uint8_t*> b"",
+            envelope.value_length, headers.data, headers.length, 0, 0, 0, 0,
+        )
+        hash = record_hash(self.scratch.buf + start)
+        self.scratch.length, self.scratch.count = start, 0
+        return self.hear(delivery, hash, &ids, message.timestamp)
+
+    cdef bint hear(
+        self, const Delivery* delivery, uint64_t hash, const IdFields* ids, int64_t now,
+    ) except -1 nogil:
+        """Match or hold a message. `ids` is NULL if it is awaited."""
+        cdef EqualEntries* slot = self.slot_of(hash)
+        cdef StandbyEntry* entry
+        cdef int64_t offset = NO_RECORD
+        cdef size_t encoded = 0 if ids == NULL else ids.length + ids.key_length
+        cdef ByteBuffer content
+        if self.mode == STANDBY_NOTE:
+            self.add_record(hash, self.noted_offset, ids == NULL)
+            return True
+        if slot.oldest != NULL and slot.oldest.is_record:
+            entry = self.unindex(slot)
+            offset, entry.offset = entry.offset, SETTLED
+        if self.mode == STANDBY_LEAD:
+            return offset != NO_RECORD
+        content.length, content.capacity = 0, delivery.subject_length + delivery.reply_length + delivery.size + encoded
+        entry = self.append(&self.messages, hash, content.capacity)
+        if entry == NULL:
+            return True
+        entry.subject_length, entry.reply_length = <uint32_t> delivery.subject_length, <uint32_t> delivery.reply_length
+        entry.header_size, entry.size = <uint32_t> delivery.header_size, <uint32_t> delivery.size
+        entry.timestamp = now
+        entry.is_awaited, entry.is_doubtful = ids == NULL, ids != NULL and not self.is_aligned
+        content.data = <uint8_t*> (entry + 1)
+        put(&content, delivery.subject, delivery.subject_length)
+        put(&content, delivery.reply, delivery.reply_length)
+        put(&content, delivery.data, delivery.size)
+        if encoded:
+            entry.encoded_length, entry.key_length = <uint32_t> ids.length, <uint32_t> ids.key_length
+            put(&content, ids.headers, ids.length)
+            put(&content, ids.key, ids.key_length)
+        if offset == NO_RECORD:
+            self.index(entry)
+        entry.offset = offset
+        return True
+
+    def add_records(self, bytes fingerprints not None, int64_t first=0, int64_t end=NO_RECORD) -> None:
+        """Match those records of `ReceivedBatches.fingerprints` whose offsets are from `first` to below `end`."""
+        cdef const char* data = PyBytes_AS_STRING(fingerprints)
+        cdef size_t i, count = len(fingerprints) // sizeof(fingerprint)
+        cdef fingerprint record
+        for i in range(count):
+            memcpy(&record, data + i * sizeof(fingerprint), sizeof(fingerprint))
+            if first <= record.offset < end:
+                self.add_record(record.hash, record.offset, False)
+
+    cdef int add_record(self, uint64_t hash, int64_t offset, bint is_awaited) except -1 nogil:
+        cdef EqualEntries* slot = self.slot_of(hash)
+        cdef StandbyEntry* entry
+        if slot.oldest != NULL and not slot.oldest.is_record:
+            self.unindex(slot).offset = offset
+            return 0
+        entry = self.append(&self.records, hash, 0)
+        if entry != NULL:
+            entry.is_record, entry.is_awaited = True, is_awaited
+            self.index(entry)
+            entry.offset = offset
+        return 0
+
+    # -- matching again
+
+    def truncate(self, int64_t end) -> None:
+        """Forget the records from offset `end` on, so that their messages are unmatched again."""
+        self.add_records(self.unmatch(), 0, end)
+
+    def align(self, uint64_t first_position, int64_t first_end, uint64_t position, int64_t end) -> None:
+        """Match again, given two pairs of a position and an offset below which the messages before it are stored.
+
+        The messages of all records from `first_end` on must have been heard, or be on their way.
+        """
+        cdef bytes fingerprints = self.unmatch()
+        cdef StandbyEntry* entry = self.messages.oldest
+        while entry != NULL:
+            entry.is_doubtful = not entry.is_awaited
+            entry = entry.newer
+        self.forget_doubtful(first_position)
+        self.add_records(fingerprints, first_end, end)
+        self.forget_doubtful(position)
+        self.add_records(fingerprints, end)
+        self.is_aligned = True
+
+    cdef bytes unmatch(self):
+        """Remove the records of unawaited messages, and return their fingerprints, equal ones in their order."""
+        cdef bytearray found = bytearray()
+        cdef fingerprint record
+        cdef StandbyEntry* entry
+        cdef int kind
+        memset(self.slots, 0, self.capacity * sizeof(EqualEntries))
+        self.occupied = 0
+        for kind in range(2):
+            entry = self.records.oldest if kind else self.messages.oldest
+            while entry != NULL:
+                if not entry.is_awaited and SETTLED < entry.offset < NO_RECORD:
+                    record.offset, record.hash = entry.offset, entry.hash
+                    found += (<char*> &record)[:sizeof(fingerprint)]
+                    entry.offset = <int64_t> SETTLED if entry.is_record else NO_RECORD
+                if is_unmatched(entry):
+                    self.index(entry)
+                entry = entry.newer
+        return bytes(found)
+
+    # -- forgetting
+
+    def release(self, int64_t committed) -> None:
+        """Free the oldest messages as far as their records are below `committed`."""
+        while self.messages.oldest != NULL and self.messages.oldest.offset < committed:
+            self.remove_oldest(&self.messages)
+        while self.records.oldest != NULL and self.records.oldest.offset == SETTLED:
+            self.remove_oldest(&self.records)
+
+    def shrink(self) -> None:
+        """Free what a burst or a large message has left behind."""
+        self.scratch.release()
+        if self.capacity > KEPT_SLOTS and self.occupied < self.capacity // 16:
+            self.resize(self.capacity // 4)
+
+    def forget_doubtful(self, uint64_t position) -> None:
+        """Forget the unmatched doubtful messages before a position."""
+        cdef StandbyEntry* entry = self.messages.oldest
+        while entry != NULL and entry.position < position:
+            if entry.is_doubtful:
+                self.settle(entry)
+            entry = entry.newer
+
+    def forget_messages(self, uint64_t position):
+        """Forget the unmatched messages before a position. Returns the times of the first and the last, or None."""
+        cdef StandbyEntry* entry = self.messages.oldest
+        cdef int64_t first = NO_RECORD, last = 0
+        while entry != NULL and entry.position < position:
+            if not entry.is_awaited and self.settle(entry):
+                first, last = min(first, entry.timestamp), max(last, entry.timestamp)
+            entry = entry.newer
+        return None if first == NO_RECORD else (first, last)
+
+    def forget_records(self, uint64_t position) -> int:
+        """Stop waiting for the messages of the records before a position. Returns how many never came."""
+        cdef size_t count = 0
+        while self.records.oldest != NULL and self.records.oldest.position < position:
+            count += is_unmatched(self.records.oldest)
+            self.remove_oldest(&self.records)
+        return count
+
+    def forget_duplicates(self, DeduplicationState known not None, int64_t committed) -> None:
+        """Forget the unmatched messages that have the id of a record below `committed`."""
+        cdef StandbyEntry* entry = self.messages.oldest if known.window else NULL
+        cdef const uint8_t* headers
+        while entry != NULL:
+            headers = delivery_of(entry).data + entry.size
+            if entry.encoded_length and is_unmatched(entry) and 0 <= known.find(
+                headers, entry.encoded_length, headers + entry.encoded_length, entry.key_length, entry.timestamp
+            ) < committed:
+                self.settle(entry)
+            entry = entry.newer
+
+    # -- what the log lacks
+
+    @property
+    def has_doubts(self) -> bool:
+        """Whether an unmatched message may be stored already."""
+        cdef StandbyEntry* entry = self.messages.oldest
+        while entry != NULL and not (entry.is_doubtful and is_unmatched(entry)):
+            entry = entry.newer
+        return entry != NULL
+
+    def repeat_newest(self) -> None:
+        """Unmatch the newest message of each subject that has an unmatched doubtful one. Storing that duplicate alone
+        would leave its key with a stale value."""
+        cdef StandbyEntry* entry = self.messages.oldest
+        cdef dict newest = {}
+        while entry != NULL:
+            if (entry.is_doubtful and is_unmatched(entry)) or (newest and not entry.is_awaited):
+                subject = delivery_of(entry).subject[:entry.subject_length]
+                if entry.offset != SETTLED and (subject in newest or (entry.is_doubtful and is_unmatched(entry))):
+                    newest[subject] = <size_t> entry
+            entry = entry.newer
+        for address in newest.values():
+            entry = <StandbyEntry*> <size_t> address
+            if not is_unmatched(entry) and self.slot_of(entry.hash).oldest == NULL:
+                self.index(entry)
+                entry.offset, entry.is_doubtful = NO_RECORD, True
+
+    def position_of(self, int64_t offset):
+        """Return the position of the oldest unawaited message that is matched with a record at `offset`, or None."""
+        cdef StandbyEntry* entry = self.messages.oldest
+        while entry != NULL and (entry.offset != offset or entry.is_awaited):
+            entry = entry.newer
+        return None if entry == NULL else entry.position
+
+    def read(self, uint64_t first, uint64_t end, size_t max_bytes) -> tuple:
+        """Return about `max_bytes` of the unmatched messages between two positions in the NATS protocol, and the
+        position at which to continue."""
+        cdef StandbyEntry* entry = self.messages.oldest
+        cdef Delivery delivery
+        cdef ByteBuffer out
+        bytes_init(&out)
+        try:
+            while entry != NULL and entry.position < end and out.length < max_bytes:
+                if entry.position >= first and is_unmatched(entry):
+                    delivery = delivery_of(entry)
+                    put_delivery(&out, &delivery)
+                entry = entry.newer
+            return bytes_take(&out) if out.length else b"", end if entry == NULL else min(end, entry.position)
+        finally:
+            bytes_free(&out)
+
+    def take(self, uint64_t end, size_t max_bytes) -> bytes:
+        """Remove the oldest messages before a position, and return the unmatched ones as `read` does."""
+        taken, end = self.read(0, end, max_bytes)
+        while self.messages.oldest != NULL and self.messages.oldest.position < end:
+            self.remove_oldest(&self.messages)
+        return taken
+
+    # -- memory
+
+    cdef StandbyEntry* append(self, EntryList* entries, uint64_t hash, size_t length) except? NULL nogil:
+        """Add a settled entry with room for `length` bytes. Returns NULL if other buffers have all the memory."""
+        cdef StandbyEntry* entry
+        while not self.has_room(ENTRY_OVERHEAD + length):
+            self.evicted += 1
+            if not self.size:
+                return NULL
+            self.remove_oldest(&self.messages if self.messages.oldest != NULL else &self.records)
+        entry = <StandbyEntry*> malloc(sizeof(StandbyEntry) + length)
+        if entry == NULL:
+            out_of_memory()
+        memset(entry, 0, sizeof(StandbyEntry))
+        entry.hash, entry.position, entry.offset = hash, self.position, SETTLED
+        if entries.oldest == NULL:
+            entries.oldest = entry
+        else:
+            entries.newest.newer = entry
+        entries.newest = entry
+        self.position += 1
+        self.memory.users += self.size == 0
+        self.memory.used += ENTRY_OVERHEAD + length
+        self.size += ENTRY_OVERHEAD + length
+        return entry
+
+    cdef inline bint has_room(self, size_t size) noexcept nogil:
+        """The last eighth of the memory is for small buffers, so that one flood does not make all others overflow."""
+        cdef size_t reserve = self.memory.limit // 8, used = self.memory.used + size
+        return used <= self.memory.limit - reserve or (
+            used <= self.memory.limit and self.size + size <= reserve // (self.memory.users + 1)
+        )
+
+    cdef void remove_oldest(self, EntryList* entries) noexcept nogil:
+        cdef StandbyEntry* entry = entries.oldest
+        cdef size_t size = <size_t> ENTRY_OVERHEAD + entry.subject_length + entry.reply_length + entry.size
+        size += entry.encoded_length + entry.key_length
+        self.settle(entry)
+        entries.oldest = entry.newer
+        free(entry)
+        self.size -= size
+        self.memory.used -= size
+        self.memory.users -= self.size == 0
+
+    # -- the table of unmatched entries, with linear probing
+
+    cdef inline EqualEntries* slot_of(self, uint64_t hash) noexcept nogil:
+        cdef size_t at = hash & (self.capacity - 1)
+        while self.slots[at].oldest != NULL and self.slots[at].hash != hash:
+            at = (at + 1) & (self.capacity - 1)
+        return &self.slots[at]
+
+    cdef int resize(self, size_t capacity) except -1 nogil:
+        cdef EqualEntries* before = self.slots
+        cdef EqualEntries* slots = <EqualEntries*> calloc(capacity, sizeof(EqualEntries))
+        cdef size_t at, count = self.capacity
+        if slots == NULL:
+            return out_of_memory()
+        self.slots, self.capacity = slots, capacity
+        for at in range(count):
+            if before[at].oldest != NULL:
+                self.slot_of(before[at].hash)[0] = before[at]
+        free(before)
+        return 0
+
+    cdef int index(self, StandbyEntry* entry) except -1 nogil:
+        cdef EqualEntries* slot
+        if self.occupied * 2 >= self.capacity:
+            self.resize(self.capacity * 2)
+        slot = self.slot_of(entry.hash)
+        if slot.oldest == NULL:
+            slot.hash, slot.oldest = entry.hash, entry
+            self.occupied += 1
+        else:
+            entry.is_doubtful |= slot.newest.is_doubtful
+            slot.newest.next_equal = entry
+        slot.newest, entry.next_equal = entry, NULL
+        return 0
+
+    cdef StandbyEntry* unindex(self, EqualEntries* slot) noexcept nogil:
+        """Remove and return the oldest entry of a slot. If that empties the slot, later ones move up."""
+        cdef StandbyEntry* entry = slot.oldest
+        cdef size_t mask = self.capacity - 1, hole = slot - self.slots, at = (hole + 1) & mask
+        slot.oldest = entry.next_equal
+        if slot.oldest != NULL:
+            return entry
+        self.occupied -= 1
+        while self.slots[at].oldest != NULL:
+            if (at - self.slots[at].hash) & mask >= (at - hole) & mask:
+                self.slots[hole] = self.slots[at]
+                self.slots[at].oldest, hole = NULL, at
+            at = (at + 1) & mask
+        return entry
+
+    cdef bint settle(self, StandbyEntry* entry) noexcept nogil:
+        """Give up an unmatched entry unless an older equal one remains, and return whether that was done."""
+        cdef EqualEntries* slot
+        if not is_unmatched(entry):
+            return False
+        slot = self.slot_of(entry.hash)
+        if slot.oldest != entry:
+            return False
+        self.unindex(slot).offset = SETTLED
+        return True

@@ -1,0 +1,182 @@
+"""The buffer of a listener with its rules (`core/replication/standby.py`), fed by real sinks and logs."""
+
+import random
+from collections import Counter, deque
+
+import pytest
+from test_wire_ingest import Receiver
+
+from liftbridge.core.replication.standby import MAX_SKEW, USUAL_SKEW, ListenerState
+from liftbridge.log import ReceivedBatches
+from liftbridge.native._wire import StandbyBuffer, StandbyMemory, encode_publish_envelope
+from liftbridge.proto import api_pb2
+
+
+def delivered(*values):
+    return b"".join(b"MSG foo 1 %d\r\n%s\r\n" % (len(value), value) for value in values)
+
+
+class Pair:
+    """A leader and a listener."""
+
+    def __init__(self, directory):
+        self.leader, self.listener = Receiver(directory / "leader"), Receiver(directory / "listener")
+        self.use(StandbyMemory(1 << 24))
+
+    def use(self, memory):
+        self.buffer = self.listener.sink.standby = StandbyBuffer(memory)
+        self.state = ListenerState(self.buffer)
+
+    def hear(self, *values):
+        self.listener.receive(delivered(*values))
+
+    def store(self, *values):
+        """Let the leader store messages, and return the fingerprints that a follower would find."""
+        log, first = self.leader.log, self.leader.log.next_offset
+        self.leader.receive(delivered(*values))
+        payload, batches = log.reader.read_batches(first, 0)
+        return log.writer.fingerprints(ReceivedBatches(payload, first), len(batches))
+
+    def replicate(self, *values):
+        self.buffer.add_records(self.store(*values))
+
+    def check(self, *times, **options):
+        for now in times:
+            self.state.sample(now, now)
+            self.state.checkpoint(now, self.leader.log.next_offset, same_nats=True, **options)
+            missed = self.state.commit(self.leader.log.next_offset)
+        return missed
+
+    @property
+    def held(self):
+        return self.buffer.read(0, self.buffer.position, 1 << 30)[0].split(b"\r\n")[1::2]
+
+
+@pytest.fixture
+def pair(tmp_path):
+    pair = Pair(tmp_path)
+    yield pair
+    pair.leader.log.close()
+    pair.listener.log.close()
+
+
+@pytest.mark.parametrize("kinds", [1, 3, 300])
+def test_each_record_cancels_the_oldest_equal_message_until_it_is_truncated(pair, kinds):
+    chance, heard, log, committed = random.Random(kinds), [], [], 0
+    hashes = {value: pair.store(value)[8:] for value in (b"%d" % each for each in range(kinds))}
+    for _ in range(1000):
+        value, step = chance.choice([*hashes]), chance.random()
+        if step < 0.45:
+            heard.append(value)
+            pair.hear(value)
+        elif step < 0.94:
+            pair.buffer.add_records(len(log).to_bytes(8, "little") + hashes[value])
+            log.append(value)
+        elif step < 0.96:
+            del log[chance.randint(committed, len(log)) :]
+            pair.buffer.truncate(len(log))
+        else:
+            pair.buffer.release(committed := chance.randint(committed, len(log)))
+        stored, expected = Counter(log), []
+        for each in heard:
+            stored[each] -= 1
+            expected += [each] * (stored[each] < 0)
+        assert pair.held == expected
+
+
+@pytest.mark.parametrize("kinds", [1, 3, 10**12])
+@pytest.mark.parametrize("seed", range(8))
+def test_listener_that_begins_in_the_middle_loses_nothing(pair, kinds, seed):
+    """One message is published per tick, and each path has its own delay."""
+    chance, tick = random.Random(seed), USUAL_SKEW / 10
+    to_leader, to_listener, subscribed = (chance.randrange(9) for _ in range(3))
+    replication, end = chance.randrange(1, 30), chance.randrange(150, 200)
+    sent = [b"%d" % chance.randrange(kinds) for _ in range(end)]
+    on_the_way, stored = deque(), 0
+    for now in range(end):
+        if now >= to_leader:
+            on_the_way.append(pair.store(sent[now - to_leader]))
+        if len(on_the_way) > replication:
+            pair.buffer.add_records(on_the_way.popleft())
+            pair.state.commit(stored := stored + 1)
+        if now - to_listener >= 33 - to_leader + subscribed:
+            pair.hear(sent[now - to_listener])
+        if now >= 33 and now % 11 == 0:
+            pair.state.sample(now * tick, now * tick)
+            pair.state.checkpoint(now * tick, pair.leader.log.next_offset, same_nats=False)
+    pair.hear(*sent[end - to_listener :])
+    assert pair.state.is_complete
+    assert pair.held[stored - end :] == sent[stored:]
+    assert len(pair.held) - (end - stored) <= (20 if kinds <= 3 else 0)
+
+
+def test_messages_are_forgotten_only_after_a_committed_checkpoint_of_the_current_leader(pair):
+    pair.check(0, 1, 2)
+    pair.hear(b"missed")
+    assert pair.check(3, 4) is None
+    pair.state.sample(100, 100)
+    pair.state.checkpoint(100, 1, same_nats=True)
+    pair.state.commit(0)
+    pair.state.follow(2)
+    pair.state.commit(1)
+    assert pair.held == [b"missed"]
+    assert pair.check(101) is not None
+    assert (pair.held, pair.buffer.size) == ([], 0)
+
+
+def test_listener_that_has_missed_a_message_is_incomplete_until_it_has_aligned_again(pair):
+    pair.check(0, 1, 2)
+    pair.replicate(b"on")
+    pair.check(3, 3 + MAX_SKEW)
+    assert not pair.state.is_complete
+    pair.check(10, 11)
+    pair.hear(b"on")
+    assert (pair.state.is_complete, pair.held) == (True, [b"on"])
+
+
+def test_duplicates_of_a_new_leader_cancel_nothing(pair):
+    pair.check(0, 1, 2)
+    pair.hear(b"on")
+    pair.replicate(b"on", b"on")
+    pair.check(2.2, 2.4, 2.6, 2.8, repetitions=1)
+    pair.hear(b"on")
+    assert (pair.state.is_complete, pair.held) == (True, [b"on"])
+
+
+def test_duplicate_does_not_leave_a_stale_value(pair):
+    pair.hear(b"on", b"on", b"off")
+    pair.replicate(b"on", b"off")
+    pair.buffer.repeat_newest()
+    assert pair.held == [b"on", b"off"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_held"),
+    [
+        ({}, True),
+        ({"ackInbox": "a", "ackPolicy": api_pb2.NONE}, True),
+        ({"ackInbox": "a"}, False),
+        ({"subject": "foo"}, False),
+    ],
+)
+def test_envelopes_are_held_only_if_no_publisher_would_retry(pair, fields, is_held):
+    message = api_pb2.Message(key=b"k", headers={"h": b"1"}, **fields)
+    pair.hear(envelope := encode_publish_envelope(message.SerializeToString()))
+    assert pair.held == [envelope] * is_held
+    pair.replicate(envelope)
+    pair.buffer.release(1)
+    assert pair.buffer.size == 0
+
+
+def test_flood_evicts_its_own_oldest_messages(pair):
+    pair.use(memory := StandbyMemory(100_000))
+    pair.check(0, 1, 2)
+    pair.hear(*(sent := [b"%d" % number for number in range(2000)]))
+    assert (pair.state.is_complete, pair.held) == (False, sent[pair.buffer.evicted :])
+    flooded = pair.buffer
+    pair.use(memory)
+    pair.hear(*sent[:10])
+    assert pair.held == sent[:10]
+    assert memory.limit / 2 < memory.used <= memory.limit
+    del flooded
+    assert memory.used == pair.buffer.size
