@@ -106,12 +106,12 @@ async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, mon
         assert (broker, rest) == ("s1", [])
         assert "does not deliver from a, the NATS server of s1, to b, that of s2" in reason
         await until_async(lambda: everybody["s1"].broken)
-        assert gaps.last is None
+        assert not gaps.count
         network.cut(is_cut=False)
         await until_async(lambda: not everybody["s2"].broken)
         assert gaps.count == 1
-        assert str(gaps.shown).startswith("messages that programs published on NATS between ")
-        assert reason in str(gaps.shown)
+        assert str(gaps.shown[0]).startswith("messages that programs published on NATS between ")
+        assert reason in str(gaps.shown[0])
         nursery.cancel_scope.cancel()
 
 

@@ -25,6 +25,7 @@ RELEASED = {
     "replicas": ["compare_range", "explain", "read_range"],
     "server": ["clock", "health", "stops"],
     "session": ["heartbeat"],
+    "standby": ["checkpoint", "drain", "fetch", "invite"],
     "storage": ["problem"],
     "streams": ["describe", "erasure_state", "plan_erasure", "plan_purge"],
     "subscriptions": ["list"],

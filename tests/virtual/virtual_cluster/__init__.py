@@ -9,6 +9,7 @@ For scenarios:
     calls.py         what scenarios ask of one particular server
     servers.py       adds and restarts servers, reads their logs and files, waits until they agree
     publishers.py    clients that must notice nothing but a delay
+    plain_stream.py  a stream that gets plain NATS messages, which must not be lost
     workers.py       workers of a queue that use raw calls
     raw_rpc.py       gRPC calls without the client's retries and routing
     nats_client.py   a client of NATS that exchanges envelopes

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import secrets
 import time
 from dataclasses import dataclass
@@ -103,8 +104,13 @@ class NatsRouteMonitor:
             brokers = {self._requests.own, *self._requests.linked()}
             for gone in self._paths.keys() - brokers:
                 del self._paths[gone]
+            await self.drain(math.inf)
+
+    async def drain(self, seconds: float) -> None:
+        """Probe all paths for up to `seconds`. Messages that are on their way arrive before the probes."""
+        with trio.move_on_after(seconds):
             async with trio.open_nursery() as nursery:
-                for broker in brokers:
+                for broker in (self._requests.own, *self._requests.linked()):
                     nursery.start_soon(self._check, broker)
 
     async def _check(self, broker: str) -> None:

@@ -44,7 +44,7 @@ class MetadataService(BaseServerService):
         connections = services[ConnectionService]
         self.cluster = cluster = ClusterMembershipManager(services)
         connections.rpc.add([cluster.peers.service], starting=True)
-        self._nats_paths = NatsRouteMonitor(
+        self.nats_paths = NatsRouteMonitor(
             cluster.requests,
             connections.publishes,
             connections.streams,
@@ -69,7 +69,7 @@ class MetadataService(BaseServerService):
         """Start participating in the cluster. Returns when the other servers can connect to this one."""
         run = partial(self.cluster.run, partitions, power_lost=storage.power_lost, unfit=storage.space.low)
         await self.tasks.start(run)
-        self.tasks.start_soon(self._nats_paths.run)
+        self.tasks.start_soon(self.nats_paths.run)
         self.tasks.start_soon(self._run_upgrade)
 
     async def _run_upgrade(self) -> None:
@@ -89,7 +89,7 @@ class MetadataService(BaseServerService):
         return f"waiting for the cluster: {hindrance}" if hindrance else ""
 
     def problems(self) -> Iterable[ServerProblem]:
-        for reason in self._nats_paths.broken.values():
+        for reason in self.nats_paths.broken.values():
             text = f"{reason}, so messages that programs publish there are lost"
             yield ServerProblem("nats_path", text, "check the routes between the NATS servers")
         for broker, reason in self.cluster.unreachable.items():
@@ -128,4 +128,4 @@ class MetadataService(BaseServerService):
         unclean = self.cluster.sessions.unclean_elections if self.cluster.runs else 0
         found.counter("unclean_elections_total", text, unclean)
         text = "Servers whose NATS server does not deliver to this server's NATS server."
-        found.gauge("nats_broken_paths", text, len(self._nats_paths.broken))
+        found.gauge("nats_broken_paths", text, len(self.nats_paths.broken))

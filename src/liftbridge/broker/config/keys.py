@@ -206,7 +206,8 @@ class ClusteringConfig:
     """The time without a response after which a follower retries its fetch. 0 means never."""
     replica_fill_max_rate: int = _option(values.size(note="; 0 means no limit"), 256 << 20)
     """† Bytes per second that a server sends to out-of-sync replicas in total. It must exceed the publish
-    rate. While new messages arrive, the backlog gets an eighth of it. 0 means no limit."""
+    rate. While new messages arrive, the backlog gets the capacity that they leave, but at least an eighth of
+    this rate. 0 means no limit."""
     min_insync_replicas: int = _default("min_isr", 1, minimum=1)
     """The minimum number of in-sync replicas needed to commit messages (`minIsr` of a stream)."""
     replication_max_bytes: int = _option(values.size(1, INT32_MAX), 1_048_576)
@@ -274,6 +275,9 @@ class NatsConfig:
     """The CA of the NATS servers' certificates. Setting it enables TLS."""
     tls_handshake_first: bool = _option(values.boolean(), False)
     """† Start TLS before the NATS greeting, for servers configured with `handshake_first`."""
+    standby_max_bytes: int = _option(values.size(note="; 0 turns listening off"), 256 << 20)
+    """† Memory for the plain messages that this server holds in case their leader fails. With 0, its
+    followers do not listen on NATS."""
     embedded: bool = _option(values.boolean(), False)
     """Run a NATS server as a child process."""
     embedded_config: Path | None = _option(values.file_path(), None)

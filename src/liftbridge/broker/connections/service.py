@@ -33,6 +33,8 @@ from liftbridge.net.poller import allow_spinning
 from liftbridge.net.rpc import HealthServicer, RpcServer
 from liftbridge.util.prometheus import MetricFamilies
 
+MAX_LISTED_GAPS = 5
+
 logger = logging.getLogger("liftbridge")
 
 
@@ -210,8 +212,12 @@ class ConnectionService(BaseServerService):
             for subject, reason in connection.missing.items():
                 text = f"NATS refuses the subscription to {subject!r}: {reason}"
                 yield ServerProblem("nats_refused", text, "let the NATS user of this server subscribe there")
-        if self.gaps.shown is not None:
-            yield ServerProblem("nats_gap", str(self.gaps.shown))
+        gaps = self.gaps.shown
+        for gap in gaps[:MAX_LISTED_GAPS]:
+            yield ServerProblem("nats_gap", str(gap))
+        if more := len(gaps[MAX_LISTED_GAPS:]):
+            text = f"messages may be missing from at least {more} more partitions"
+            yield ServerProblem("nats_gap", text, "see the log of this server")
 
     def add_metrics(self, found: MetricFamilies) -> None:
         connected = found.gauge("nats_connected", "1 when a connection to NATS is up.")
@@ -235,6 +241,14 @@ class ConnectionService(BaseServerService):
             received.add(connection.messages, purpose=purpose)
         text = "Periods in which messages published on NATS may have been lost."
         found.counter("nats_gaps_total", text, self.gaps.count)
+        starts = found.gauge("nats_gap_start_time_seconds", "When a partition's recent gap began, Unix time.")
+        ends = found.gauge(
+            "nats_gap_end_time_seconds", "When it ended. Without labels, all partitions had it."
+        )
+        for gap in self.gaps.shown:
+            stream, partition = gap.partition or ("", "")
+            starts.add(gap.begin / 1e9, stream=stream, partition=str(partition))
+            ends.add(gap.end / 1e9, stream=stream, partition=str(partition))
         found.gauge("grpc_connections", "Connections of clients.", self.rpc.connections)
         text = "Connections that were refused because of a connection limit."
         found.counter("grpc_connections_refused_total", text, self.rpc.refused)

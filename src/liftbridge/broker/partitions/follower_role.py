@@ -20,7 +20,9 @@ from liftbridge.broker.partition_health import (
 )
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
+from liftbridge.broker.partitions.standby import Standby
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
+from liftbridge.log import ReceivedBatches
 
 logger = logging.getLogger("liftbridge.partition")
 
@@ -29,12 +31,13 @@ class FollowerRole(ReplicaRole):
     """The role of a replica that copies the log of the partition leader. `fetcher` is None
     without a leader."""
 
-    __slots__ = ("_replica", "fetcher")
+    __slots__ = ("_replica", "fetcher", "standby")
 
     def __init__(self, replica: ReplicaLog) -> None:
         super().__init__()
         self._replica = replica
         self.fetcher: ReplicaFetcher | None = None
+        self.standby: Standby | None = None
 
     def follow(self) -> None:
         """Start fetching from the leader in the current metadata, unless the replica already does."""
@@ -104,6 +107,14 @@ class FollowerRole(ReplicaRole):
         if self.fetcher is not None:
             self.fetcher.progressed()
 
+    def appended(self, received: ReceivedBatches, count: int) -> None:
+        if self.standby is not None:
+            self.standby.appended(received, count)
+
+    def truncated(self) -> None:
+        if self.standby is not None:
+            self.standby.buffer.truncate(self._replica.log.next_offset)
+
     def written(self) -> None:
         """Request a sync of newly appended batches, and report them to the leader now unless the sync
         policy is `always`."""
@@ -117,3 +128,5 @@ class FollowerRole(ReplicaRole):
         """Let subscribers read what the leader has committed."""
         if self.fetcher is not None:
             self._replica.advance(self.fetcher.machine.high_watermark)
+            if self.standby is not None:
+                self.standby.committed()

@@ -22,6 +22,7 @@ from __future__ import annotations
 import errno
 import logging
 import math
+import sys
 import time
 from collections.abc import Callable, Sequence, Set
 from functools import partial
@@ -40,10 +41,11 @@ from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.plain_subjects import plain_route, private_subject
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
+from liftbridge.broker.partitions.standby import Standby
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.log import BatchBuilder
-from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, ProtocolError
+from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, ProtocolError, StandbyMode
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import Reason
 
@@ -71,6 +73,7 @@ class LeaderRole(ReplicaRole):
 
     Attributes:
         mirror: the progress of copying from the source if the stream is a mirror, and otherwise None.
+        standby: the replica's standby if the partition receives messages without acks (`standby.py`).
     """
 
     __slots__ = (
@@ -80,12 +83,14 @@ class LeaderRole(ReplicaRole):
         "_ids_dropped",
         "_ingest",
         "_log",
+        "_position_at_start",
         "_replica",
         "_sink",
         "_subject",
         "_subscriptions",
         "_timer",
         "mirror",
+        "standby",
     )
 
     def __init__(self, replica: ReplicaLog) -> None:
@@ -105,6 +110,9 @@ class LeaderRole(ReplicaRole):
         else:
             replica.skip_purged()
         self._sink = self._committer.open_sink()
+        self._sink.unawaited_end = self._log.next_offset
+        self.standby: Standby | None = None
+        self._position_at_start = 0  # of the standby's buffer
         self._sink.holding = True
         self._set_readonly()
         self._subject = replica.stream.partition_subject(replica.model.id)
@@ -136,14 +144,25 @@ class LeaderRole(ReplicaRole):
     # -- beginning and ending ----------------------------------------------------------------------------
 
     async def receive(self, group: str) -> None:
-        """Subscribe to the partition's subjects in a NATS queue group.
+        """Subscribe to the partition's subjects in a NATS queue group, or take over those of the standby.
 
         Incoming messages are held until `store_held`, because the previous leader's messages may have to be
         stored first. Check `ended` afterwards, since the role may have been replaced in the meantime.
         """
         if self.ended:
             return
-        if self.refusals is not None and self.refusals.active:
+        standby = self._recovering_standby
+        if standby is not None:
+            self._sink.standby, self._sink.holding = standby.buffer, False
+            standby.buffer.mode, self._position_at_start = (
+                StandbyMode.STANDBY_HOLD_ALL,
+                standby.buffer.position,
+            )
+        if standby is not None and standby.subscriptions is not None:
+            self._subscriptions, standby.subscriptions = standby.subscriptions, None
+            self._subscriptions.set_sink(self._sink)
+            self._replica.adjust(self._subscriptions)
+        elif self.refusals is not None and self.refusals.active:
             self._subscriptions, self.refusals = self.refusals, None
             self._subscriptions.set_sink(self._sink)
             self._subscriptions.set_group(group)
@@ -183,6 +202,7 @@ class LeaderRole(ReplicaRole):
     def set_group(self, group: str) -> None:
         """Move the subscriptions to another NATS queue group."""
         if self._subscriptions is not None:
+            self.note_nats_outage(has_silent_link=False)
             self._subscriptions.set_group(group)
 
     async def wait_subscribed(self) -> None:
@@ -192,8 +212,8 @@ class LeaderRole(ReplicaRole):
 
     @property
     def receives(self) -> bool:
-        """Whether the NATS subscriptions of this leader are active."""
-        return self._subscriptions is not None and self._subscriptions.active
+        """Whether the NATS subscriptions of this leader are active, and it has no outage to recover."""
+        return self._subscriptions is not None and self._subscriptions.active and not self._recovering_standby
 
     def apply_metadata(self, model: PartitionRecord) -> None:
         """Apply changed partition metadata. Raises the same errors as the constructor."""
@@ -247,12 +267,25 @@ class LeaderRole(ReplicaRole):
     def store_held(self, before: bytes = b"") -> None:
         """Stop buffering, and store the messages that were buffered during a leadership transfer: first those
         from previous leaders (`before`), then this leader's own."""
-        sink = self._sink
-        sink.holding = False
-        held = before + sink.take_held()
+        self._sink.holding = False
+        if before and (standby := self._recovering_standby) is not None:
+            standby.prepare_replay()
+            self.note_recovered(before)
+            if standby.state.is_complete:  # it may hold older ones, which were never committed
+                first = standby.buffer.position_of(self._log.next_offset)
+                before = (
+                    standby.buffer.take(self._position_at_start if first is None else first, sys.maxsize)
+                    + before
+                )
+            self.store_recovered(before)
+            before = b""
+        self._replay(before + self._sink.take_held())
+
+    def _replay(self, held: bytes) -> None:
+        """Give messages in the NATS protocol to the sink, and append them."""
         if not held:
             return
-        parser = NatsParser(len(held))
+        parser, sink = NatsParser(len(held)), self._sink
         parser.attach(1, sink)
         parser.feed(held)
         try:
@@ -274,7 +307,7 @@ class LeaderRole(ReplicaRole):
     def stop(self, cause: str, reason: Reason) -> None:
         """Stop storing, and send negative acks for all unacknowledged and all future messages."""
         self._committer.ended = True
-        self._sink.readonly = True
+        self._sink.readonly, self._sink.standby = True, None
         self._sink.refusal = reason, cause
         self.store_held()
         self._refuse_waiting(cause)
@@ -303,6 +336,14 @@ class LeaderRole(ReplicaRole):
         super().end()
         if self._subscriptions is not None:
             self._subscriptions.end()
+        if (
+            self.standby is not None
+            and (outage := self.standby.outage) is not None
+            and self._replica.model.paused
+        ):
+            self.standby.report_gap(
+                outage.since, self._clock(), "it was paused before its leader had them all"
+            )
         self.store_held()
         self._committer.append()
 
@@ -317,6 +358,10 @@ class LeaderRole(ReplicaRole):
         super().end()
         self._committer.ended = True
         self._sink.detach_deduplication()
+        self._sink.standby = self._sink.on_unawaited = None
+        if self.standby is not None and self.standby.subscriptions is None:
+            self.standby.reset()
+        self.standby = None
         self._replica.services.paths.remove(self._replica.stream, self._replica.model.id, self._sink)
         if self._subscriptions is not None:
             self._subscriptions.end()
@@ -349,6 +394,69 @@ class LeaderRole(ReplicaRole):
         self._ids_dropped = known.dropped
         self._replica.problems.set(PartitionProblemCategory.IDS, problem)
 
+    # -- messages without acks (`standby_recovery.py`) ---------------------------------------------------
+
+    @property
+    def sink(self) -> PartitionSink:
+        return self._sink
+
+    @property
+    def awaited_in_a_row(self) -> int:
+        """How many messages this leader has stored since the last one whose publisher waits for no ack."""
+        return self._log.next_offset - self._sink.unawaited_end
+
+    @property
+    def _recovering_standby(self) -> Standby | None:
+        return None if self.standby is None or self.standby.outage is None else self.standby
+
+    @property
+    def _is_holding(self) -> bool:
+        buffer = self._sink.standby
+        return self._sink.holding or (buffer is not None and buffer.mode == StandbyMode.STANDBY_HOLD_ALL)
+
+    def note_nats_outage(self, *, has_silent_link: bool) -> None:
+        """Hold new messages until those that this leader is missing now are recovered."""
+        self.complete_batch()
+        reason = "its leader had lost the connection to NATS"
+        self._interrupt(reason, StandbyMode.STANDBY_HOLD_ALL, has_silent_link=has_silent_link)
+
+    def _interrupt(self, reason: str, mode: StandbyMode, *, has_silent_link: bool = False) -> None:
+        if self.standby is not None and self.standby.is_usable and self._subscriptions is not None:
+            self.standby.interrupt(reason, mode, has_silent_link=has_silent_link)
+            self._sink.standby = self.standby.buffer
+
+    def may_recover(self) -> bool:
+        """Return whether an outage can end now. While the disk prevents that, publishers get refusals."""
+        space, connection = self._replica.space, self._ingest.connection
+        if self._committer.refused_batches or (space is not None and space.problem is not None):
+            if self._sink.standby is not None:
+                self._sink.standby.mode = StandbyMode.STANDBY_HOLD_UNAWAITED
+            return False
+        return connection.ready and not (connection.silent or self.ended or self._sink.holding)
+
+    def subscribe_anew(self, group: str) -> None:
+        """Replace the subscriptions, and drop the messages that are on their way to the old ones."""
+        assert self._subscriptions is not None, f"{self._replica} receives no messages"
+        self._subscriptions.end()
+        self._subscriptions = self._replica.reception(self._sink, group)
+        self._subscriptions.start(self._report_refused_subjects)
+
+    def note_recovered(self, messages: bytes) -> None:
+        """Let messages from another server, which are about to be stored, cancel those of the standby."""
+        buffer = self._sink.standby
+        assert buffer is not None, f"{self._replica} has no outage"
+        self._committer.append()
+        mode, buffer.mode, buffer.noted_offset = buffer.mode, StandbyMode.STANDBY_NOTE, self._log.next_offset
+        self._replay(messages)
+        buffer.mode = mode
+
+    def store_recovered(self, messages: bytes) -> None:
+        """Store messages in the NATS protocol, without offering them to the standby."""
+        buffer, self._sink.standby = self._sink.standby, None
+        self._replay(messages)
+        if not self.ended:
+            self._sink.standby = buffer
+
     # -- callbacks of the committer
 
     def admits(self) -> bool:
@@ -362,6 +470,7 @@ class LeaderRole(ReplicaRole):
         return (
             reception is not None
             and reception.active
+            and (self.standby is None or self.standby.outage is None)
             and self._ingest.is_reading
             and services.paths.is_only_recorder(self._subject)
             and (self._committer.followers is None or trio.current_time() < services.replicator.lease.until)
@@ -395,6 +504,9 @@ class LeaderRole(ReplicaRole):
         self._sink.refusal = Reason.UNKNOWN, str(problem)
         self._discard_batch()
         self._replica.send_refusals(self._sink)
+        if self._sink.unawaited_end > self._log.next_offset:
+            self._sink.unawaited_end = self._log.next_offset
+            self._interrupt("its leader could not write", StandbyMode.STANDBY_HOLD_UNAWAITED)
 
     def note_failed_append(self, error: Exception) -> None:
         """Refuse the batch that could not be written, and report why."""
@@ -447,7 +559,7 @@ class LeaderRole(ReplicaRole):
         Returns False if this leader is not storing messages now. Raises OSError and LogError.
         """
         self._committer.append()
-        if self.ended or self._sink.holding:
+        if self.ended or self._is_holding:
             return False
         self.restore(builder, self._log.next_offset)
         return True
@@ -476,7 +588,7 @@ class LeaderRole(ReplicaRole):
     @property
     def stores_messages(self) -> bool:
         """Whether new messages are stored now, and not refused or held for the next leader."""
-        return not (self.ended or self._sink.readonly or self._sink.holding)
+        return not (self.ended or self._sink.readonly or self._is_holding)
 
     def append_received(self) -> None:
         """Append the messages that have arrived, so that `restore` can follow in the same step."""

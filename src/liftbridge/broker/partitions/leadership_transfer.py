@@ -9,10 +9,9 @@ are committed:
 3. The leader proposes its successor to the controller, and holds messages that arrive in the meantime for
    that successor (`held_messages.py`).
 
-Publishers only notice a delay. Programs that publish to NATS directly are not blocked. For a few milliseconds
-both leaders are subscribed, in one queue group, and messages that arrive then may be stored out of order.
-Delivering every message to both leaders would preserve the order, but the new leader could not then
-distinguish two identical messages from one that both leaders received.
+Publishers only notice a delay. Programs that publish to NATS directly are not blocked. A successor that has
+been listening (`standby.py`) keeps their order. Any other joins the old leader's queue group for a few
+milliseconds, and messages that arrive then may be stored out of order.
 
 Invariants:
 - Every message is acked once, by one of the two leaders.
@@ -150,6 +149,9 @@ class LeadershipTransfer:
             if waiting.cancelled_caught and not force:
                 logger.info("leaderships were not moved: this server is still taking them over")
                 return
+            await self._streams.standbys.wait_listening(
+                [((change.stream_id, change.partition), change.leader) for change in changes]
+            )
             changes = [change for change in changes if not self._is_outdated(change)]
             if changes:
                 seconds = max(COMMIT_TIMEOUT, began + seconds - trio.current_time())

@@ -42,6 +42,7 @@ from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.retry_scheduler import ReplicaRetryScheduler
 from liftbridge.broker.partitions.role import ReplicaRole
+from liftbridge.broker.partitions.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.replication.replica import KEPT_ASIDE, key_of
 from liftbridge.broker.time_slices import TaskPacer
@@ -77,6 +78,7 @@ class ReplicaLifecycle:
         eraser: LogEraser,
         expirer: KeyExpirer,
         autopause: IdlePartitionPauser,
+        standbys: StandbyCoordinator,
         wait_current: Callable[[], Awaitable[None]],
         *,
         power_lost: bool,
@@ -90,6 +92,7 @@ class ReplicaLifecycle:
         self._eraser = eraser
         self._expirer = expirer
         self._autopause = autopause
+        self._standbys = standbys
         self._wait_current = wait_current
         self._manifest = services.log_resources.manifest
         self._power_lost = power_lost
@@ -181,7 +184,8 @@ class ReplicaLifecycle:
             role.cancel()  # unlike `role.end()`, this lets a closing leader store in-flight messages
 
     async def _take_over(self, partition: PartitionReplica, role: LeaderRole) -> None:
-        """Subscribe to NATS, and store the messages that previous leaders buffered (`held_messages.py`)."""
+        """Subscribe to NATS, and store the messages that previous leaders buffered (`held_messages.py`) or
+        have missed (`standby_recovery.py`)."""
         role.commit_stored()
         key, held, log = key_of(partition), b"", partition.data.log
         own_group = partition.queue_group
@@ -189,10 +193,15 @@ class ReplicaLifecycle:
         try:
             if partition.records:
                 predecessor, partition.predecessor = partition.predecessor, ""
-                group = await self._held_messages.join(predecessor, key) if predecessor else ""
+                has_listened = await self._standbys.prepare(partition, predecessor)
+                joins = predecessor and not has_listened
+                group = await self._held_messages.join(predecessor, key) if joins else ""
                 held = self._held_messages.take_own(key, group, newest_epoch)
+                self._standbys.begin_leadership(partition, role, shares_group=bool(group))
                 await role.receive(group or partition.queue_group)
-                if group and not role.ended:
+                if predecessor and has_listened:
+                    await self._standbys.drain_predecessor(predecessor)
+                if predecessor and (group or has_listened) and not role.ended:
                     with trio.CancelScope(shield=True):  # cancelling would lose the buffered messages
                         held += await self._held_messages.take(predecessor, key)
         finally:
@@ -200,6 +209,7 @@ class ReplicaLifecycle:
                 self._held_messages.add(key, held)
             else:
                 role.store_held(held)
+        await self._standbys.recover(role)
         if role.ended:
             return
         if partition.queue_group != own_group:  # a link to NATS was abandoned meanwhile

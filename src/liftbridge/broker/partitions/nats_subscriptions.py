@@ -150,15 +150,17 @@ class NatsSubscriptions:
             return
         self._on_change()
 
-    async def begin(self, on_change: Callable[[], None]) -> None:
-        """Subscribe, and wait for NATS to respond.
+    def start(self, on_change: Callable[[], None]) -> None:
+        """Subscribe without waiting for NATS. `on_change` is called whenever `refused` changes."""
+        self._on_change, self.active = on_change, True
+        self._request()
 
-        `on_change` is called whenever `refused` changes. A new role calls this again, with its own callback.
-        """
+    async def begin(self, on_change: Callable[[], None]) -> None:
+        """Call `start`, and wait for NATS to respond. A new role calls this again, with its own callback."""
         if self._ended:
             return
-        self._on_change, self.active = on_change, False
-        self._request()
+        self.start(on_change)
+        self.active = False
         try:
             await self._connection.wait_answers()
         except BaseException:

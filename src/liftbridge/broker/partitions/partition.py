@@ -49,6 +49,7 @@ from liftbridge.broker.partitions.offline_role import OfflineRole
 from liftbridge.broker.partitions.problems import PartitionProblems
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies, ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
+from liftbridge.broker.partitions.standby import Standby
 from liftbridge.broker.partitions.state import ENDED, ReplicaEvent, ReplicaState, after
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.replication.replica import key_of
@@ -87,6 +88,7 @@ class PartitionReplica:
         ready: set when the role has started, or when it is clear that it will not start.
         prefix: the encoded stream name and partition id, which are part of each message to subscribers.
         predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
+        standby: holds plain NATS messages in case the leader fails. None while the partition gets none.
         checked: whether the log has been opened once, and so has been verified after any power loss.
         cut_off: why clients must use another server, as the rest of a sentence about the partition. Empty
             while they may stay.
@@ -110,6 +112,7 @@ class PartitionReplica:
         "prefix",
         "ready",
         "replicates_only",
+        "standby",
         "stream",
         "subscribers",
         "waiters",
@@ -159,6 +162,7 @@ class PartitionReplica:
         self.cut_off = ""
         self.is_named_leader = is_named_leader
         self.predecessor = ""
+        self.standby: Standby | None = None
         self._sleeping: trio.lowlevel.Task | None = None
         self._changed = changed
         self._services = services
@@ -451,7 +455,18 @@ class PartitionReplica:
         if role is not None:
             previous, self.data.role = self.data.role, role
             previous.end()
+        self.update_standby()
         self.waiters.wake()
+
+    def update_standby(self) -> None:
+        """Give `standby` to the current role, and let it listen if this replica may lead next."""
+        role, standby = self.data.role, self.standby
+        if isinstance(role, LeaderRole | FollowerRole):
+            role.standby = standby
+        if standby is not None:
+            standby.update(follows=isinstance(role, FollowerRole) and self._state is ReplicaState.FOLLOWING)
+            if standby.subscriptions is not None and (self._state in ENDED or self.offline is not None):
+                standby.reset()
 
     def record_commit(self) -> None:
         """Update the log's entry in the manifest."""
@@ -555,6 +570,7 @@ class PartitionReplica:
                 except (OSError, LogError, ValueError) as error:
                     self._fail_to_lead(error)
             self.waiters.wake()
+        self.update_standby()
         # Do this even if the partition is unchanged, because this server's broker epoch may have changed.
         if isinstance(self.data.role, FollowerRole):
             self.data.role.follow()
@@ -565,6 +581,8 @@ class PartitionReplica:
         self.stream = self.data.stream = stream
         before, self.model, self.data.model = self.model, model, model
         if (model.erasures, model.purged) != (before.erasures, before.purged):
+            if self.standby is not None:
+                self.standby.prepare_removal()
             self.data.hide_removed()
         if model is not before:
             self._services.repairer.retry(self)
@@ -579,6 +597,7 @@ class PartitionReplica:
             self.leader_role.apply_settings()
         if self.data.role.refusals is not None:
             self.data.adjust(self.data.role.refusals)
+        self.update_standby()
         self._wake_task()
         self.waiters.wake()
 

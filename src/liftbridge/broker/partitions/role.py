@@ -25,6 +25,7 @@ from collections.abc import Awaitable, Callable, Set
 import trio
 
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
+from liftbridge.log import ReceivedBatches
 
 
 class ReplicaRole:
@@ -81,6 +82,12 @@ class ReplicaRole:
 
     def conflicts(self, offset: int | None) -> None:
         """Handle that the leader lacks the committed messages from `offset` on, or no longer does (None)."""
+
+    def appended(self, received: ReceivedBatches, count: int) -> None:
+        """Handle an attempt to append the last `count` of the leader's batches."""
+
+    def truncated(self) -> None:
+        """Handle a truncation of the log."""
 
     def written(self) -> None:
         """Handle newly appended batches from the leader."""

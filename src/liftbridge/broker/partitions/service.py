@@ -37,6 +37,7 @@ from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.publisher import NatsPublisher
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.scrubber import LogScrubber
+from liftbridge.broker.partitions.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.service import ReplicationService
@@ -95,7 +96,13 @@ class PartitionService(BaseServerService):
         self.retentions = self.publisher.routes.retentions = RetentionMaxAgeCache(config, controller)
         self._fitness, self._cluster = services[FitnessService], cluster
         self.confirmer = LeaderConfirmer(controller, cluster.timeouts.session)
-        self.streams = ReplicaManager(
+        self._standbys = StandbyCoordinator(
+            config.nats.standby_max_bytes,
+            services[MetadataService],
+            connections,
+            lambda key: self.streams.replica(key),
+        )
+        self.streams: ReplicaManager = ReplicaManager(
             config,
             services.data.path,
             controller,
@@ -108,6 +115,7 @@ class PartitionService(BaseServerService):
             eraser=self.eraser,
             expirer=self._expirer,
             autopause=self._autopause,
+            standbys=self._standbys,
         )
         controller.subscribe(self.streams.on_operation, self.streams.on_restored)
         controller.subscribe(replication.on_operation, replication.replicator.update_brokers)
@@ -159,6 +167,7 @@ class PartitionService(BaseServerService):
             await self.tasks.start(self._cleaner.run)
             self.tasks.start_soon(self.eraser.run)
         await self.tasks.start(self.streams.run)
+        self.tasks.start_soon(self._standbys.run)
         self.tasks.start_soon(self._recorder.run)
         self.tasks.start_soon(self._expirer.run)
         self.tasks.start_soon(self._progress.run)
@@ -252,6 +261,9 @@ class PartitionService(BaseServerService):
         acks.add(router.acks_received, kind="all")
         acks.add(router.acks_late, kind="late")
         acks.add(router.acks_malformed, kind="malformed")
+        text = "Followers that listen on NATS, and hold all plain messages that their log lacks."
+        metrics.gauge("standby_partitions", text, self._standbys.complete_count)
+        metrics.gauge("standby_bytes", "Memory in use for those messages.", self._standbys.memory.used)
         self._add_copies(metrics)
         self._add_messages(metrics, partitions)
         self._add_checks(metrics)

@@ -60,6 +60,7 @@ from liftbridge.broker.partitions.partition import LOST, PartitionReplica, Repli
 from liftbridge.broker.partitions.plain_subjects import plain_route
 from liftbridge.broker.partitions.publisher import NatsPublisher
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies
+from liftbridge.broker.partitions.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.service import ReplicationService
@@ -184,6 +185,7 @@ class ReplicaManager:
         eraser: LogEraser,
         expirer: KeyExpirer,
         autopause: IdlePartitionPauser,
+        standbys: StandbyCoordinator,
     ) -> None:
         self._config = config
         self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
@@ -197,6 +199,7 @@ class ReplicaManager:
         connections.streams.on_abandoned = self._leave_queue_groups
         self.ack_latency = ingest.ack_latency
         self._cleaner = cleaner
+        self.standbys = standbys
         self._eraser = eraser
         self._expirer = expirer
         self._space = storage.space
@@ -227,6 +230,7 @@ class ReplicaManager:
             eraser,
             expirer,
             autopause,
+            standbys,
             self._wait_current,
             power_lost=storage.power_lost,
         )

@@ -178,6 +178,8 @@ class ReplicaFetcher:
                 self.note_rejected(f"the batches cannot be stored: {error}")
                 self._spawn(self._begin_later)
             return
+        finally:  # after an error, some of the batches may be in the log
+            self.partition.role.appended(received, count)
         self._server.other_appends += 1
         self.machine.appended()
         self.partition.role.written()
@@ -201,7 +203,7 @@ class ReplicaFetcher:
         They are set aside first. If the leader has lost them unnoticed, they were committed.
         """
         assert self._idle is not None
-        log = self.partition.log
+        log, role = self.partition.log, self.partition.role
         cut = log.maintenance.truncate if isinstance(action, TruncateLogAction) else log.maintenance.begin_at
         logger.info(
             "%s: truncating the log at offset %d; it ended at %d",
@@ -216,6 +218,7 @@ class ReplicaFetcher:
                     logger.info(KEPT_ASIDE, self.partition, "the truncated messages", kept)
                 await trio.to_thread.run_sync(cut, action.offset)
             self.partition.truncated()
+            role.truncated()
         except (OSError, LogError) as error:
             self.partition.fail(f"the log could not be truncated at offset {action.offset}: {error}")
         finally:

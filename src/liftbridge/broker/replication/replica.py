@@ -11,7 +11,7 @@ import trio
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.peers import LinkError
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
-from liftbridge.log import KEPT_DAYS, Log
+from liftbridge.log import KEPT_DAYS, Log, ReceivedBatches
 
 # A log line with the partition, what was removed from its log, and the directory.
 KEPT_ASIDE = f"%s: %s are kept for up to {KEPT_DAYS} days in %s, which `liftbridge log restore` can read"
@@ -28,6 +28,12 @@ class ReplicaRoleCallbacks(Protocol):
 
     def advanced(self) -> None:
         """Called when the high watermark may have advanced, or pending acks may have become sendable."""
+
+    def appended(self, received: ReceivedBatches, count: int) -> None:
+        """Called on a follower after it has tried to append the last `count` of these batches."""
+
+    def truncated(self) -> None:
+        """Called on a follower after it has truncated its log, even if the role has ended meanwhile."""
 
     def written(self) -> None:
         """Called on a follower after it has appended batches that it received from the leader."""

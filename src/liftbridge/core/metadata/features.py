@@ -87,6 +87,8 @@ MANIFEST_LEVEL = 7
 DELETIONS_LEVEL = 7
 # From this level on, a stream can refuse misplaced keys before it becomes keyed.
 KEY_FENCE_LEVEL = 7
+# From this level on, every leader marks the records of messages without acks, so followers can listen.
+STANDBY_LEVEL = 7
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0"}

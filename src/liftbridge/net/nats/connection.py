@@ -130,6 +130,9 @@ class NatsConnection:
             is deferred until after the next connection attempt, which reveals the new limit.
         on_refused: called with the subject of each publish that NATS refuses.
         on_gap: called when messages from users may have been missed because the connection was lost.
+        on_interrupted: called when messages may be missed, before later ones arrive. Its argument says
+            whether the old link stays open, because its server has only stopped responding.
+        recovered_sinks: returns the sinks whose owners then recover the messages or report the gap.
         inboxes: the subject prefix for the probe messages of a migration. Subjects under its parent count as
             internal to the cluster.
         outage: logs failed connection attempts. Connections to the same servers share one.
@@ -183,6 +186,8 @@ class NatsConnection:
         self.inboxes = "_INBOX"
         self.on_gap: Callable[[DeliveryGap], None] | None = None
         self.on_abandoned: Callable[[], None] | None = None
+        self.on_interrupted: Callable[[bool], None] | None = None
+        self.recovered_sinks: Callable[[], Collection[SubscriptionSink]] = frozenset
         self.last_error = ""
         self.reconnects = 0
         self.moves = 0
@@ -569,6 +574,8 @@ class NatsConnection:
         self._link = None
         self.last_error = link.error
         self._lost = self._lost or link
+        if self.on_interrupted is not None:
+            self.on_interrupted(False)
         self._too_large = _TOO_LARGE in link.error.lower()
         if self._too_large:
             self.writer.closed_reason = _RECONNECTING.encode()
@@ -655,6 +662,8 @@ class NatsConnection:
         servers = sorted(self.servers, key=lambda address: address.url == old.opened.address.url)
         opened = await self._open(servers)
         reason = _migration_reason(old)
+        if old.silent and self.on_interrupted is not None:
+            self.on_interrupted(True)
         new = self._begin(links, opened, NatsParser())
         try:
             await self._hand_over(old, new)
@@ -800,10 +809,12 @@ class NatsConnection:
         self._report_gap(lost.received_at, time.time_ns(), reason)
 
     def _report_gap(self, since: int, until: int, reason: str) -> None:
-        """Call `on_gap`, unless this connection only subscribes to the cluster's internal subjects."""
-        own = self.inboxes.rpartition(".")[0] + "."
+        """Call `on_gap`, unless this connection only subscribes to the cluster's internal subjects, and
+        to those of `recovered_sinks`."""
+        own, recovered = self.inboxes.rpartition(".")[0] + ".", self.recovered_sinks()
         if self.on_gap is not None and any(
-            not each.subject.startswith(own) for each in self._subscriptions.wanted
+            not each.subject.startswith(own) and each.sink not in recovered
+            for each in self._subscriptions.wanted
         ):
             self.on_gap(DeliveryGap(since, until, reason))
 

@@ -10,48 +10,59 @@ from __future__ import annotations
 
 import logging
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 
 # How long a gap is reported as a health problem after it has ended.
 SHOWN_SECONDS = 900
+# The number of partitions whose newest gap is kept.
+MAX_KEPT = 1000
 
 logger = logging.getLogger("liftbridge.nats")
 
 
 @dataclass(frozen=True)
 class DeliveryGap:
-    """A period in which messages from NATS may have been lost. Times are in ns since the epoch."""
+    """A period in which messages from NATS may have been lost. Times are in ns since the epoch.
+
+    `partition` is a stream's name and a number, or None for all partitions that this server leads.
+    """
 
     begin: int
     end: int
     reason: str
+    partition: tuple[str, int] | None = None
 
     def __str__(self) -> str:
+        where = "" if self.partition is None else " from {}/{}".format(*self.partition)
         return (
             f"messages that programs published on NATS between {_clock(self.begin)} and {_clock(self.end)} "
-            f"UTC may be missing: {self.reason}"
+            f"UTC may be missing{where}: {self.reason}"
         )
 
 
 class DeliveryGapTracker:
-    """The number of delivery gaps since the server started, and the most recent one."""
+    """The number of delivery gaps since the server started, and the newest one of each partition."""
 
     def __init__(self) -> None:
         self.count = 0
-        self.last: DeliveryGap | None = None
+        self._newest: dict[tuple[str, int] | None, DeliveryGap] = {}
 
     def add(self, gap: DeliveryGap) -> None:
         self.count += 1
-        self.last = gap
         logger.warning("%s; publishers that wait for acks can tell which of their messages were lost", gap)
+        before = self._newest.pop(gap.partition, None)
+        if before is not None and before.begin < gap.begin <= before.end:
+            gap = replace(gap, begin=before.begin, end=max(before.end, gap.end))
+        self._newest[gap.partition] = gap
+        if len(self._newest) > MAX_KEPT:
+            del self._newest[next(iter(self._newest))]
 
     @property
-    def shown(self) -> DeliveryGap | None:
-        """The newest gap, if it ended within SHOWN_SECONDS."""
-        if self.last is None or time.time_ns() - self.last.end > SHOWN_SECONDS * 10**9:
-            return None
-        return self.last
+    def shown(self) -> list[DeliveryGap]:
+        """The gaps that ended within SHOWN_SECONDS, the newest first."""
+        oldest = time.time_ns() - SHOWN_SECONDS * 10**9
+        return [gap for gap in reversed(self._newest.values()) if gap.end >= oldest]
 
 
 def _clock(timestamp: int) -> str:

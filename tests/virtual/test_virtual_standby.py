@@ -1,0 +1,223 @@
+"""Followers listen on NATS, so that plain messages outlast the failures and transfers of their leader."""
+
+import itertools
+from collections import Counter
+from datetime import timedelta
+
+import pytest
+import trio
+from virtual_cluster import servers
+from virtual_cluster.faults import FAULTS
+from virtual_cluster.plain_stream import PLAIN, PlainStream
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.steps import elect, leader_of, wait_healthy, wait_line
+from virtual_cluster.world import world
+
+from liftbridge.client import Move
+
+LEADER = "s2"
+FAILOVER = 6
+
+
+async def create(cluster, config=None, **settings):
+    await servers.form_quiet(cluster, config)
+    plain = PlainStream(cluster)
+    async with cluster.client() as client:
+        await plain.create(client, LEADER, **settings)
+    return plain
+
+
+async def listening(cluster, **settings):
+    """Return a stream whose followers listen, and which has the message `first`."""
+    plain = await create(cluster, **settings)
+    await plain.send(b"first")
+    await plain.wait_listeners()
+    return plain
+
+
+async def flowing(cluster, config=None, *, pause=0.05, values=None, **settings):
+    plain = await create(cluster, config, **settings)
+    plain.start(pause, values)
+    await plain.wait_listeners(settings.get("replication_factor", 3) - 1)
+    return plain
+
+
+async def fail_over(cluster, plain):
+    """Kill the leader, publish `last`, and return what the next leader has."""
+    cluster.kill(LEADER)
+    await plain.send(b"last")
+    await trio.sleep(FAILOVER)
+    return await plain.stored()
+
+
+@pytest.mark.parametrize(
+    ("fault", "seconds"),
+    [
+        *(
+            (fault, "14")
+            for fault in ("kill", "stop", "pause", "cut-from-servers", "syncs-hang", "syncs-fail")
+        ),
+        *((fault, "14") for fault in ("full-disk", "nats-refused", "nats-silent", "nats-forgotten")),
+        *((fault, "0.7") for fault in ("kill", "full-disk", "nats-refused")),
+    ],
+)
+@scenario
+async def test_leader_fails(cluster, fault, seconds):
+    plain = await flowing(cluster)
+    FAULTS[fault].begin(cluster, LEADER)
+    await trio.sleep(float(seconds))
+    FAULTS[fault].end(cluster, LEADER)
+    await wait_healthy(cluster)
+    assert await plain.finish() == []
+
+
+@scenario
+async def test_successor_fails_before_it_has_replicated_what_it_held(cluster):
+    plain = await flowing(cluster)
+    cluster.kill(LEADER)
+    await wait_line("plain/0 has stored")
+    successor = next(line for line in reversed(world.lines) if "plain/0 has stored" in line).split()[1]
+    cluster.kill(successor, power_lost=True)
+    await servers.start(cluster, LEADER, successor)
+    await wait_healthy(cluster)
+    assert await plain.finish() == []
+
+
+@pytest.mark.parametrize("deaf", ["s1", "s3"])
+@scenario
+async def test_any_follower_may_be_elected_if_one_has_listened(cluster, deaf):
+    plain = await flowing(cluster, pause=0.02)
+    cluster.kill(LEADER)
+    cluster.lose_nats(deaf)
+    await trio.sleep(0.5)
+    cluster.network.heal()
+    await trio.sleep(FAILOVER)
+    assert await plain.finish() == []
+
+
+@scenario
+async def test_transfers_keep_the_order_of_messages_with_and_without_acks(cluster):
+    plain = await listening(cluster, nats_acks=True)
+    sent, is_over = [b"first"], False
+
+    async def publish():
+        while not is_over:
+            sent.append(b"%d" % (len(sent) // 5))
+            await plain.send(sent[-1], reply="" if len(sent) % 3 else f"inbox.{len(sent)}")
+            await trio.sleep(0.003)
+
+    async with cluster.client() as client, trio.open_nursery() as tasks:
+        tasks.start_soon(publish)
+        for leader in ("s1", "s2", "s3"):
+            await elect(client, leader, PLAIN)
+        await client.cluster.reassign([Move(PLAIN, 0, ("s1", "s2"))])
+        await trio.sleep(2)
+        assert await leader_of(client, PLAIN) != "s3"
+        is_over = True
+    await trio.sleep(1)
+    assert await plain.stored() == sent
+    assert not plain.gaps
+
+
+@scenario
+async def test_repeating_payloads_are_never_lost_and_rarely_doubled(cluster):
+    values = (b"%d" % world.choices.randrange(3) for _ in itertools.count())
+    plain = await flowing(cluster, pause=0.002, values=values)
+    async with cluster.client() as client:
+        for _ in range(20):  # their records must cancel nothing
+            await client.publish_to_subject("plain.a", b"0")
+    cluster.kill(LEADER)
+    await trio.sleep(0.5)
+    plain.stop()
+    await trio.sleep(FAILOVER)
+    stored = await plain.stored()
+    assert Counter(stored) >= Counter(plain.sent + [b"0"] * 20)
+    assert len(stored) <= len(plain.sent) + 20 + 2
+    assert stored[-200:] == plain.sent[-200:]
+
+
+@pytest.mark.parametrize("removal", ["purge", "erase", "expire"])
+@scenario
+async def test_removed_messages_and_their_duplicates_do_not_return(cluster, removal):
+    plain = await listening(cluster, key_from_subject=2, dedup_window=timedelta(seconds=1), compression="lz4")
+    header = "Nats-Msg-Id: 1" + "\r\nNats-TTL: 1" * (removal == "expire")
+    for _ in range(3):
+        await plain.send(b"secret" * 200, "b", header=header)
+    await trio.sleep(0.05)
+    async with cluster.client() as client:
+        if removal == "purge":
+            await client.cluster.purge_stream(PLAIN, everything=True)
+        elif removal == "erase":
+            await client.cluster.erase_key(PLAIN, b"plain.b", wait=0)
+    cluster.kill(LEADER)
+    await plain.send(b"last")
+    await wait_line("plain/0 has stored 1 held")
+    await trio.sleep(0.5)
+    assert [each for each in await plain.stored() if each not in (b"first", b"", None)] == [b"last"]
+
+
+@scenario
+async def test_refused_messages_do_not_return(cluster):
+    plain = await listening(cluster, nats_acks=True)
+    async with cluster.client() as client:
+        await client.set_readonly(PLAIN)
+        await plain.send(b"readonly")
+        await trio.sleep(0.1)
+        await client.set_readonly(PLAIN, readonly=False)
+    await plain.wait_listeners()
+    await plain.send(b"too early", header="Nats-Expected-Last-Sequence: 2")
+    await plain.send(b"invalid", header="Nats-TTL: soon")
+    await plain.send(b"second")
+    await trio.sleep(0.1)
+    assert await fail_over(cluster, plain) == [b"first", b"second", b"last"]
+    assert not plain.gaps
+
+
+@scenario
+async def test_records_may_arrive_before_their_messages(cluster):
+    plain = await listening(cluster)
+    for follower in cluster.others(LEADER):
+        cluster.network.cut_one_way(cluster.nats, follower)
+    await plain.send(b"second")
+    await trio.sleep(0.5)
+    cluster.network.heal()
+    assert await fail_over(cluster, plain) == [b"first", b"second", b"last"]
+
+
+@scenario
+async def test_followers_ignore_streams_whose_publishers_wait_for_acks(cluster):
+    plain = await create(cluster, nats_acks=True)
+    await plain.send(b"1", reply="inbox")
+    async with cluster.client() as client:
+        await client.publish_to_subject("plain.a", b"2")
+    await trio.sleep(3)
+    assert plain.gauge("standby_partitions") == 0
+    assert len(await plain.stored()) == 2
+
+
+@pytest.mark.parametrize("cause", ["one-replica", "all-down", "overflow", "turned-off", "paused"])
+@scenario
+async def test_remaining_gaps_are_reported(cluster, cause):
+    config = {"nats.standby.max.bytes": {"overflow": 8000, "turned-off": 0}.get(cause, 1 << 20)}
+    plain = await create(
+        cluster, config, **{"replication_factor": 1, "min_isr": 1} if cause == "one-replica" else {}
+    )
+    plain.start(0.05)
+    await trio.sleep(2)
+    victims = cluster.names if cause == "all-down" else [await servers.leader(cluster, PLAIN)]
+    cluster.kill(*victims)
+    await trio.sleep(2.4)
+    plain.stop()
+    if cause == "paused":
+        async with cluster.client() as client:
+            await client.pause_stream(PLAIN)
+    await servers.start(cluster, *victims)
+    await wait_healthy(cluster)
+    if cause != "paused":
+        assert await plain.finish(allow_gaps=True) == []
+        assert len(await plain.stored()) < len(plain.sent)
+    assert max(end - begin for begin, end in plain.gaps) < 10
+    assert plain.gauge('nats_gap_end_time_seconds{stream="plain",partition="0"}')
+    async with cluster.client() as client:
+        assert "may be missing from plain/0" in repr(await client.cluster.status())
+    assert ("raise nats.standby.max.bytes" in "".join(world.lines)) == (cause == "overflow")
