@@ -71,7 +71,7 @@ async def test_one_fault(cluster, case):
     )
     assert not (fault.unready and cluster.readiness(server).ready), f"{server} is still ready"
     await end_with_late_network(fault, cluster, server)
-    await workload.finish()
+    await workload.finish(single_fault=True)
 
 
 @pytest.mark.parametrize("case", ["pause@leader"])

@@ -62,14 +62,15 @@ from chaos.clients import (
 from chaos.competing_writers import CompetingWriters, random_settings
 from chaos.faults import CLOCK_ERRORS, PROFILES, Trouble
 from chaos.first_starts import start_seeds
+from chaos.gaps import Period, check_losses, check_once_and_in_order, logged_gaps, touches, with_clock_errors
 from chaos.history import Held
 from chaos.jobs import check_jobs
 from chaos.network import Network
-from chaos.plain import check, publishing
+from chaos.plain import check, publishing, restarts_of
 from chaos.probes import LIMITS, probes
 from chaos.queue_worker import GROUP
 from chaos.queues import Workers, produce_jobs
-from chaos.timed_faults import NAMES, TimedFaults
+from chaos.timed_faults import FAULTS, NAMES, TimedFaults
 from chaos.timeline import Timeline
 from liftbridge.client import LiftbridgeError
 from liftbridge.proto import api_pb2
@@ -118,6 +119,7 @@ class Chaos:
         self._pause = pause
         self._profile = profile
         self._queue = queue
+        self._excused: list[Period] = []  # in which timed faults may cause gaps
         self.keep_going = False
         self._timeline = Timeline(network.directory)
         self._say = self._timeline.note
@@ -180,7 +182,7 @@ class Chaos:
                     values.running_in_thread(self._network.connect_async, 0.5)
                 )
                 self._wait_for_clients(scenes)
-                healed = (self._run_timed_faults if timed else self._run_random_faults)(scenes, seconds)
+                healed = self._run_with_plain_messages(f"plain{number}", scenes, seconds, timed=timed)
                 self._report(finish_writers() if healed else writers.chains.findings)
                 if healed:
                     with self._network.clocks_ahead(0):
@@ -223,19 +225,19 @@ class Chaos:
 
     def _run_random_faults(self, scenes: Sequence[Scene], seconds: float) -> bool:
         """Inject overlapping faults, and return whether the cluster has healed afterwards."""
-        if self._profile == "lame-duck":
-            self._run_with_plain_messages(f"plain{self.counts['rounds']}", scenes[0].stream, seconds)
-        else:
-            self.trouble.run(scenes[0].stream, seconds, self._say)
+        self.trouble.run(scenes[0].stream, seconds, self._say)
         return self._recover("random faults", scenes)
 
-    def _run_timed_faults(self, scenes: Sequence[Scene], seconds: float) -> bool:
+    def _run_timed_faults(self, scenes: Sequence[Scene], seconds: float, plain: str) -> bool:
         """Inject one fault at a time, and return whether the cluster has healed after each."""
         end = time.monotonic() + seconds
         healed = self.heal(scenes)
         for name in self.timed.of_round() if healed else ():
-            self._report(self.timed.inject(name, scenes[PROBED]))
+            began = time.time()
+            self._report(self.timed.inject(name, scenes[PROBED], plain))
             healed = self._recover(name, scenes)
+            if name not in FAULTS:  # it hits all servers
+                self._excused.append((began, time.time()))
             if not healed or time.monotonic() > end or self.trouble.over.is_set():
                 break
         return healed
@@ -274,19 +276,46 @@ class Chaos:
             if not _comes_true(condition, end)
         ]
 
-    def _run_with_plain_messages(self, stream: str, target: str, seconds: float) -> None:
-        """Faults while programs publish plain NATS messages, of which none may be lost or repeated."""
+    def _run_with_plain_messages(
+        self, stream: str, scenes: Sequence[Scene], seconds: float, *, timed: bool
+    ) -> bool:
+        """Inject faults while programs publish plain NATS messages, and return whether the cluster heals.
+
+        A timed fault of one server must cause no gap. After others, each loss must have been reported.
+        """
         until(lambda: self.create(stream))
-        with publishing(self._network.nats_servers, stream, self._pause) as publishers:
-            self.trouble.run(target, seconds, self._say)
-        end = time.monotonic() + self.patience
-        while findings := check(publishers, [message.value for message in self._stored(stream)]):
-            if time.monotonic() > end:
-                break
-            time.sleep(0.1)  # the last ones are still on their way
-        self.findings += findings
+        nats, is_lame_duck = self._network.nats_servers, self._profile == "lame-duck"
+        clock_faults = self.trouble.done["clock_jumps"]
+        pause = self._pause * (1 if is_lame_duck else 5)
+        with publishing(nats, stream, pause) as publishers, restarts_of(nats) as restarts:
+            until(lambda: self._stored(stream))
+            healed = (
+                self._run_timed_faults(scenes, seconds, stream)
+                if timed
+                else self._run_random_faults(scenes, seconds)
+            )
+        published = {value: period for each in publishers for value, period in each.published.items()}
+        findings = [f"{stream} cannot be read"]
+
+        def is_right() -> bool:
+            stored = [message.value for message in self._stored(stream)]
+            gaps = logged_gaps("".join(each.log for each in self._network.all), stream)
+            if is_lame_duck:
+                findings[:] = check(publishers, stored)
+            elif timed:
+                findings[:] = check_losses(published, stored, gaps) + check_once_and_in_order(stored)
+                if not all(any(touches(each, gap) for each in self._excused) for gap in gaps):
+                    findings.append(f"the fault of one server has caused a gap in {stream}")
+            else:
+                errors = CLOCK_ERRORS if self.trouble.done["clock_jumps"] > clock_faults else [0]
+                findings[:] = check_losses(published, stored, with_clock_errors(gaps, errors) + restarts)
+            return not findings
+
+        if healed and not _comes_true(is_right, time.monotonic() + self.patience):
+            self._report(findings)
         self.counts["plain messages"] += sum(len(each.published) for each in publishers)
         self.counts["moves of plain publishers"] += sum(each.moves for each in publishers)
+        return healed
 
     def _drain_queue(self, scene: Scene, workers: Workers) -> None:
         """Wait until the workers have finished all jobs or make no more progress, and check the jobs."""

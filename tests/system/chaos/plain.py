@@ -1,8 +1,9 @@
-"""Programs that publish plain NATS messages while NATS servers are restarted in lame duck mode.
+"""Programs that publish plain NATS messages during faults.
 
 Such a program does what NATS clients do: when its server says that it will stop, it goes to another one. It
-counts a message as published when the server has answered the PING behind it. The streams have to hold each
-of these exactly once.
+counts a message as published when the server has answered the PING behind it. While NATS servers are only
+restarted in lame duck mode, the streams have to hold each of these exactly once. `gaps.py` has the checks for
+other faults.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from contextlib import contextmanager, suppress
 
 from harness import Nats
 
+from .gaps import Period
+
 SECONDS = 10.0
 BATCH = 5
 
@@ -26,13 +29,13 @@ class PlainPublisher:
     """Publishes numbers on a subject until it is told to end.
 
     Attributes:
-        published: what NATS has taken.
+        published: what NATS has taken, and between which times.
         unknown: what it may have taken, as the connection was lost.
         moves: how often the program has gone to another server.
     """
 
     def __init__(self, servers: Sequence[Nats], subject: str, name: str, pause: float) -> None:
-        self.published: list[bytes] = []
+        self.published: dict[bytes, Period] = {}
         self.unknown: list[bytes] = []
         self.moves = 0
         self.over = threading.Event()
@@ -53,7 +56,7 @@ class PlainPublisher:
     def _publish(self, stream: socket.socket, lines: Iterator[bytes]) -> bool:
         """Publish a few messages. Returns False when the server is about to stop."""
         values = [b"%s-%d" % (self._name.encode(), next(self._numbers)) for _ in range(BATCH)]
-        stays = True
+        stays, began = True, time.time()
         try:
             stream.sendall(
                 b"".join(b"PUB %s %d\r\n%s\r\n" % (self._subject, len(value), value) for value in values)
@@ -69,7 +72,7 @@ class PlainPublisher:
         except OSError:
             self.unknown += values
             raise
-        self.published += values
+        self.published |= dict.fromkeys(values, (began, time.time()))
         return stays
 
 
@@ -99,6 +102,27 @@ def publishing(servers: Sequence[Nats], subject: str, pause: float) -> Iterator[
             each.over.set()
         for thread in threads:
             thread.join()
+
+
+@contextmanager
+def restarts_of(servers: Sequence[Nats]) -> Iterator[list[Period]]:
+    """Collect the periods around restarts of NATS servers, in which NATS itself may lose messages."""
+    periods: list[Period] = []
+    over = threading.Event()
+
+    def watch(before: list[object]) -> None:
+        while not over.wait(0.1):
+            if (processes := [each.process for each in servers]) != before or None in processes:
+                periods.append((time.time() - SECONDS / 2, time.time() + SECONDS / 2))
+            before = processes
+
+    thread = threading.Thread(target=watch, args=([each.process for each in servers],), daemon=True)
+    thread.start()
+    try:
+        yield periods
+    finally:
+        over.set()
+        thread.join()
 
 
 def check(publishers: Sequence[PlainPublisher], stored: Sequence[bytes]) -> list[str]:

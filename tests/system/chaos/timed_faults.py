@@ -111,14 +111,20 @@ class TimedFaults:
                 self._remaining = self._chance.sample(names, len(names))
             yield self._remaining.pop()
 
-    def inject(self, name: str, scene: Scene) -> list[str]:
-        """Inject a fault and end it. Return the outages in the scene that exceed their limits."""
+    def inject(self, name: str, scene: Scene, plain: str) -> list[str]:
+        """Inject a fault and end it. Return the outages in the scene that exceed their limits.
+
+        The victim also leads the stream `plain`, if it can.
+        """
         self.done[name] += 1
         if name == deposed_leader.NAME:
             deposed_leader.deposed_leader_returns(scene, self._chance, self._note)
             return []
         fault = FAULTS[name]
         victim = until(lambda: self._arrange(scene.stream, fault.role), retry_on=LiftbridgeError)
+        with self._network.connect() as client:
+            if victim.server_id in client.stream(plain).partitions[0].isr:
+                client.cluster.elect(plain, leader=victim.server_id)
         limits = LIMITS | {ACKS: fault.ack_seconds}
         if fault.cuts_off:
             limits[subscription_at(victim)] = CUT_OFF_SECONDS

@@ -25,6 +25,7 @@ from virtual_cluster import side_streams
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.keyed_stream import KeyedStream
 from virtual_cluster.network import HOST, PORTS
+from virtual_cluster.plain_stream import PlainStream
 from virtual_cluster.probes import FAILURES, TIMEOUT, Probes
 from virtual_cluster.stale_steps import StaleStepWatch
 from virtual_cluster.steps import (
@@ -42,6 +43,7 @@ from virtual_cluster.truncations import TruncationWatch
 from virtual_cluster.world import world
 
 PAUSE = 2.0  # between two calls of a program
+PLAIN_PAUSE = 0.3
 DEAD_LETTERS = f"{STREAM}.dead"
 # Longer than a run plus the largest difference between two clocks.
 DEDUP_WINDOW = timedelta(hours=2)
@@ -71,6 +73,7 @@ class Workload:
         self._aging = side_streams.AgingStream()
         self._ordered = side_streams.OrderedStream()
         self._keyed = KeyedStream(cluster)
+        self._plain = PlainStream(cluster)
         self._mirror: Cluster | None = None
         self._changing = trio.CancelScope()
 
@@ -90,6 +93,7 @@ class Workload:
                 if leader in (await client.stream(stream)).partitions[0].replicas:
                     await elect(client, leader, stream)
             await self._keyed.create(client, leader)
+            await self._plain.create(client, leader)
             stream_id = (await client.cluster.contents([STREAM]))[STREAM, 0].stream_id
         self._truncations = TruncationWatch(self._cluster, stream_id, self.history)
         StaleStepWatch(self._cluster, self.history)
@@ -104,6 +108,8 @@ class Workload:
         if mirror:
             self._mirror = await side_streams.start_mirror(self._cluster)
             tasks.start_soon(side_streams.watch_mirror_lag, self._mirror, self.history)
+        self._plain.start(PLAIN_PAUSE)
+        await trio.sleep(0.5)  # until the followers listen
         await self._keyed.start(self._mirror)
         for run in (self._change, self._probes.run_readers, self._fail_on_findings):
             tasks.start_soon(run)
@@ -168,8 +174,11 @@ class Workload:
             has_lease = trio.current_time() < services[MetadataService].cluster.lease.until
         return has_lease and self._cluster.readiness(name).ready
 
-    async def finish(self) -> None:
-        """Check that the cluster and all clients recover, and compare the history with all replicas."""
+    async def finish(self, *, single_fault: bool = False) -> None:
+        """Check that the cluster and all clients recover, and compare the history with all replicas.
+
+        After a `single_fault`, there must not even be a reported gap of plain messages.
+        """
         await self.expect_recovery()
         # Until a heartbeat is confirmed, a server that has just reconnected may still find itself cut off.
         with within(10, "all servers have a lease and are ready"):
@@ -189,6 +198,7 @@ class Workload:
             _expect_none(self._truncations.check(partition.leader))
             _expect_none(await self._aging.check(client) + await self._ordered.check(client))
             await self._check_jobs(client)
+        _expect_none(await self._plain.finish(allow_gaps=not single_fault))
         _expect_none(await self._keyed.finish())
 
     async def expect_recovery(self) -> None:
