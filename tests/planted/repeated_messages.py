@@ -103,7 +103,7 @@ REPEATED_MESSAGES = (
                 "        if -1 in self._early:\n"
                 "            self._producer, self._acked, self._early = ProducerSequenceCounter(), 0, set()\n"
                 "            for future in unsettled:\n"
-                "                future.number = -1\n"
+                "                future.number, future.sent = -1, None\n"
                 "        for future in unsettled:\n",
             ),
         ],

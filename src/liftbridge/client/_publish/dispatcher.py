@@ -12,26 +12,30 @@ is in flight.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from functools import partial
+from itertools import repeat
 
 import anyio
 import anyio.lowlevel
 
-from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._publish.calls import PublishCall
+from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client._publish.leader_calls import LeaderPublishCallPool
 from liftbridge.client._publish.outbox import Outbox
 from liftbridge.client._publish.partition_choice import PartitionChooser
-from liftbridge.client._publish.producers import FIELDS_SIZE, PartitionSendQueue
+from liftbridge.client._publish.producers import PartitionSendQueue
 from liftbridge.client._publish.quota_delays import QuotaDelayTracker
 from liftbridge.client._publish.single import publish_one
 from liftbridge.client._publish.state import MainCallState, PublisherSettings
 from liftbridge.client.errors import Reason, RpcError
 from liftbridge.client.values import AckPolicy
-from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 
-_BATCH_BYTES = 256 * 1024
+_WRITE_BYTES = 256 * 1024  # other tasks run after this many bytes of messages
+_BATCH_MESSAGES = 250  # few enough that client and server work on different batches at the same time
+_REQUEST_OVERHEAD = 32  # roughly the bytes that a request adds to a message
 _SAFE_MESSAGE_BYTES = 1 << 20  # safely below the servers' default request limit of 4 MiB
 _MAX_NUMBERED_IN_FLIGHT = 50_000  # servers remember the offsets of a producer's last 65,536 messages
 _NUMBERS_POLL_INTERVAL = 1.0
@@ -49,6 +53,7 @@ class Dispatcher:
         partitions: PartitionChooser,
         delays: QuotaDelayTracker,
         leaders: LeaderPublishCallPool,
+        encoder: RequestEncoder,
     ) -> None:
         self._router = router
         self._settings = settings
@@ -57,6 +62,7 @@ class Dispatcher:
         self._partitions = partitions
         self._delays = delays
         self._leaders = leaders
+        self._encoder = encoder
         self._safe_bytes = _SAFE_MESSAGE_BYTES
         # When to recheck whether the cluster supports sequence numbers, which an upgrade may enable.
         self._next_numbers_check = math.inf if outbox.numbered or settings.policy is AckPolicy.NONE else 0.0
@@ -65,7 +71,7 @@ class Dispatcher:
         """From now on, send separately any message that is larger than all acknowledged ones."""
         self._safe_bytes = 0
 
-    async def send(self, call: GrpcClientCall) -> None:
+    async def send(self, call: PublishCall) -> None:
         """Send messages for as long as the main call lasts, and raise RpcError when it ends."""
         unsent = self._outbox.unsent
         no_acks = self._settings.policy is AckPolicy.NONE
@@ -76,11 +82,9 @@ class Dispatcher:
                 await anyio.sleep_forever()
             while self._main.is_renewing or not unsent:
                 if self._main.is_ending or self._main.is_renewing:
-                    await call.send(b"", last=True)
+                    await call.rpc.send(b"", last=True)
                     await self._delays.wait(anyio.sleep_forever)
-                    raise RpcError.of(
-                        Reason.UNAVAILABLE, "the server did not end the PublishAsync call in time"
-                    )
+                    raise RpcError.of(Reason.UNAVAILABLE, "the server did not end the publish call in time")
                 await self._outbox.wait_for_work()
             if not self._outbox.numbered and anyio.current_time() >= self._next_numbers_check:
                 await self._begin_numbering()
@@ -93,8 +97,9 @@ class Dispatcher:
             if self._outbox.numbered:
                 await self._send_numbered(call, max_size)
             else:
-                await call.send(self._take_frames(max_size))
-            await anyio.lowlevel.checkpoint()
+                await call.rpc.send(self._take_unnumbered(max_size))
+            if unsent:
+                await anyio.lowlevel.checkpoint()
 
     async def _begin_numbering(self) -> None:
         """Switch to sequence numbers if the cluster now supports them."""
@@ -107,69 +112,60 @@ class Dispatcher:
             await self._outbox.settled.wait()
         self._outbox.numbered = True
         self._outbox.refused = []
-        for future in self._outbox.unsent:
-            request = future.frame[PREFIX_SIZE:]
-            future.frame = message_prefix(len(request) + FIELDS_SIZE) + request
 
-    def _take_frames(self, largest: int) -> bytes:
-        """Dequeue the next batch of unnumbered messages, mark them as sent, and return their bytes."""
-        unsent = self._outbox.unsent
-        no_acks = self._settings.policy is AckPolicy.NONE
-        remembering = no_acks and self._router.renews_token
-        now = anyio.current_time()
-        frames: list[bytes] = []
-        size = 0
-        while unsent and size < _BATCH_BYTES and unsent[0].bytes <= largest:
-            future = unsent.popleft()
-            frames.append(future.frame)
-            size += future.bytes
-            if no_acks:
-                if remembering:
-                    self._outbox.fire_and_forget.remember(future)
-                self._outbox.bytes -= future.bytes
-                future.settle(None)
-            else:
-                future.deadline = now + self._settings.ack_timeout
-                if future.give_up == math.inf:
-                    future.give_up = now + self._settings.retry_timeout
-                self._outbox.in_flight[future.correlation_id] = future
-        if no_acks:
-            self._outbox.fire_and_forget.note_sent(len(frames))
-            self._router.leaders.avoid(self._settings.stream)
-            self._outbox.settled.wake()
-        return b"".join(frames)
+    def _take(self, largest: int) -> list[PublishFuture]:
+        """Dequeue the messages for one write, up to the first one with more than `largest` bytes."""
+        unsent, futures, size = self._outbox.unsent, [], 0
+        while unsent and size < _WRITE_BYTES and unsent[0].bytes <= largest:
+            futures.append(future := unsent.popleft())
+            size += future.bytes + _REQUEST_OVERHEAD
+        return futures
 
-    async def _send_numbered(self, call: GrpcClientCall, largest: int) -> None:
-        """Send the next messages, each to the leader of its partition or on `call`."""
-        while len(self._outbox.in_flight) >= _MAX_NUMBERED_IN_FLIGHT:
-            await self._outbox.settled.wait()
-        unsent = self._outbox.unsent
-        now = anyio.current_time()
-        batches: dict[GrpcClientConnection | None, list[bytes]] = {}
-        routes: dict[int, tuple[PartitionSendQueue, list[bytes]]] = {}
-        size = 0
-        while unsent and size < _BATCH_BYTES and unsent[0].bytes <= largest:
-            future = unsent.popleft()
-            route = routes.get(future.partition)
-            if route is None:
-                queue = self._route(future)
-                route = routes[future.partition] = queue, batches.setdefault(queue.leader, [])
-            queue, frames = route
+    def _take_unnumbered(self, largest: int) -> bytes:
+        """Dequeue the next unnumbered messages, mark them as sent, and return their requests."""
+        outbox, futures = self._outbox, self._take(largest)
+        data = b"".join(self._encoder.singly(futures, repeat(b"")))
+        if self._settings.policy is not AckPolicy.NONE:
+            outbox.note_sent(futures, self._router.tasks.now())
+            return data
+        remembering = self._router.renews_token
+        for future in futures:
+            if remembering:
+                outbox.fire_and_forget.remember(future)
+            outbox.bytes -= future.bytes
+            future.settle(None)
+        outbox.fire_and_forget.note_sent(len(futures))
+        self._router.leaders.avoid(self._settings.stream)
+        outbox.settled.wake()
+        return data
+
+    async def _send_numbered(self, main: PublishCall, largest: int) -> None:
+        """Send the next messages, each to the leader of its partition or on the main call."""
+        outbox = self._outbox
+        while len(outbox.in_flight) >= _MAX_NUMBERED_IN_FLIGHT:
+            await outbox.settled.wait()
+        by_partition: dict[int, list[PublishFuture]] = defaultdict(list)
+        for future in self._take(largest):
+            by_partition[future.partition].append(future)
+        now = self._router.tasks.now()
+        # Under a quota, the first ack of a batch would have to wait for its last message.
+        batch_size = 1 if self._delays.is_throttled(now) else _BATCH_MESSAGES
+        # Encode everything before the first wait, during which a message could get its result.
+        requests: dict[PublishCall, list[bytes]] = defaultdict(list)
+        sent: list[PublishFuture] = []
+        for futures in by_partition.values():
+            queue = self._route(futures[0])
             if queue.stopped:
-                queue.held.append(future)
-                self._outbox.held += 1
-                continue
-            frames.append(future.frame)
-            frames.append(queue.fields(future, now))
-            size += future.bytes
-            future.deadline = now + self._settings.ack_timeout
-            if future.give_up == math.inf:
-                future.give_up = now + self._settings.retry_timeout
-            self._outbox.in_flight[future.correlation_id] = future
-        for leader, frames in batches.items():
-            if frames:
-                data = b"".join(frames)
-                await (call.send(data) if leader is None else self._leaders.send(leader, data))
+                queue.held += futures
+                outbox.held += len(futures)
+            else:
+                call = main if queue.leader is None else self._leaders.call_to(queue.leader)
+                requests[call] += call.encode(queue, futures, now, batch_size)
+                sent += futures
+        outbox.note_sent(sent, now)
+        for call, parts in requests.items():
+            data = b"".join(parts)
+            await (main.rpc.send(data) if call is main else self._leaders.send(call, data))
 
     def _route(self, future: PublishFuture) -> PartitionSendQueue:
         """Return the send queue of a message's partition.
@@ -199,6 +195,7 @@ class Dispatcher:
         self._outbox.in_flight[future.correlation_id] = future
         left = max(future.give_up - anyio.current_time(), 0.001)
         future.deadline = math.inf
+        may_resend = self._settings.at_least_once or self._outbox.numbered
         fields = None
         if self._outbox.numbered:
             queue = self._outbox.queue_of(future)
@@ -207,13 +204,11 @@ class Dispatcher:
         try:
             ack = await publish_one(
                 self._router,
-                future.frame[PREFIX_SIZE:],
+                self._encoder.request(future),
                 self._settings.policy,
                 future.partition,
                 timeout=self._settings.ack_timeout,
-                retry_timeout=left
-                if self._settings.at_least_once or self._outbox.numbered
-                else self._settings.ack_timeout,
+                retry_timeout=left if may_resend else self._settings.ack_timeout,
                 pause=self._settings.options.retry_pause,
                 at_least_once=self._settings.at_least_once,
                 fields=fields,

@@ -66,11 +66,11 @@ class FireAndForgetTracker:
 
     def remember(self, future: PublishFuture) -> None:
         """Retain a message that is about to be sent, in case it must be resent."""
-        self._sent[future.correlation_id] = future.frame, future.partition
+        self._sent[future.correlation_id] = future.encoded, future.partition
         self._bytes += future.bytes
         while self._bytes > _MAX_RETAINED_BYTES:
-            _, (frame, _) = self._sent.popitem(last=False)
-            self._bytes -= len(frame)
+            _, (encoded, _) = self._sent.popitem(last=False)
+            self._bytes -= len(encoded)
 
     def forget_all(self) -> None:
         """Drop the retained messages, because their call has ended and no rejection can arrive any more."""
@@ -82,14 +82,14 @@ class FireAndForgetTracker:
 
         `renewing` says whether the call is already ending in order to renew its token.
         """
-        frame, partition = self._sent.pop(correlation_id, (b"", 0))
-        self._bytes -= len(frame)
+        encoded, partition = self._sent.pop(correlation_id, (b"", 0))
+        self._bytes -= len(encoded)
         self.unconfirmed = max(0, self.unconfirmed - 1)
         now = anyio.current_time()
         due = renewing or now >= self._renewed + _MIN_RENEWAL_INTERVAL
-        if frame and due and isinstance(error, PermissionDeniedError):
+        if encoded and due and isinstance(error, PermissionDeniedError):
             self._renewed = now
-            return PublishFuture(correlation_id, frame, partition)
+            return PublishFuture(correlation_id, encoded, partition)
         self._lost += 1
         self.maybe_lost += 1
         if now >= self._warned + _MIN_WARNING_INTERVAL:

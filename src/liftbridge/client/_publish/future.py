@@ -29,7 +29,7 @@ class PublishFuture:
         "bytes",
         "correlation_id",
         "deadline",
-        "frame",
+        "encoded",
         "give_up",
         "may_be_stored",
         "number",
@@ -39,15 +39,15 @@ class PublishFuture:
         "sent",
     )
 
-    def __init__(self, correlation_id: str, frame: bytes, partition: int) -> None:
+    def __init__(self, correlation_id: str, encoded: bytes, partition: int) -> None:
         self.correlation_id = correlation_id
-        self.frame = frame
-        self.bytes = len(frame)
+        self.encoded = encoded  # as a BatchMessage
+        self.bytes = len(encoded)
         self.partition = partition
         self.deadline = math.inf
         self.give_up = math.inf
         self.number = -1  # sequence number, or -1 until it is assigned
-        self.sent = -1.0  # when the message was first sent with a sequence number
+        self.sent: float | None = None  # when the message was first sent with a sequence number
         self.refused = False  # the server rejected the message, and it will be resent
         self.may_be_stored = False  # an earlier attempt may have stored the message
         self.seen = False
@@ -84,6 +84,6 @@ class PublishFuture:
         """Set the result and wake the waiting tasks. Only the publisher calls this."""
         event, self._event = self._event, True
         self._ack, self._error = ack, error
-        self.frame = b""
+        self.encoded = b""
         if isinstance(event, anyio.Event):
             event.set()

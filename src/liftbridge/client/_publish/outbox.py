@@ -58,6 +58,15 @@ class Outbox:
             queue = self.queues[future.partition] = PartitionSendQueue()
         return queue
 
+    def note_sent(self, futures: list[PublishFuture], now: float) -> None:
+        """Put dequeued messages in flight, and start their timeouts."""
+        deadline, give_up = now + self._settings.ack_timeout, now + self._settings.retry_timeout
+        for future in futures:
+            future.deadline = deadline
+            if future.give_up > give_up:
+                future.give_up = give_up
+            self.in_flight[future.correlation_id] = future
+
     # Resending.
 
     def schedule_resend(self, future: PublishFuture) -> None:
@@ -118,6 +127,18 @@ class Outbox:
         self.refused = []
 
     # Results.
+
+    def acknowledge(self, future: PublishFuture, ack: Ack) -> None:
+        """Settle a message with its ack, unless the message is no longer in flight."""
+        if self.in_flight.pop(future.correlation_id, None) is None:
+            return
+        self.last_refusal = ""
+        self.bytes -= future.bytes
+        if future.bytes > self.largest_acked:
+            self.largest_acked = future.bytes
+        if self.numbered:
+            self.queues[future.partition].settle(future)
+        future.settle(ack)
 
     def settle(self, future: PublishFuture, ack: Ack | None, error: LiftbridgeError | None = None) -> None:
         self.in_flight.pop(future.correlation_id, None)

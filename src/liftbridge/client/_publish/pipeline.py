@@ -14,14 +14,16 @@ from typing import Any
 
 import anyio
 
-from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
+from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._publish.calls import PublishCall
 from liftbridge.client._publish.dispatcher import Dispatcher
+from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.leader_calls import LeaderPublishCallPool
 from liftbridge.client._publish.outbox import Outbox
 from liftbridge.client._publish.partition_choice import PartitionChooser
-from liftbridge.client._publish.quota_delays import REPORT_DELAYS, QuotaDelayTracker
+from liftbridge.client._publish.quota_delays import QuotaDelayTracker
 from liftbridge.client._publish.responses import ResponseHandler
 from liftbridge.client._publish.single import lost_ack
 from liftbridge.client._publish.state import MainCallState, PublisherSettings
@@ -49,20 +51,28 @@ class PublishPipeline:
     """Gets a result for every message in a publisher's outbox."""
 
     def __init__(
-        self, router: RpcRouter, settings: PublisherSettings, outbox: Outbox, partitions: PartitionChooser
+        self,
+        router: RpcRouter,
+        settings: PublisherSettings,
+        outbox: Outbox,
+        partitions: PartitionChooser,
+        encoder: RequestEncoder,
     ) -> None:
         self._router = router
         self._settings = settings
         self._outbox = outbox
+        self._encoder = encoder
         self._main = main = MainCallState()
         self._delays = delays = QuotaDelayTracker(
             settings.stream, settings.ack_timeout, settings.retry_timeout
         )
         self._responses = ResponseHandler(router, settings, outbox, main, partitions, delays)
         self._leaders = LeaderPublishCallPool(
-            outbox.queues, self._responses.receive, self._on_leader_call_ended
+            outbox.queues, encoder, self._responses.receive, self._on_leader_call_ended
         )
-        self._dispatcher = Dispatcher(router, settings, outbox, main, partitions, delays, self._leaders)
+        self._dispatcher = Dispatcher(
+            router, settings, outbox, main, partitions, delays, self._leaders, encoder
+        )
         self._broken_calls = 0  # calls that ended with an error on a connection that may pass through a proxy
         self._ended = anyio.Event()
 
@@ -94,7 +104,6 @@ class PublishPipeline:
             except TlsError as error:
                 self._outbox.fail_all(error)
             except RpcError as error:
-                self._main.is_open = False
                 self._outbox.fire_and_forget.call_broke(error.message)
                 if self._main.is_ending:
                     self._ended.set()
@@ -115,12 +124,13 @@ class PublishPipeline:
                     outage = None
 
     async def _serve_call(self) -> None:
-        """Serve one PublishAsync call until it ends, and raise the RpcError that ended it."""
+        """Serve one main call. Raise the RpcError that ends it, unless the peer only turns down batches."""
         self._main.has_response = False
         try:
             with anyio.fail_after(self._settings.options.connect_timeout):
                 connection = await self._router.any_connection()
-                call = await connection.call("PublishAsync", metadata=REPORT_DELAYS)
+                call = PublishCall(connection, self._encoder, numbered=self._outbox.numbered, to_leader=False)
+                await call.open()
         except TimeoutError as error:
             raise RpcError.of(Reason.UNAVAILABLE, "timed out opening a publish call to a server") from error
         self._outbox.requeue_in_flight()
@@ -128,7 +138,7 @@ class PublishPipeline:
         self._outbox.fire_and_forget.forget_all()
         lost: list[RpcError] = []
         self._main.is_open = True
-        with call:
+        with call.rpc:
             async with anyio.create_task_group() as tasks:
                 self._leaders.begin(tasks)
                 for work in (
@@ -138,6 +148,9 @@ class PublishPipeline:
                     self._resend,
                 ):
                     tasks.start_soon(protected(self._until_lost), work, call, lost, tasks.cancel_scope)
+        self._main.is_open = False
+        if call.fall_back(lost[0]):
+            return
         if not self._main.is_ending:
             connection.on_failure()
         if connection.maybe_proxied and self._settings.policy is not AckPolicy.NONE:
@@ -152,8 +165,8 @@ class PublishPipeline:
 
     async def _until_lost(
         self,
-        work: Callable[[GrpcClientCall], Any],
-        call: GrpcClientCall,
+        work: Callable[[PublishCall], Any],
+        call: PublishCall,
         lost: list[RpcError],
         scope: anyio.CancelScope,
     ) -> None:
@@ -163,7 +176,7 @@ class PublishPipeline:
             lost.append(error)
             scope.cancel()
 
-    async def _resend(self, call: GrpcClientCall) -> None:
+    async def _resend(self, call: PublishCall) -> None:
         """Resend rejected messages, with exponential backoff while the server keeps rejecting them."""
         backoff = ExponentialBackoff(self._settings.options.retry_pause, _MAX_RESEND_DELAY)
         pause = backoff.next_delay()
@@ -177,7 +190,7 @@ class PublishPipeline:
             self._outbox.requeue_refused()
             await anyio.sleep(pause)  # give the server time to respond to the resent messages
 
-    async def _watch_timeouts(self, call: GrpcClientCall) -> None:
+    async def _watch_timeouts(self, call: PublishCall) -> None:
         """Fail or resend messages whose acks time out."""
         while True:
             now = anyio.current_time()
@@ -212,10 +225,10 @@ class PublishPipeline:
         if may_resend and None in late and now > self._main.responded_at + self._settings.ack_timeout:
             raise RpcError.of(Reason.UNAVAILABLE, text, may_have_run=True)
 
-    def _on_leader_call_ended(self, leader: GrpcClientConnection) -> None:
-        """Resend the unacknowledged messages through any server, after the call to a leader has ended."""
+    def _on_leader_call_ended(self, leader: GrpcClientConnection, is_at_fault: bool) -> None:
+        """Resend the unacknowledged messages after the call to a leader has ended."""
         partitions = [partition for partition, queue in self._outbox.queues.items() if queue.leader is leader]
-        if not all(self._outbox.queues[partition].settled for partition in partitions):
+        if is_at_fault and not all(self._outbox.queues[partition].settled for partition in partitions):
             self._router.leader_failed(leader)
         for partition in partitions:
             self._outbox.queues[partition].leader = None

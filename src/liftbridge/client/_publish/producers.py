@@ -20,10 +20,10 @@ from collections.abc import Callable
 from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._publish.future import PublishFuture
 
-# The protobuf encoding of `producer`, `number`, `unacked` and `age`, appended to a PublishRequest.
+# The protobuf encoding of `producer`, `number`, `unacked` and `age`, which is alike in all requests.
 _FIELDS = struct.Struct("<HQHQHIHI")
 _TAGS = (0x3EC9, 0x3ED1, 0x3EDD, 0x3EE5)
-FIELDS_SIZE = _FIELDS.size
+_MAX_BATCH_BYTES = 128 * 1024  # a larger message is a batch of its own
 
 # Seconds that an idle producer is reused. Servers remember a producer for at least two minutes.
 _MAX_IDLE_SECONDS = 60.0
@@ -126,11 +126,43 @@ class PartitionSendQueue:
     def fields(self, future: PublishFuture, now: float) -> bytes:
         """Return the sequence number fields for a message that is being sent, numbering it if necessary."""
         self._last = future
+        sent = self._begin(future, now) if future.sent is None else future.sent
+        return self._producer.fields(future.number, future.number - self._acked, now - sent)
+
+    def batches(
+        self, futures: list[PublishFuture], now: float, max_messages: int
+    ) -> list[tuple[list[PublishFuture], bytes]]:
+        """Like `fields` for many messages: return them in batches, each with the fields of its first message.
+
+        The server derives the fields of the others, so a batch has consecutive numbers and only one age.
+        """
+        batches = []
+        batch: list[PublishFuture] = []
+        next_number, batch_sent, size = -1, now, 0
+        for future in futures:
+            sent = self._begin(future, now) if future.sent is None else future.sent
+            number = future.number
+            size += future.bytes
+            if (
+                number != next_number
+                or sent != batch_sent
+                or size > _MAX_BATCH_BYTES
+                or len(batch) == max_messages
+            ):
+                batch, batch_sent, size = [], sent, future.bytes
+                batches.append((batch, self._producer.fields(number, number - self._acked, now - sent)))
+            batch.append(future)
+            next_number = number + 1
+        self._last = futures[-1]
+        return batches
+
+    def _begin(self, future: PublishFuture, now: float) -> float:
+        """Record the first attempt that may store a message, and return its time."""
         if future.number < 0:
             future.number = self._producer.next
-            future.sent = now
             self._producer.next += 1
-        return self._producer.fields(future.number, future.number - self._acked, now - future.sent)
+        future.sent = now
+        return now
 
     def settle(self, future: PublishFuture) -> None:
         """Record that a message has its result and will not be resent."""

@@ -1,11 +1,11 @@
 """The pipelined publisher, which sends many messages over one call without waiting for each ack.
 
 `Publisher` encodes messages and puts them into its outbox (`outbox.py`). The tasks of `pipeline.py` keep a
-call open, on which `dispatcher.py` sends the messages and `responses.py` settles them.
+call open (`calls.py`), on which `dispatcher.py` sends the messages and `responses.py` settles them.
 
 Invariants:
-- Messages are sent in the order of `send`. After a failure, unacknowledged ones are resent first, in the same
-  order. With sequence numbers (`producers.py`), each partition also stores them once and in that order.
+- A partition's messages are sent in the order of `send`. After a failure, unacknowledged ones are resent
+  first, in the same order. With sequence numbers (`producers.py`), they are stored once and in that order.
 - A rejection affects only the rejected message.
 - Every future gets a result: an ack, a rejection, an ack timeout, or an error after no server was
   reachable for `Options.retry_timeout`.
@@ -18,21 +18,17 @@ import logging
 from collections.abc import Iterable, Mapping
 
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
 from liftbridge.client._publish.outbox import Outbox
 from liftbridge.client._publish.partition_choice import PartitionChooser
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.pipeline import PublishPipeline
-from liftbridge.client._publish.producers import FIELDS_SIZE
 from liftbridge.client._publish.state import PublisherSettings
 from liftbridge.client.errors import ClientClosedError, Reason, UnknownOutcomeError
 from liftbridge.client.options import Options
-from liftbridge.client.values import AckPolicy, Outgoing, wrong_type
-from liftbridge.proto import api_pb2
-from liftbridge.protocol.grpc_messages import message_prefix
-
-_REQUEST_REUSE_BYTES = 1 << 20  # replace the reused request after this many bytes, to free its memory
+from liftbridge.client.values import AckPolicy, Outgoing
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -64,12 +60,12 @@ class Publisher:
         self._has_partitioner = partitioner is not None
         self._partitions = PartitionChooser(router, stream, partitioner, self._warnings)
         self._outbox = Outbox(self._settings, numbered=numbered)
-        self._pipeline = PublishPipeline(router, self._settings, self._outbox, self._partitions)
+        self._encoder = RequestEncoder(stream, policy)
+        self._pipeline = PublishPipeline(
+            router, self._settings, self._outbox, self._partitions, self._encoder
+        )
         self._max_in_flight = max_in_flight
         self._max_bytes = max_bytes
-        self._request = self._make_request()
-        self._reused_bytes = 0
-        self._number = 0
         self._closed = False
 
     async def send(
@@ -161,49 +157,23 @@ class Publisher:
         return self._outbox.fire_and_forget.maybe_lost
 
     def _is_full(self) -> bool:
-        return self._outbox.outstanding >= self._max_in_flight or self._outbox.bytes >= self._max_bytes
+        outbox = self._outbox
+        return outbox.outstanding >= self._max_in_flight or outbox.bytes >= self._max_bytes
 
     async def _wait_for_room(self) -> None:
         while self._is_full() and not self._closed:
             await self._outbox.settled.wait()
-
-    def _make_request(self) -> api_pb2.PublishRequest:
-        return api_pb2.PublishRequest(
-            stream=self._settings.stream,
-            ackPolicy=int(self._settings.policy),  # type: ignore[arg-type]
-        )
 
     def _enqueue(
         self, value: bytes, key: bytes, headers: Mapping[str, bytes] | None, partition: int, expected: int
     ) -> PublishFuture:
         if self._closed:
             raise ClientClosedError("the publisher is closed: use it inside its `async with` block")
-        self._number += 1
-        # Reusing the request object is three times as fast as creating one. It is replaced periodically,
-        # because protobuf frees overwritten field values only together with the object.
-        if self._reused_bytes > _REQUEST_REUSE_BYTES:
-            self._request, self._reused_bytes = self._make_request(), 0
-        request = self._request
-        try:
-            request.key = key
-            request.value = value
-            request.partition = partition
-            request.expectedOffset = expected
-            request.correlationId = correlation_id = str(self._number)
-            if headers:
-                request.headers.update(headers)
-        except TypeError as error:
-            self._request = self._make_request()  # the old request may hold some of the headers
-            raise wrong_type(error, value, key, headers) from None
-        raw = request.SerializeToString()
-        if headers:
-            request.headers.clear()
-        prefix = message_prefix(len(raw) + FIELDS_SIZE if self._outbox.numbered else len(raw))
-        future = PublishFuture(correlation_id, prefix + raw, partition)
-        self._outbox.unsent.append(future)
-        self._outbox.bytes += future.bytes
-        self._reused_bytes += future.bytes
-        self._outbox.work.wake()
+        future, outbox = self._encoder.message(value, key, headers, partition, expected), self._outbox
+        if not outbox.unsent:
+            outbox.work.wake()
+        outbox.unsent.append(future)
+        outbox.bytes += future.bytes
         return future
 
     async def run(self) -> None:

@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable, Mapping
 import anyio
 
 from liftbridge.client._publish.future import PublishFuture
-from liftbridge.proto import api_pb2
 from liftbridge.protocol.names import DELAYS_HEADER
 
 REPORT_DELAYS = {DELAYS_HEADER: "1"}
@@ -34,20 +33,24 @@ class QuotaDelayTracker:
         self._retry_timeout = retry_timeout
         self._notified_at = -math.inf
 
-    def note(self, delay: api_pb2.PublishDelay, in_flight: Mapping[str, PublishFuture]) -> None:
-        """Restart the timeouts of the delayed messages.
+    def note(self, reason: str, first: str, in_flight: Mapping[str, PublishFuture]) -> None:
+        """Restart the timeouts of the delayed messages, from the one with the correlation id `first`.
 
         `in_flight` is in sending order, by correlation id.
         """
         now = anyio.current_time()
         if now - self._notified_at > _WARNING_QUIET_PERIOD:
-            logger.warning("the server slows down messages to stream %r: %s", self._stream, delay.reason)
+            logger.warning("the server slows down messages to stream %r: %s", self._stream, reason)
         self._notified_at = now
-        deadline, give_up, first = now + self._ack_timeout, now + self._retry_timeout, delay.correlationId
+        deadline, give_up = now + self._ack_timeout, now + self._retry_timeout
         for future in reversed(list(in_flight.values())):
             future.deadline, future.give_up = max(future.deadline, deadline), max(future.give_up, give_up)
             if future.correlation_id == first:
                 break
+
+    def is_throttled(self, now: float) -> bool:
+        """Return whether a quota has delayed messages recently."""
+        return now < self._notified_at + self._ack_timeout
 
     async def wait(self, answered: Callable[[], Awaitable[object]]) -> None:
         """Await `answered()` for at most the ack timeout, which restarts with each quota delay notice."""

@@ -10,8 +10,8 @@ import math
 import anyio
 import anyio.lowlevel
 
-from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._publish.calls import PublishCall
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client._publish.outbox import Outbox
 from liftbridge.client._publish.partition_choice import PartitionChooser
@@ -35,9 +35,12 @@ from liftbridge.client.errors import (
     RpcError,
     StatusCode,
 )
-from liftbridge.client.values import AckPolicy, ack_of
+from liftbridge.client.values import Ack, AckPolicy, ack_of
 from liftbridge.proto import api_pb2
 
+_decode_response = api_pb2.PublishResponse.FromString
+_decode_batch_response = api_pb2.PublishBatchResponse.FromString
+_make_ack = Ack._make
 _Code = api_pb2.PublishAsyncError
 _ASYNC_ERRORS: dict[int, tuple[type[RpcError], StatusCode]] = {
     _Code.BAD_REQUEST: (PublishError, StatusCode.INVALID_ARGUMENT),
@@ -73,46 +76,90 @@ class ResponseHandler:
         self._partitions = partitions
         self._delays = delays
 
-    async def receive(self, call: GrpcClientCall) -> None:
+    async def receive(self, call: PublishCall) -> None:
         """Handle the responses of a call, and raise RpcError when it ends."""
-        decode = api_pb2.PublishResponse.FromString
-        while responses := await call.receive():
+        handle = self._on_batch_response if call.has_batches else self._on_response
+        while responses := await call.rpc.receive():
             for raw in responses:
-                response = decode(raw)
-                ack = response.ack
-                future = self._outbox.in_flight.get(response.correlationId or ack.correlationId)
-                if future is None:  # a late response, a quota delay notice, or a fire-and-forget rejection
-                    if response.HasField("delay"):
-                        self._delays.note(response.delay, self._outbox.in_flight)
-                    elif self._settings.policy is AckPolicy.NONE and response.HasField("asyncError"):
-                        self._on_fire_and_forget_refusal(response.correlationId, response.asyncError)
-                    continue
-                if response.HasField("asyncError"):
-                    self._on_refusal(call, future, response.asyncError)
-                else:
-                    self._main.has_ack = True
-                    self._outbox.last_refusal = ""
-                    if self._outbox.numbered:
-                        self._outbox.queues[future.partition].settle(future)
-                    del self._outbox.in_flight[future.correlation_id]
-                    self._outbox.bytes -= future.bytes
-                    if future.bytes > self._outbox.largest_acked:
-                        self._outbox.largest_acked = future.bytes
-                    future.settle(ack_of(ack, future.partition))
+                handle(call, raw)
+            call.forget_settled()
             if self._outbox.moving:
                 self._outbox.restart(
                     [each for each in self._outbox.moving if self._outbox.queues[each].settled]
                 )
             self._outbox.settled.wake()
             self._main.has_response = True
-            if call.is_idle is None:
-                self._main.responded_at = anyio.current_time()
+            if not call.to_leader:
+                self._main.responded_at = self._router.tasks.now()
                 self.end_for_renewal(call)
-            await anyio.lowlevel.checkpoint()
+            if len(responses) > 1:  # more may be buffered, and then `receive` does not wait
+                await anyio.lowlevel.checkpoint()
         self._outbox.fire_and_forget.confirm()
         if self._main.is_renewing:
-            self._router.note_refusal(call.token)
-        raise RpcError.of(Reason.UNAVAILABLE, "the server has ended PublishAsync", may_have_run=True)
+            self._router.note_refusal(call.rpc.token)
+        raise RpcError.of(Reason.UNAVAILABLE, "the server has ended the publish call", may_have_run=True)
+
+    def _on_response(self, call: PublishCall, raw: bytes) -> None:
+        response = _decode_response(raw)
+        ack = response.ack
+        future = self._outbox.in_flight.get(response.correlationId or ack.correlationId)
+        if future is None:  # a late response, a quota delay notice, or a fire-and-forget rejection
+            if response.HasField("delay"):
+                self._delays.note(response.delay.reason, response.delay.correlationId, self._outbox.in_flight)
+            elif self._settings.policy is AckPolicy.NONE and response.HasField("asyncError"):
+                self._on_fire_and_forget_refusal(response.correlationId, response.asyncError)
+        elif response.HasField("asyncError"):
+            self._on_refusal(call, future, response.asyncError)
+        else:
+            self._main.has_ack = True
+            self._outbox.acknowledge(future, ack_of(ack, future.partition))
+
+    def _on_batch_response(self, call: PublishCall, raw: bytes) -> None:
+        response = _decode_batch_response(raw)
+        batch = call.unanswered.pop(response.correlationId, None)
+        if batch is None:  # a late response, or a quota delay notice
+            if response.HasField("delay"):
+                delayed = call.unanswered.get(response.delay.correlationId)
+                first = delayed[0].correlation_id if delayed else ""
+                self._delays.note(response.delay.reason, first, self._outbox.in_flight)
+        elif len(batch) == 1 and (ack := response.ack).correlationId == batch[0].correlation_id:
+            # This is the message's own ack, which is quicker to read than the lists.
+            self._main.has_ack = True
+            self._outbox.acknowledge(batch[0], ack_of(ack, batch[0].partition))
+        elif self._acknowledge_batch(batch, response) < len(batch):
+            errors = {index: each.error for each in response.refusals for index in each.indexes}
+            if response.HasField("error"):
+                errors = dict.fromkeys(range(len(batch)), response.error)
+            for index, future in enumerate(batch):
+                if index in errors and future.correlation_id in self._outbox.in_flight:
+                    self._on_refusal(call, future, errors[index])
+
+    def _acknowledge_batch(self, batch: list[PublishFuture], response: api_pb2.PublishBatchResponse) -> int:
+        """Settle the stored messages of a batch, and return their number."""
+        last = response.ack
+        stream, subject, committed = last.stream, last.msgSubject, last.commitTimestamp
+        # Slices are lists, which are much faster to read than repeated fields.
+        deltas, duplicates = response.timestampDeltas[:], response.duplicates[:]
+        count = received = 0
+        for index, offset in enumerate(response.offsets[:]):
+            received += deltas[index]
+            if offset >= 0:
+                future = batch[index]
+                ack = (
+                    stream,
+                    future.partition,
+                    offset,
+                    subject,
+                    future.correlation_id,
+                    received,
+                    committed,
+                    index in duplicates,
+                )
+                self._outbox.acknowledge(future, _make_ack(ack))
+                count += 1
+        if count:
+            self._main.has_ack = True
+        return count
 
     def _refusal_of(self, error: api_pb2.PublishAsyncError) -> RpcError:
         """Return the exception for a rejected message, and drop metadata that it shows to be stale."""
@@ -136,15 +183,13 @@ class ResponseHandler:
             self._outbox.bytes += resend.bytes
             self._outbox.work.wake()
 
-    def _on_refusal(
-        self, call: GrpcClientCall, future: PublishFuture, error: api_pb2.PublishAsyncError
-    ) -> None:
+    def _on_refusal(self, call: PublishCall, future: PublishFuture, error: api_pb2.PublishAsyncError) -> None:
         refusal = self._refusal_of(error)
         future.may_be_stored |= may_have_stored(refusal)
         if self._main.has_ack and isinstance(refusal, PermissionDeniedError) and self._router.renews_token:
             # Servers recheck the call's token for each message, so it may have expired during the call.
-            if call.is_idle is not None:
-                self._router.note_refusal(call.token)
+            if call.to_leader:
+                self._router.note_refusal(call.rpc.token)
                 raise refusal  # ends this leader's call; its messages are resent through any server
             self._main.is_renewing = True
             future.deadline = math.inf
@@ -176,7 +221,7 @@ class ResponseHandler:
             future, None, final_error(refusal, future.may_be_stored, numbered=self._outbox.numbered)
         )
 
-    def end_for_renewal(self, call: GrpcClientCall) -> None:
+    def end_for_renewal(self, call: PublishCall) -> None:
         """End the call if its token has expired and all its messages have a response.
 
         The next call uses a fresh token and resends the rejected messages.
@@ -187,5 +232,5 @@ class ResponseHandler:
             return  # without acks, a rejection may still arrive until the server ends the call
         unanswered = [each for each in self._outbox.in_flight.values() if not each.refused]
         if not set(unanswered) - set(self._outbox.refused):
-            self._router.note_refusal(call.token)
+            self._router.note_refusal(call.rpc.token)
             raise RpcError.of(Reason.UNAVAILABLE, "the token is not valid any more")
