@@ -66,6 +66,18 @@ def test_pipelined_batches_of_one_message_get_their_own_offsets(shared, monkeypa
     assert offsets == list(range(100))
 
 
+def test_duplicate_id_behind_a_refused_message_keeps_its_ack(shared):
+    repeated = lc.Outgoing(b"a", headers={"Nats-Msg-Id": b"a"})
+    unfit = lc.Outgoing(b"", headers={"h": b"line\r\nbreak"})  # its number never reaches the leader
+    name = create(shared.api(), natsPlain={"value": True})
+    with sync.connect(shared.address) as client, client.publisher(name) as publisher:
+        futures = publisher.send_batch([repeated, unfit, repeated, b"b"])
+        with pytest.raises(lc.PublishError):
+            futures.pop(1).result()
+        acks = [future.result() for future in futures]
+    assert [(ack.offset, ack.duplicate) for ack in acks] == [(0, False), (0, True), (1, False)]
+
+
 def test_publish_command_sends_batches(shared):
     name = create(shared.api(), fresh("stream-of-lines"))
     with Relay(shared.address) as relay:

@@ -79,8 +79,14 @@ ROWS = {
     ),
     "/proto.API/PauseStream": Row(api.PauseStreamRequest(name="new"), "PauseStream", "new", changes=True),
     "/proto.API/DeleteStream": Row(api.DeleteStreamRequest(name="new"), "DeleteStream", "new", changes=True),
+    "/proto.API/SubscribeBatches": Row(
+        api.SubscribeRequest(stream="s", startPosition=api.EARLIEST), "Subscribe", reads=True
+    ),
     "/proto.API/Publish": Row(api.PublishRequest(stream="s", value=b"1"), "Publish", changes=True),
     "/proto.API/PublishAsync": Row(api.PublishRequest(stream="s", value=b"2"), "Publish", changes=True),
+    "/proto.API/PublishBatches": Row(
+        api.PublishBatchRequest(stream="s", messages=[{"value": b"5"}]), "Publish", changes=True
+    ),
     "/proto.API/PublishToSubject": Row(
         api.PublishToSubjectRequest(subject="s.in", value=b"3"), "PublishToSubject", "s.in", changes=True
     ),
@@ -294,10 +300,11 @@ class Client:
                 list(channel.stream_stream(path)(iter([data]), timeout=TIMEOUT, metadata=self.metadata))
             elif method.client_streaming:
                 (answer,) = channel.stream_stream(path)(iter([data]), timeout=TIMEOUT, metadata=self.metadata)
-                if (
-                    api.PublishResponse.FromString(answer).asyncError.code
-                    == api.PublishAsyncError.PERMISSION_DENIED
-                ):
+                if method.name == "PublishBatches":
+                    errors = [each.error for each in api.PublishBatchResponse.FromString(answer).refusals]
+                else:
+                    errors = [api.PublishResponse.FromString(answer).asyncError]
+                if any(error.code == api.PublishAsyncError.PERMISSION_DENIED for error in errors):
                     return DENIED
             else:
                 answers = channel.unary_stream(path)(data, timeout=TIMEOUT, metadata=self.metadata)
@@ -392,7 +399,7 @@ def audited(server: Server, client: Client, path: str, status: grpc.StatusCode) 
     """Call a method and wait for its line in the audit log. Returns its status."""
     row = ROWS[path]
     what = "denied" if status in (DENIED, STRANGER) else "allowed"
-    resource = row.resource if client.name or path != "/proto.API/PublishAsync" else "*"
+    resource = row.resource if client.name or not path.endswith(("PublishAsync", "PublishBatches")) else "*"
     action = row.then if row.then and client.rules else row.action
     line = f"{what}: client {client.name!r}, action {action}, resource {resource!r}, peer ipv4:127.0.0.1:"
     before = len(server.lines)
