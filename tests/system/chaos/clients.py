@@ -204,11 +204,12 @@ def produce_numbered(scene: Scene, who: str, suffix: Callable[[int], bytes] = la
         ):
             while not scene.over.wait(20 * scene.pause):
                 futures, acks = {}, []
-                for _ in range(chance.randint(1, 10)):
-                    count += 1
-                    value = scene.value(who, count) + suffix(count)
-                    scene.history.sends(value)
-                    futures[value] = publisher.send(value)
+                for size in chance.choices((1, 1, 2, 5), k=chance.randint(1, 4)):
+                    values = [scene.value(who, n) + suffix(n) for n in range(count + 1, count + 1 + size)]
+                    count += size
+                    for value in values:
+                        scene.history.sends(value)
+                    futures.update(zip(values, publisher.send_batch(values), strict=True))
                     time.sleep(chance.uniform(0, scene.pause))
                 for value, future in futures.items():
                     try:

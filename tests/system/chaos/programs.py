@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 import anyio
 
-from liftbridge.client import AckPolicy, Client, JobLostError, LiftbridgeError
+from liftbridge.client import AckPolicy, Client, JobLostError, LiftbridgeError, Publisher
 
 from .history import History
 from .jobs import Event
@@ -25,6 +25,7 @@ from .refusals import error_refuses
 
 PAUSE_SECONDS = 0.2
 BATCH = 2
+UNBATCHED_ROUNDS = 5
 BAD_JOB_INTERVAL = 10  # one in so many messages is a job that the worker rejects
 
 logger = logging.getLogger("chaos.programs")
@@ -99,16 +100,28 @@ async def _publish(client: Client, work: Workload, who: str) -> None:
 async def _publish_pipelined(client: Client, work: Workload, who: str) -> None:
     async with client.publisher(work.stream, ack_policy=AckPolicy.ALL) as publisher:
         while True:
-            futures, acks = {}, []
-            for _ in range(BATCH):
-                value = work.new_value(who)
-                futures[value] = await publisher.send(value)
-            for value, future in futures.items():
-                with work.publishing(who, value):
-                    acks.append((value, (await future).offset))
-                    work.succeeds(who)
-            work.history.acks_in_order(acks)
-            await anyio.sleep(work.pause)
+            await _publish_together(publisher, work, who)
+
+
+async def _publish_unbatched(client: Client, work: Workload, who: str) -> None:
+    """Pipeline single messages, as to older servers. A new connection resends them in batches."""
+    router = client._router
+    for connection in (await router.any_connection(), router.leaders.connection(work.stream, 0)):
+        if connection is not None:
+            connection.unsupported.add("PublishBatches")
+    async with client.publisher(work.stream, ack_policy=AckPolicy.ALL) as publisher:
+        for _ in range(UNBATCHED_ROUNDS):
+            await _publish_together(publisher, work, who)
+
+
+async def _publish_together(publisher: Publisher, work: Workload, who: str) -> None:
+    values, acks = [work.new_value(who) for _ in range(BATCH)], []
+    for value, future in zip(values, await publisher.send_batch(values), strict=True):
+        with work.publishing(who, value):
+            acks.append((value, (await future).offset))
+            work.succeeds(who)
+    work.history.acks_in_order(acks)
+    await anyio.sleep(work.pause)
 
 
 async def _subscribe(client: Client, work: Workload, who: str, *, read_replica: bool = False) -> None:
@@ -159,7 +172,11 @@ async def _ask_latest(client: Client, work: Workload, who: str) -> None:
 
 
 Program = Callable[[Client, Workload, str], Awaitable[None]]
-PUBLISHERS: dict[str, Program] = {"publisher": _publish, "pipelined publisher": _publish_pipelined}
+PUBLISHERS: dict[str, Program] = {
+    "publisher": _publish,
+    "pipelined publisher": _publish_pipelined,
+    "unbatched publisher": _publish_unbatched,
+}
 READERS: dict[str, Program] = {
     SUBSCRIBER: _subscribe,
     "replica reader": _read_replica,

@@ -1,4 +1,4 @@
-"""Clients that publish steadily in three ways, and must notice nothing but a delay while leaders change.
+"""Clients that publish steadily in four ways, and must notice nothing but a delay while leaders change.
 
 They use raw calls to one server that stays, and NATS.
 
@@ -27,6 +27,7 @@ POLICIES = (api_pb2.LEADER, api_pb2.ALL)
 # NATS must arrive in the middle of one.
 PAUSE = 0.05
 NATS_PAUSE = 0.01
+BATCH = 3
 
 
 class _Publishers:
@@ -71,6 +72,19 @@ class _Publishers:
                 assert not response.HasField("asyncError"), response
                 self._note(response.ack)
 
+    async def batched(self) -> None:
+        values = self._values(b"batch")
+        while batch := [value for value, _ in itertools.islice(values, BATCH)]:
+            request = {
+                "stream": STREAM,
+                "messages": [{"value": each} for each in batch],
+                "ackPolicy": api_pb2.ALL,
+            }
+            response = await raw_rpc.call(self._server, "PublishBatches", **request)
+            assert not response.refusals and response.offsets == sorted(response.offsets), response
+            self.acked.update(batch)
+            await trio.sleep(PAUSE * BATCH)
+
     async def through_nats(self, cluster: Cluster) -> None:
         async def send_all() -> None:
             for value, policy in self._values(b"nats"):
@@ -91,8 +105,9 @@ async def undisturbed_publishers(cluster: Cluster, server: str) -> AsyncIterator
     async with trio.open_nursery() as tasks:
         tasks.start_soon(publishers.unary)
         tasks.start_soon(publishers.pipelined)
+        tasks.start_soon(publishers.batched)
         tasks.start_soon(publishers.through_nats, cluster)
-        await poll(lambda: publishers.acked.keys() >= {b"unary 0", b"async 0", b"nats 0"})
+        await poll(lambda: publishers.acked.keys() >= {b"unary 0", b"async 0", b"batch 0", b"nats 0"})
         yield
         publishers.over = True
         await poll(lambda: publishers.sent - publishers.acked, lambda missing: not missing)
