@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import anyio
 
+from liftbridge.client._util.background import current_event_class
+
 
 class ReusableEvent:
     """A reusable event. Waiters loop over `wait` until their condition holds; others call `wake`."""
@@ -25,5 +27,5 @@ class ReusableEvent:
     async def wait(self) -> None:
         """Wait for the next `wake`."""
         if self._event is None:
-            self._event = anyio.Event()
+            self._event = current_event_class()()
         await self._event.wait()
