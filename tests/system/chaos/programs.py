@@ -126,7 +126,10 @@ async def _publish_together(publisher: Publisher, work: Workload, who: str) -> N
 
 async def _subscribe(client: Client, work: Workload, who: str, *, read_replica: bool = False) -> None:
     start = work.next_offsets.setdefault(who, 0)
-    async with client.subscribe(work.stream, 0, start=start, read_replica=read_replica) as messages:
+    subjects = [">"] if read_replica else None  # passes everything, but waits in the index of watchers
+    async with client.subscribe(
+        work.stream, 0, start=start, read_replica=read_replica, subjects=subjects
+    ) as messages:
         async for message in messages:
             work.history.reads(work.next_offsets[who], message)
             work.sees(who, message.offset)
