@@ -15,6 +15,7 @@ NAMES = (
     "nats",
     "ingest",
     "publish",
+    "batches",
     "acks",
     "http2",
     "headers",
