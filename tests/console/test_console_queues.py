@@ -52,6 +52,22 @@ def test_single_dead_jobs_are_listed_retried_and_dropped(shared, console):
         counted(client, name, waiting=1, dead=1)
 
 
+def test_dead_jobs_have_their_key_and_the_beginning_of_their_value(shared, console):
+    with sync.connect(shared.address) as client:
+        name = filled(client)
+        client.publish(name, b"v" * 100_000, key=b"customer")
+        client.publish(name, b"\xff")
+        for group in ("other", GROUP):
+            with client.queue(name, group=group, ordered=True) as jobs:
+                next(jobs).reject()
+                next(jobs).reject()
+        counted(client, name, dead_letters=2)
+    assert console.get("queue", stream=name, group=GROUP)["queue"]["ordered"]
+    long, binary = console.get("dead-jobs", stream=name, group=GROUP)["jobs"]
+    assert (long["key"]["text"], long["value"]["text"][:3], long["value"]["cut"]) == ("customer", "vvv", True)
+    assert (binary["key"], binary["value"]["base64"]) == (None, "/w==")
+
+
 def test_overview_shows_dead_jobs_and_queues_without_workers_or_paused(console, name):
     def notes():
         findings = console.get("overview")["findings"]

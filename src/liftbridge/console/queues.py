@@ -13,8 +13,11 @@ from liftbridge.console.cache import CachedValue
 from liftbridge.console.command_line import CommandLine, flag
 from liftbridge.console.findings import HealthFinding, counted
 from liftbridge.console.history import KeyedTimeSeries
+from liftbridge.console.message_model import PREVIEW_BYTES, message_document
+from liftbridge.console.messages import READ_TIMEOUT
 from liftbridge.console.poller import ClusterPoller
-from liftbridge.console.responses import ApiError, milliseconds
+from liftbridge.console.responses import ApiError, milliseconds, to_api_error
+from liftbridge.protocol.names import DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
 _STATES = ("waiting", "in_progress", "delayed", "dead")
 _MAX_OPEN_JOBS = 50
@@ -93,9 +96,32 @@ class WorkQueueCache:
 
 
 async def dead_jobs_document(client: Client, stream: str, group: str, count: int) -> dict[str, object]:
-    """Return the oldest `count` dead jobs of a queue."""
+    """Return the oldest `count` dead jobs of a queue, with the beginnings of their keys and values.
+
+    Those come from the dead letters, which need another permission. `problem` says why any are missing.
+    """
     jobs = await client.cluster.dead_jobs(stream, group, limit=count)
-    return {"jobs": [asdict(job) | {"died": milliseconds(job.died)} for job in jobs]}
+    rows = {job.letter: asdict(job) | {"died": milliseconds(job.died)} for job in jobs}
+    problem = await _add_contents(client, stream + DEAD_LETTER_SUFFIX, group, rows) if rows else ""
+    return {"jobs": list(rows.values()), "problem": problem}
+
+
+async def _add_contents(client: Client, stream: str, group: str, rows: dict[int, dict[str, object]]) -> str:
+    """Add keys and values to rows, by the offsets of their dead letters. Returns why that failed, or ""."""
+    of_group = {f"{DEAD_LETTER_HEADER}Group": group.encode()}
+    with anyio.move_on_after(READ_TIMEOUT):
+        try:
+            async with client.subscribe(
+                stream, 0, start=min(rows), stop=max(rows), headers=of_group
+            ) as letters:
+                async for letter in letters:
+                    if letter.offset in rows:
+                        shown = message_document(letter, PREVIEW_BYTES)
+                        rows[letter.offset] |= {"key": shown["key"], "value": shown["value"]}
+        except LiftbridgeError as error:
+            return str(to_api_error(error))
+        return ""
+    return f"stream {stream!r} was not read within {READ_TIMEOUT:g} seconds"
 
 
 def _notes_on(queues: Collection[QueueDescription]) -> Iterator[HealthFinding]:
@@ -142,7 +168,17 @@ def _counts(jobs: QueueDescription | QueuePartition) -> dict[str, object]:
 
 
 def _row(queue: QueueDescription) -> dict[str, object]:
-    same = ("stream", "group", "dead_stream", "dead_letters", "max_deliver", "removed", "lost", "paused")
+    same = (
+        "stream",
+        "group",
+        "dead_stream",
+        "dead_letters",
+        "max_deliver",
+        "removed",
+        "lost",
+        "paused",
+        "ordered",
+    )
     problems = [
         f"The jobs of partition {each.partition} are not counted: {each.error}"
         if each.error

@@ -4,6 +4,7 @@ import { Change } from "./change.js";
 import { Chart } from "./chart.js";
 import { DASH, duration, plural, short, whole } from "./format.js";
 import { html, useState } from "./lib.js";
+import { Short } from "./message.js";
 import { Tile } from "./overview.js";
 import { go, link } from "./route.js";
 import { Badge, Card, Empty, Loaded, Pager, Search, Time } from "./ui.js";
@@ -53,6 +54,7 @@ export function Queues({ at }) {
             <tbody>${data.rows.map((row) => html`<tr key=${JSON.stringify([row.stream, row.group])}>
               <td><a class="title" href=${link("queue", { stream: row.stream, group: row.group })}>${row.stream}</a>
                 <div class="muted">${row.group}</div>
+                ${row.ordered && html`<${Badge}>ordered</${Badge}>`}
                 ${row.paused && html`<${Badge}>paused</${Badge}>`}
                 ${row.lost > 0 && html`<${Badge} level="bad">${plural(row.lost, "lost job")}</${Badge}>`}
                 ${row.problems.length > 0 && html`<${Badge} level="warn">${plural(row.problems.length, "problem")}</${Badge}>`}</td>
@@ -117,11 +119,13 @@ function DeadJobs({ queue, onChange }) {
     onClick=${() => onChange({ kind, job })}>${text}</button>`;
   const more = dead > count && html`<span class="muted">The first ${whole(count)} of ${whole(dead)}${" "}
     ${count < DEAD_JOBS[1] && html`<button type="button" onClick=${() => setCount(DEAD_JOBS[1])}>Show more</button>`}</span>`;
-  return html`<${Card} title="Dead jobs" flush aside=${more}><${Loaded} state=${state}>${({ jobs }) => html`<table class="dead">
-    <thead><tr><th>Job</th><th>Reason</th><th class="number wide">Deliveries</th><th class="medium">Died</th><th aria-label="Actions"></th></tr></thead>
+  return html`<${Card} title="Dead jobs" flush aside=${more}><${Loaded} state=${state}>${({ jobs, problem }) => html`
+    ${problem && html`<p class="missing">Keys and values are missing: ${problem}</p>`}<table class="dead">
+    <thead><tr><th>Job</th><th>Key, value and reason</th><th class="number wide">Deliveries</th><th class="medium">Died</th><th aria-label="Actions"></th></tr></thead>
     <tbody>${jobs.map((job) => html`<tr key=${`${job.partition}/${job.offset}/${job.letter}`}>
       <td><a href=${link("message", { stream: queue.dead_stream, partition: 0, offset: job.letter })}>${job.partition}/${job.offset}</a></td>
-      <td class="reason">${job.reason || DASH}</td>
+      <td class="reason">${job.value && html`<div class="content">${job.key && html`<b><${Short} value=${job.key} /></b>${" "}`}
+        <${Short} value=${job.value} /></div>`}${job.reason || DASH}</td>
       <td class="number wide">${whole(job.deliveries)}</td>
       <td class="medium"><${Time} at=${job.died} /></td>
       <td><div class="tools">${button("retry", "Retry", job)}${button("drop", "Drop", job)}</div></td>
@@ -136,7 +140,7 @@ export function Queue({ at, session }) {
   return html`
     <p class="crumbs"><a href=${link("queues")}>Work queues</a></p>
     <${Loaded} state=${state}>${({ queue, partitions, found, jobs, history }) => html`
-      <header class="page"><div><h1>${queue.group}${queue.paused && html` <${Badge}>paused</${Badge}>`}</h1>
+      <header class="page"><div><h1>${queue.group}${queue.ordered && html` <${Badge}>ordered</${Badge}>`}${queue.paused && html` <${Badge}>paused</${Badge}>`}</h1>
         <p>${plural(queue.workers, "worker")} on <a href=${link("stream", { name: queue.stream })}>${queue.stream}</a>, ${plural(queue.done, "job")} done
           ${queue.dead_letters > 0 && html`, <a href=${link("stream", { name: queue.dead_stream })}>${plural(queue.dead_letters, "dead letter")}</a>`}</p></div>
         <div class="tools">${queue.dead > 0 && [button("retry", "Retry dead jobs"), button("dead", "Drop dead jobs")]}
