@@ -234,7 +234,7 @@ def test_page_leads_to_running_workers(tmp_path):
         finally:
             serving.process.terminate()
             serving.finish()
-    assert printed == ["sent to ann@example.org\nsent to bob@example.org\n"]
+    assert printed == ["sent to ann@example.org\nsent to bob@example.org\n", ""]
 
 
 def test_page_leads_to_a_running_worker_of_taskiq(server, plain, tmp_path):
