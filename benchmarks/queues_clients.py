@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import time
 from collections.abc import Callable, MutableSequence
 from contextlib import AsyncExitStack, suppress
@@ -18,12 +19,15 @@ from typing import Any
 GROUP = "workers"
 AHEAD = 1000  # jobs that a worker takes at a time
 CHUNK = 1000  # jobs that are published at a time
+KEYS = 10_000
 
 Handler = Callable[[bytes], None]
 
 
 class Liftbridge:
     """`client.work`."""
+
+    ordered = False
 
     async def connect(self, address: str, stack: AsyncExitStack) -> None:
         import liftbridge.client
@@ -51,7 +55,7 @@ class Liftbridge:
         async def handler(job: Any) -> None:
             handle(job.value)
 
-        await self._client.work(name, handler, group=GROUP, reserve=AHEAD)
+        await self._client.work(name, handler, group=GROUP, reserve=AHEAD, ordered=self.ordered)
 
 
 class LiftbridgePublisher(Liftbridge):
@@ -67,6 +71,21 @@ class LiftbridgePublisher(Liftbridge):
 
     async def publish(self, name: str, value: bytes) -> None:
         await (await self._publisher.send(value))
+
+
+class LiftbridgeKeys(Liftbridge):
+    """Each job has a random key."""
+
+    async def fill(self, name: str, values: list[bytes]) -> None:
+        from liftbridge.client import Outgoing
+
+        await super().fill(name, [Outgoing(value, key=b"%d" % random.randrange(KEYS)) for value in values])
+
+
+class LiftbridgeOrdered(LiftbridgeKeys):
+    """The jobs of each key run in order."""
+
+    ordered = True
 
 
 class JetStream:

@@ -1,8 +1,9 @@
-"""A short run of `benchmarks/queues.py`."""
+"""Short runs of `benchmarks/queues.py` and `ordered_queues.py`."""
 
 import importlib.util
 import multiprocessing
 import shutil
+import subprocess
 import sys
 
 from test_bench_suite import BENCHMARKS
@@ -25,3 +26,10 @@ def test_systems_are_compared(tmp_path, monkeypatch, capsys):
     queues.main(queues.parse(["--system", *systems, *small, "--data-dir", str(tmp_path)]))
     assert capsys.readouterr().out.count("| never |") == 3 + 2 * redis
     assert list(tmp_path.iterdir()) == []
+
+
+def test_ordered_queue_is_compared_with_an_unordered_one(tmp_path):
+    small = ["--jobs", "200", "--slow-jobs", "50", "--workers", "1", "--repeat", "1", "--sync", "never"]
+    command = [sys.executable, BENCHMARKS / "ordered_queues.py", *small]
+    done = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True)
+    assert done.stdout.count("ordered |") == 2
