@@ -12,11 +12,12 @@ import sys
 from pathlib import Path
 
 from keyed_streams import KEYED_STREAMS
+from ordered_queues import ORDERED_QUEUES
 from planted_bug import ROOT, Bug, built
 from repeated_messages import REPEATED_MESSAGES
 from reverted_fixes import REVERTED_FIXES
 
-BUGS = {bug.name: bug for bug in (*REPEATED_MESSAGES, *REVERTED_FIXES, *KEYED_STREAMS)}
+BUGS = {bug.name: bug for bug in (*REPEATED_MESSAGES, *REVERTED_FIXES, *KEYED_STREAMS, *ORDERED_QUEUES)}
 FOUND = 1  # the exit status of both pytest and the search
 
 

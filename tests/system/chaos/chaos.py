@@ -13,7 +13,8 @@ Rounds alternate between overlapping random faults (`faults.py`) and timed fault
 `progress.py` during each timed fault, and after the faults of either kind have ended.
 
 Two more streams have publishers that resend their messages, and a work queue whose workers are killed and
-frozen too (`queues.py`). `--no-queue` leaves the queue out. Writers compete for the keys of a keyed stream
+frozen too (`queues.py`). Another queue is ordered (`ordered_jobs.py`), and `--no-queue` leaves out both.
+Writers compete for the keys of a keyed stream
 (`competing_writers.py`), and those of another are deleted, expire and are erased (`changing_values.py`).
 
 It ends at the first round with findings, and leaves the data, the logs of servers and clients, `timeline.log`
@@ -66,6 +67,7 @@ from chaos.gaps import Period, check_losses, check_once_and_in_order, logged_gap
 from chaos.history import Held
 from chaos.jobs import check_jobs
 from chaos.network import Network
+from chaos.ordered_jobs import OrderedJobs
 from chaos.plain import check, publishing, restarts_of
 from chaos.probes import LIMITS, probes
 from chaos.queue_worker import GROUP
@@ -173,6 +175,8 @@ class Chaos:
             until(lambda scene=scene: self.create(scene.stream))
         workers, writers = Workers(scenes[-1]), self._create_writers(f"keyed{number}")
         values = ChangingValues(f"values{number}", random.Random(f"{self._seed} values {number}"))
+        chance = random.Random(f"{self._seed} order {number}")
+        in_order = OrderedJobs(f"in-order{number}", self._network.connect_async, chance, 20 * self._pause)
         with workers.running() if self._queue else nullcontext():
             with ExitStack() as stack:
                 for scene, its_clients in zip(scenes, clients.values(), strict=True):
@@ -181,15 +185,17 @@ class Chaos:
                 finish_values = stack.enter_context(
                     values.running_in_thread(self._network.connect_async, 0.5)
                 )
+                finish_jobs = stack.enter_context(in_order.running_in_thread()) if self._queue else list
                 self._wait_for_clients(scenes)
                 healed = self._run_with_plain_messages(f"plain{number}", scenes, seconds, timed=timed)
                 self._report(finish_writers() if healed else writers.chains.findings)
+                self._report(finish_jobs() if healed else in_order.findings)
                 if healed:
                     with self._network.clocks_ahead(0):
                         self._report(finish_values([each.data_dir for each in self._network.all], "own"))
             if healed and self._queue:
                 self._drain_queue(scenes[-1], workers)
-        self.counts += workers.counts + writers.chains.counts + values.counts
+        self.counts += workers.counts + writers.chains.counts + values.counts + in_order.counts
         for scene in scenes:
             if healed:
                 self._compare(scene)
@@ -537,7 +543,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--keep-going", action="store_true", help="continue after a round with findings")
     parser.add_argument("--sync", choices=("never", "interval", "always"), default="always")
     parser.add_argument("--tls", action="store_true", help="TLS to clients, between servers and to NATS")
-    parser.add_argument("--no-queue", action="store_true", help="leave out the work queue and its workers")
+    parser.add_argument("--no-queue", action="store_true", help="leave out the work queues and their workers")
     parser.add_argument("--pause", type=float, default=0.01, help="seconds between messages of a producer")
     parser.add_argument("--calm", type=float, default=1, help="how many times as long between faults")
     parser.add_argument(

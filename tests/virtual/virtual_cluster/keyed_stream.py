@@ -1,4 +1,4 @@
-"""The keyed streams of the workload, with the competing writers and the changing values of the chaos test.
+"""The workloads of the chaos test that use keys: competing writers, changing values and ordered jobs.
 
 Invariant: they begin with the replicas and the leader of the main stream, so a fault hits all alike.
 """
@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from chaos.changing_values import ChangingValues
 from chaos.competing_writers import CompetingWriters, random_settings
+from chaos.ordered_jobs import OrderedJobs
 
 from liftbridge.client import Client, Move
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.steps import STREAM, elect, until, within
 from virtual_cluster.world import world
 
-KEYED, VALUES = "keyed", "values"
+KEYED, VALUES, JOBS = "keyed", "values", "jobs"
 PAUSE = 2.0  # between two appends of a writer
 
 
@@ -27,9 +28,13 @@ class KeyedStream:
         self._cluster = cluster
         self._writers = CompetingWriters(KEYED, cluster.client, world.choices, writers=4, pause=PAUSE)
         self._values = ChangingValues(VALUES, world.choices)
+        self._jobs = OrderedJobs(JOBS, cluster.client, world.choices, PAUSE)
         self._exists = False
         self._mirror: Cluster | None = None
-        self.findings = self._writers.chains.findings
+
+    @property
+    def findings(self) -> list[str]:
+        return self._writers.chains.findings + self._jobs.findings
 
     async def create(self, client: Client, leader: str) -> None:
         async def has_moved() -> bool:
@@ -43,7 +48,8 @@ class KeyedStream:
         await client.create_stream(KEYED, **settings)
         replicas = (await client.partition(STREAM)).replicas
         await self._values.create(client)
-        for stream in KEYED, VALUES:
+        await self._jobs.create()
+        for stream in KEYED, VALUES, JOBS:
             if not await has_moved():
                 await client.cluster.reassign([Move(stream, 0, replicas)])
                 with within(20, f"{stream} has moved"):
@@ -55,6 +61,7 @@ class KeyedStream:
         if not self._exists:
             return
         self._cluster.tasks.start_soon(self._writers.run)
+        self._cluster.tasks.start_soon(self._jobs.run)
         self._cluster.tasks.start_soon(self._values.run, self._cluster.client, PAUSE / 2)
         if mirror is not None:
             self._mirror = mirror
@@ -66,6 +73,8 @@ class KeyedStream:
     async def finish(self) -> list[str]:
         if not self._exists:
             return []
+        of_jobs = await self._jobs.finish()
+        world.log(f"{JOBS}: {dict(self._jobs.counts)}")
         findings = await self._writers.finish(self._mirror and self._mirror.client)
         world.log(f"{KEYED}: {dict(self._writers.chains.counts)}")
         async with self._cluster.client() as client:
@@ -74,4 +83,4 @@ class KeyedStream:
             async with self._mirror.client() as client:
                 await self._values.check_mirror(client, VALUES)
         world.log(f"{VALUES}: {dict(self._values.counts)}")
-        return findings + self._values.findings
+        return findings + of_jobs + self._values.findings
