@@ -45,7 +45,7 @@ class WorkRequest(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., open: _Optional[_Union[Open, _Mapping]] = ..., start: _Optional[_Iterable[int]] = ..., done: _Optional[_Iterable[int]] = ..., retry: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., reject: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., release: _Optional[_Iterable[int]] = ..., credit: _Optional[int] = ..., extend: bool = ..., unhurried: bool = ...) -> None: ...
 
 class Open(_message.Message):
-    __slots__ = ("stream", "partition", "group", "worker", "lease_ms", "working", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "new_only", "ordered")
+    __slots__ = ("stream", "partition", "group", "worker", "lease_ms", "working", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "new_only", "ordered", "attempt")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -57,6 +57,7 @@ class Open(_message.Message):
     MAX_RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     NEW_ONLY_FIELD_NUMBER: _ClassVar[int]
     ORDERED_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     group: str
@@ -68,7 +69,8 @@ class Open(_message.Message):
     max_retry_delay_ms: int
     new_only: bool
     ordered: bool
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., group: _Optional[str] = ..., worker: _Optional[str] = ..., lease_ms: _Optional[int] = ..., working: _Optional[_Iterable[_Union[Started, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., new_only: bool = ..., ordered: bool = ...) -> None: ...
+    attempt: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., group: _Optional[str] = ..., worker: _Optional[str] = ..., lease_ms: _Optional[int] = ..., working: _Optional[_Iterable[_Union[Started, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., new_only: bool = ..., ordered: bool = ..., attempt: _Optional[int] = ...) -> None: ...
 
 class Started(_message.Message):
     __slots__ = ("offset", "delivery")

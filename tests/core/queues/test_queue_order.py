@@ -136,6 +136,14 @@ def test_new_leader_accepts_jobs_whose_delivery_was_not_stored():
     assert (call.lost, leader.deliver(), settle(leader), finish(leader, call, 1)) == (set(), {}, [4], [2])
 
 
+def test_abandoned_call_that_arrives_late_takes_no_job_from_its_worker():
+    leader, call = with_worker("aa", attempt=2)
+    leader.send(call, start=settle(leader))
+    with pytest.raises(MetadataError, match="a newer call"):
+        leader.open("w", attempt=1)
+    assert (settle(leader), finish(leader, call, 0)) == ([], [1])
+
+
 def test_claim_from_before_a_seek_does_not_overtake():
     leader, call = with_worker("aa")
     assert (settle(leader), finish(leader, call, 0)) == ([0], [1])

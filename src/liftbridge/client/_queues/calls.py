@@ -155,6 +155,7 @@ class ReconnectingWorkerCall:
         working = holdings.working()
         request = holdings.request(monotonic())
         request.open.CopyFrom(self.opening)
+        request.open.attempt = self._calls + 1
         request.open.working.extend(working)
         while True:
             last = self._leaving and not holdings.dirty

@@ -88,8 +88,12 @@ class JobLeaseTracker:
 
     def open(self, request: pb.Open, now: ClockReading) -> WorkerCallState:
         """Register a new call of a worker. The caller must then pass its first request to `handle`."""
+        replaced = "a newer call has the same worker id; each run of a worker needs its own"
+        if (known := self._workers.get(request.worker)) is not None and request.attempt < known.attempt:
+            raise MetadataError(Reason.ABORTED, replaced)
         worker = self._worker(request.worker, request.lease_ms, now)
-        self._end_call(worker, "a newer call has the same worker id; each run of a worker needs its own")
+        worker.attempt = request.attempt
+        self._end_call(worker, replaced)
         call = worker.call = WorkerCallState(worker)
         worker.active = False  # forces a state write, which fails if this leader has been deposed
         inherited = worker.inherited

@@ -80,6 +80,7 @@ class WorkerState:
         active: whether it may still start prefetched jobs, including those sent by an earlier leader.
         inherited: whether it may still hold prefetched jobs from an earlier leader.
         known_from: the number of the queue state write that records it as active.
+        attempt: the `attempt` of its latest call.
         flagged: prefetched jobs that were sent as redeliveries. The worker reports their start at once,
             whereas it may briefly delay that report for other jobs, in case they finish quickly.
         lost_reserve: whether it timed out with prefetched jobs that it may have started without reporting it.
@@ -92,6 +93,7 @@ class WorkerState:
     active: bool = False
     inherited: bool = False
     known_from: int = 0
+    attempt: int = 0
     flagged: set[int] = field(default_factory=set)
     lost_reserve: bool = False
     reserve: set[int] = field(default_factory=set)

@@ -25,6 +25,7 @@ from liftbridge.core.queues.table import Answer, QueueStateTable, Request
 from liftbridge.core.replication.leader import LeaderStateMachine
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.proto import queue_state_pb2
+from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.sim.cluster.broker import SimulatedBroker
 from liftbridge.sim.cluster.cluster import SimulatedCluster
 from liftbridge.sim.scheduler import MILLISECOND
@@ -159,7 +160,11 @@ class SimulatedQueueLeader:
             if call is None:
                 if not request.HasField("open"):
                     return  # the call's opening request was refused, so ignore its later requests
-                call = connection.call = core.open(request.open, self._now())
+                try:
+                    call = connection.call = core.open(request.open, self._now())
+                except MetadataError:
+                    connection.down.send(connection.worker.broken, connection)
+                    return
                 self._connections[call] = connection
             core.handle(call, request, self._now())
             self._step()
@@ -235,7 +240,7 @@ class SimulatedQueue:
         self.reserve = self.lease_ms * MILLISECOND * 3 // 4
         self.is_cut: bool = self.rng.random() < 0.5
         self.faulty = True
-        self.ordered = cluster.world.seed % 3 == 0
+        self.ordered = cluster.world.seed % 5 > 2
         self._last_started: dict[int, int] = {}  # the offset, by key
         self.table: QueueStateTable = QueueStateTable()
         self.letters: list[int] = []
@@ -399,7 +404,9 @@ class SimulatedWorker:
                 return
             self._connection, self._sent, self._heard = WorkerConnection(self, leader), [], now
             request.credit = queue.rng.choice((20, 100)) if queue.faulty else 500
-            request.open.MergeFrom(pb.Open(worker=self._id, lease_ms=queue.lease_ms, ordered=queue.ordered))
+            request.open.MergeFrom(
+                pb.Open(worker=self._id, lease_ms=queue.lease_ms, ordered=queue.ordered, attempt=now)
+            )
             self._running |= {offset: result[0] for offset, result in self._results.items()}
             request.open.working.extend(pb.Started(offset=o, delivery=d) for o, d in self._running.items())
         self._sent.append(now)
