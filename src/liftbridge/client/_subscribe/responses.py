@@ -43,8 +43,8 @@ class ReceivedBatch:
         for record in self.records[:]:
             if subjects != (subjects := (record.subject, record.replySubject)):
                 headers["subject"], headers["reply"] = subjects[0].encode(), subjects[1].encode()
-                suffix = missing.SerializeToString(deterministic=True)
-            messages.append(record.SerializeToString(deterministic=True) + suffix)
+                suffix = missing.SerializeToString()
+            messages.append(record.SerializeToString() + suffix)
 
 
 Response = bytes | ReceivedBatch

@@ -328,7 +328,8 @@ class Subscription:
     async def encoded_batch(self) -> list[bytes]:
         """Return the next messages like `batch`, but as serialized `Message`s of proto/api.proto.
 
-        This saves decoding when copying a stream. Do not mix it with `batch` or iteration.
+        This saves decoding when copying a stream, most of all with `for_copy=True`. Do not mix it with
+        `batch` or iteration.
         """
         self._wants_batches = False
         return encoded(await self._receive())
