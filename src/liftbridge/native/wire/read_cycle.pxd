@@ -1,3 +1,8 @@
+cdef enum:
+    # At this size and above, a system call is cheaper than a copy into the send buffer.
+    DIRECT_WRITE_BYTES = 32768
+
+
 cdef class ReadCycle:
     cdef readonly bint is_open
     cdef list outgoing  # the send buffers to flush

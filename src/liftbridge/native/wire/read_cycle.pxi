@@ -9,8 +9,6 @@
 # Uses: bytes, socket
 
 cdef enum:
-    # At this size and above, a system call is cheaper than a copy into the send buffer.
-    DIRECT_WRITE_BYTES = 32768
     MIN_SHARE_BYTES = 65536  # the bytes that a connection may always hold; see `SharedBufferBudget`
 
 

@@ -1,3 +1,6 @@
+from posix.uio cimport iovec, writev
+
+
 cdef class NonBlockingSocket:
     cdef readonly int fd
     cdef readonly ReadCycle read_cycle
@@ -13,6 +16,8 @@ cdef class NonBlockingSocket:
 
     # Encrypt and send bytes, after all bytes that were passed to the connection earlier.
     cdef int send(self, const uint8_t* data, size_t length) except -1
+    # Like `send` for each part, with one system call. Only without TLS.
+    cdef int send_parts(self, const iovec* parts, int count) except -1
     cpdef bint send_tls_output(self) except -1
 
     # Internal to this part:

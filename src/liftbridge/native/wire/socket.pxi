@@ -124,6 +124,20 @@ cdef class NonBlockingSocket:
             self.send_tls_output()
         return 0
 
+    cdef int send_parts(self, const iovec* parts, int count) except -1:
+        cdef ssize_t written = 0
+        cdef size_t sent, skipped
+        cdef int i
+        if not self.unsent.length:
+            with nogil:
+                written = writev(self.fd, parts, count)
+        sent = max(written, 0)  # `transmit` keeps the rest, and handles a broken connection
+        for i in range(count):
+            skipped = min(sent, parts[i].iov_len)
+            sent -= skipped
+            self.transmit(<const uint8_t*> parts[i].iov_base + skipped, parts[i].iov_len - skipped)
+        return 0
+
     cpdef bint send_tls_output(self) except -1:
         """Send the records that the session has produced. Returns whether there were any."""
         cdef bytes records = self.tls_output.read()

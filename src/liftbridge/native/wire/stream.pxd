@@ -25,4 +25,5 @@ cdef class GrpcCallStream(InboundHttp2Stream):
     # Internal to this part:
     cdef bint take_in(self) except -1
     cdef int give_back(self, int64_t size) except -1
+    cdef int put_frames(self, const uint8_t* data, size_t size) except -1
     cdef int64_t free_room(self) noexcept

@@ -6,11 +6,12 @@
 #   rest of a message, which may be longer than the window. A stream thus buffers at most one window and one message.
 # - A call's buffered bytes also count towards the limits of its connection and of the server.
 #
-# Uses: grpc, read_cycle, http2
+# Uses: grpc, read_cycle, socket, http2
 
 cdef enum:
     # The maximum number of bytes per write, so that the streams of a connection share it fairly.
     CHUNK_BYTES = 262144
+    CHUNK_FRAMES = 16  # of the smallest size that HTTP/2 allows
 
 STREAM_CHUNK = CHUNK_BYTES
 
@@ -147,7 +148,6 @@ cdef class GrpcCallStream(InboundHttp2Stream):
         self.flow.writer.flush()
 
     cdef bint put_at_once(self, const uint8_t* data, size_t size) except -1:
-        cdef uint8_t header[FRAME_HEADER]
         cdef SendBuffer writer = self.flow.writer
         if <int64_t> size > self.free_room():
             return False
@@ -155,12 +155,34 @@ cdef class GrpcCallStream(InboundHttp2Stream):
         self.flow.send_window -= size
         if not self.responding:
             writer.write(self.response_headers())
-        if size <= self.flow.frame_size:
-            put_frame_header(header, size, FRAME_DATA, 0, self.id)
-            writer.send(header, FRAME_HEADER)
-            writer.send(data, size)
-        else:
-            writer.write(cut_into_frames(self.id, data, size, self.flow.frame_size))
+        self.put_frames(data, size)
         self.flow.note_sent(size, True)
         self.flow.answered = True
         return True
+
+    def write_data(self, const uint8_t[::1] data not None) -> None:
+        """Write 1 to `STREAM_CHUNK` bytes as DATA frames. The caller has reserved room for them."""
+        self.put_frames(&data[0], data.shape[0])
+
+    cdef int put_frames(self, const uint8_t* data, size_t size) except -1:
+        """Write DATA frames. Large ones are not copied if the socket can take them as they are."""
+        cdef uint8_t headers[CHUNK_FRAMES][FRAME_HEADER]
+        cdef iovec parts[2 * CHUNK_FRAMES]
+        cdef SendBuffer writer = self.flow.writer
+        cdef NonBlockingSocket socket = writer.connection
+        cdef size_t most = self.flow.frame_size, count = 0, length
+        if size < DIRECT_WRITE_BYTES or socket is None or socket.session is not None or socket.unsent.length:
+            if size > most:
+                return writer.write(cut_into_frames(self.id, data, size, most))
+            put_frame_header(headers[0], size, FRAME_DATA, 0, self.id)
+            writer.send(headers[0], FRAME_HEADER)
+            return writer.send(data, size)
+        assert size <= CHUNK_FRAMES * most, (size, most)
+        while size:
+            length = min(size, most)
+            put_frame_header(headers[count], length, FRAME_DATA, 0, self.id)
+            parts[2 * count] = iovec(&headers[count][0], FRAME_HEADER)
+            parts[2 * count + 1] = iovec(<void*> data, length)
+            data, size, count = data + length, size - length, count + 1
+        writer.hand_over()
+        return socket.send_parts(parts, 2 * count)

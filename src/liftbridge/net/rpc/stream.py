@@ -269,11 +269,10 @@ class Http2ServerStream(GrpcCallStream):
         while position < size:
             count = await self._reserve(min(size - position, STREAM_CHUNK))
             self.mid_message = position + count < size
-            frames = data_frames(self.id, view[position : position + count], flow.frame_size)
             with self.connection.read_cycle:  # flush now, not in the next iteration of Trio's loop
                 if not self.responding:
                     flow.write(self.response_headers())
-                flow.write(frames)
+                self.write_data(view[position : position + count])
             position += count
             flow.note_sent(count, count == size)
             self.connection.pass_room_on()
