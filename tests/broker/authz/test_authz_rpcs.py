@@ -69,7 +69,8 @@ def test_python_client_calls_every_rpc_and_repeats_only_repeatable_ones():
     name = r'\(\s*f?"(?:{\w+_SERVICE})?([A-Z]\w+)"'
     repeated = set(re.findall(r"(?:router\.call|self\.call|_call|call_leader|_call_for_\w+)" + name, source))
     once = set(re.findall(r"(?:connection\.call|connection\.unary|\.send)" + name, source))
-    once |= {each for pair in re.findall(r'"(\w+Batches)" if .* else "(\w+)"', source) for each in pair}
+    # The client chooses among these by what its server supports.
+    once |= set(re.findall(r'(?:=|else) "(Subscribe|PublishAsync|\w+Batches)"', source))
     rpcs = {path.rpartition("/")[2]: rpc for path, rpc in RPCS.items()}
     assert repeated | once == set(rpcs) - {"ListQueues"}  # DescribeQueues has the names too
     assert repeated <= {name for name, rpc in rpcs.items() if rpc.repeatable}

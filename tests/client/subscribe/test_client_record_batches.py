@@ -7,7 +7,7 @@ import contextlib
 import pytest
 from calls import TIMEOUT, create, nullable, publish, publish_many, read
 from harness import Server
-from raw_peers import RawNats
+from server.raw_peers import RawNats
 
 from liftbridge.client import Options
 from liftbridge.client.sync import connect

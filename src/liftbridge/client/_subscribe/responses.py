@@ -39,11 +39,11 @@ class ReceivedBatch:
     def encode(self, messages: list[bytes]) -> None:
         """Append the records to a list as serialized `Message`s."""
         missing = api_pb2.Message(stream=self._stream, partition=self._partition)
-        headers, subjects, suffix = missing.headers, None, b""
+        headers, previous, suffix = missing.headers, None, b""
         for record in self.records[:]:
-            if subjects != (subjects := (record.subject, record.replySubject)):
+            if (subjects := (record.subject, record.replySubject)) != previous:
                 headers["subject"], headers["reply"] = subjects[0].encode(), subjects[1].encode()
-                suffix = missing.SerializeToString()
+                previous, suffix = subjects, missing.SerializeToString()
             messages.append(record.SerializeToString() + suffix)
 
 
