@@ -184,6 +184,8 @@ class PublishServicer(api_grpc.APIServicer):
                 call.owner.answers.set()  # send the error responses of refused requests
             failure = None
             if call.obstacle is PublishWaitReason.NO_OBSTACLE:
+                if frames:
+                    await trio.lowlevel.checkpoint()
                 continue
             with self._until_stop():
                 await trio.lowlevel.checkpoint()

@@ -124,6 +124,7 @@ cdef class PublishCall(InlineRequestHandler):
 
         If `failure` is given, waiting for the partition of the first request has failed, and that request gets
         this reason and text. Also stops before an invalid request, and raises ValueError if it is the first one.
+        It stops after a few large batches too, which would otherwise block the event loop.
         """
         cdef Py_buffer view
         cdef size_t taken
@@ -167,11 +168,11 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const uint8_t* p = data
         cdef const uint8_t* end = data + size
         cdef size_t length
-        cdef Py_ssize_t count
+        cdef Py_ssize_t count, batched = 0
         cdef DecodedRequest request
         self.obstacle = NO_OBSTACLE
         try:
-            while p < end:
+            while p < end and batched < 2 * MAX_BATCH_MESSAGES:
                 length = message_length(p) if end - p >= GRPC_PREFIX else 0
                 if end - p < GRPC_PREFIX or p[0] != 0 or <size_t> (end - p) < GRPC_PREFIX + length:
                     problem[0] = "a gRPC message is compressed or cut off"
@@ -182,6 +183,7 @@ cdef class PublishCall(InlineRequestHandler):
                         problem[0] = "not a PublishBatchRequest"
                         break
                     self.obstacle = <PublishWaitReason> self.publish_batch(&request, count, failure)
+                    batched += count
                 else:
                     if decode_request(p + GRPC_PREFIX, p + GRPC_PREFIX + length, self.appends, &request) < 0:
                         problem[0] = "not a PublishRequest"
