@@ -70,10 +70,12 @@ async def test_repeating_an_interrupted_edit_finds_the_key_that_it_missed(cluste
             await client.cluster.edit_stream(STREAM, keyed=True)
 
 
-@pytest.mark.parametrize("ending", ["finishes", "dies"])
+@pytest.mark.parametrize(
+    ("ending", "upgrade"), [("finishes", "done"), ("dies", "done"), ("finishes", "open")]
+)
 @pytest.mark.parametrize("stray", ["before-the-fence", "never"])
 @scenario
-async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray, ending):
+async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray, ending, upgrade):
     async def edit():
         with suppress(CallEndedError, ConnectionResetError):
             await call(editor, "EditStream", stream=STREAM, settings={"keyed": True, "compression": "lz4"})
@@ -94,6 +96,8 @@ async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray,
         with cluster.inside(editor) as services:
             return services[MetadataService].controller.state.stream(STREAM)
 
+    if upgrade == "open":
+        create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=6)
     await servers.form_quiet(cluster)
     ended = trio.Event()
     async with cluster.client() as client:
@@ -109,8 +113,9 @@ async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray,
     if stray == "before-the-fence":
         await misplace(1)
     await next_scan(second, first)
-    assert stream().key_fence
-    with pytest.raises(LiftbridgeError, match="belongs to another partition"):
+    assert stream().key_fence if upgrade == "done" else stream().settings.keyed
+    refusal = "belongs to another partition" if upgrade == "done" else "keeps this key in partition 1"
+    with pytest.raises(LiftbridgeError, match=refusal):
         await misplace(0)
     if ending == "dies":
         cluster.kill(editor)
@@ -124,7 +129,7 @@ async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray,
     if (stray, ending) == ("never", "finishes"):
         assert (settings.keyed, settings.compression) == (True, "lz4")
     else:
-        assert (settings.keyed, settings.compression) == (None, None)
+        assert (settings.keyed, settings.compression) == (None, None if upgrade == "done" else "lz4")
         await trio.sleep(1)
         await misplace(0)
 
@@ -267,17 +272,3 @@ async def test_damage_that_keeps_the_index_incomplete_is_repaired_without_a_read
         await wait_healthy(cluster)
         await elect(client, follower)
         await expect_conflict(client, b"other", None, offset)
-
-
-@scenario
-async def test_several_partitions_become_keyed_only_after_the_upgrade(cluster):
-    create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=6)
-    await servers.form_quiet(cluster, size=1)
-    async with cluster.client() as client:
-        await client.create_stream("one")
-        await client.create_stream("two", partitions=2)
-        assert (await client.cluster.edit_stream("one", keyed=True)).keyed
-        with pytest.raises(LiftbridgeError, match="cluster upgrade finish"):
-            await client.cluster.edit_stream("two", keyed=True)
-        await client.cluster.finish_upgrade()
-        assert (await client.cluster.edit_stream("two", keyed=True)).keyed

@@ -22,11 +22,11 @@ from liftbridge._log import UNKNOWN_OFFSET, RecordFilter
 from liftbridge.broker.partitions.decoding import messages_in
 from liftbridge.broker.partitions.frame_cache import Read
 from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.read_limits import read_soon
 from liftbridge.broker.partitions.subscriptions import (
     confirm_leader,
     ended,
     read_log,
-    read_soon,
     wait_committed,
 )
 from liftbridge.core.metadata.model import StreamRecord
