@@ -17,8 +17,8 @@ MESSAGES = [
 ]
 
 
-def parsed(data, size, key_column="customer"):
-    reader = CsvReader(key_column, 1 << 20)
+def parsed(data, size, key_column="customer", warn=pytest.fail):
+    reader = CsvReader(key_column, 1 << 20, warn)
     chunks = [data[at : at + size] for at in range(0, len(data), size)]
     return [item for chunk in (*chunks, b"") for item in reader.feed(chunk, last=not chunk)]
 
@@ -113,3 +113,48 @@ def test_exported_file_gives_the_same_messages(shared, stubs, tmp_path, writer):
             assert [after.headers.get(name) for name in ("trace", "raw")] == [
                 before.headers.get(name) for name in ("trace", "raw")
             ]
+
+
+@pytest.mark.parametrize("size", [1, 1000])
+@pytest.mark.parametrize(
+    ("text", "first"),
+    [
+        ("item;EUR, net\ntea;3,50\npot;24\n", {"item": "tea", "EUR, net": "3,50"}),
+        ("sep=;\nitem;EUR, net\ntea;3,50\n", {"item": "tea", "EUR, net": "3,50"}),
+        ('id,"a;b"\n1,"x;y"\n', {"id": "1", "a;b": "x;y"}),
+        ("note\nwait; then go\nup|down\n", {"note": "wait; then go"}),
+        ('note\n"a,b"\n"c,d"\n', {"note": "a,b"}),
+    ],
+)
+def test_rows_decide_the_separator(text, first, size):
+    assert json.loads(parsed(text.encode(), size, None)[0][1]["value"]) == first
+
+
+@pytest.mark.parametrize(
+    "text", ["item;EUR, net\ntea;3,50\n", "EUR, net;EUR, gross\n3,50;4,20\n", "EUR\n3,50\n4,20\n"]
+)
+def test_ambiguous_file_needs_the_separator(shared, stubs, text):
+    name = create(stubs)
+    command = "publish", "--stream", name, "--input", "csv"
+    assert "--separator" in cli(shared, *command, stdin=text.encode(), status=2).err
+    cli(shared, *command, "--separator", ";", stdin=text.encode())
+    assert "3,50" in json.loads(read_all(stubs, name)[0].value).values()
+
+
+def test_likelier_of_two_separators_is_reported():
+    warnings = []
+    ((_, row),) = parsed(b"key;count;EUR, net\ntea;1;3,50\n", 1000, None, warnings.append)
+    assert row["key"] == "tea" and "split at ';'" in warnings[0]
+
+
+def test_apostrophes_of_a_table_are_reported_or_removed(shared, stubs, tmp_path):
+    original, copy, file = create(stubs), create(stubs), str(tmp_path / "out.csv")
+    pairs = [(b"+15550100", b"- milk\n- tea;=1"), (b"'quoted'", b"\t@ann's"), (b"-1", b"'-1")]
+    with sync.connect(shared.address) as client:
+        for key, value in pairs:
+            client.publish(original, value, key=key)
+    cli(shared, "table", original, "--to", file)
+    command = "publish", "--stream", copy, "--input", "csv", "--file", file
+    assert not cli(shared, *command, "--unescape").err
+    assert [(each.key, each.value) for each in read_all(stubs, copy)] == pairs
+    assert cli(shared, *command).err.count("--unescape") == 1

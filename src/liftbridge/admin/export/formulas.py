@@ -17,11 +17,18 @@ _FORMULAS = {
     )
     for separator, cuts in ((",", ";"), (";", ";,"))
 }
-
-
+_APOSTROPHES = re.compile(
+    rf"""\A'(?=[\s']*{FORMULA_SIGNS})|(?<=[;\t\r\n])'(?=[ "]*[=\uff1d]|"*{FORMULA_SIGNS})"""
+)
 _NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?")
 
 
 def escape_formulas(text: str, separator: str = ",") -> str:
     """Insert an apostrophe wherever a formula could start. Negative numbers are left unchanged."""
     return text if _NUMBER.fullmatch(text) else _FORMULAS[separator].sub("'", text)
+
+
+def unescape_formulas(text: str) -> str:
+    """Remove the apostrophes that `escape_formulas` may have inserted into a file with commas."""
+    bare = _APOSTROPHES.sub("", text) if "'" in text else text
+    return bare if bare != text and escape_formulas(bare) == text else text

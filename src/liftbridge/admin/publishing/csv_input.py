@@ -13,9 +13,12 @@ from __future__ import annotations
 
 import csv
 import json
+from collections.abc import Callable
 from typing import Any
 
-_SEPARATORS = ",;\t|"
+from liftbridge.admin.export.formulas import unescape_formulas
+from liftbridge.admin.publishing.csv_dialect import SAMPLE_LINES, Dialect, dialect_of
+
 # `liftbridge table` and the console write these columns, which describe a message and are not in its value.
 _EXPORT_MARKS = {"partition", "offset", "subject"}
 _EXPORT_IGNORED = ("stream", "offset", "timestamp", "time", "subject")
@@ -24,14 +27,26 @@ _EXPORT_IGNORED = ("stream", "offset", "timestamp", "time", "subject")
 class CsvReader:
     """An incremental parser, used like `JsonReader`. `key_column` None means `key`, if it exists."""
 
-    def __init__(self, key_column: str | None, max_bytes: int) -> None:
+    def __init__(
+        self,
+        key_column: str | None,
+        max_bytes: int,
+        warn: Callable[[str], None],
+        *,
+        separator: str | None = None,
+        unescape: bool = False,
+    ) -> None:
         csv.field_size_limit(max_bytes)
         self._key_column = key_column
         self._pending = bytearray()
         self._wanted = 0  # an incomplete row is parsed again when it has doubled, to keep parsing linear
         self._line = 1
-        self._separator, self._spaced = "", False
+        self._warn = warn
+        self._separator = separator
+        self._unescape = unescape
+        self._dialect = Dialect(",")
         self._names: list[str] = []
+        self._is_table = False
 
     def feed(self, chunk: bytes, *, last: bool) -> list[tuple[int, Any]]:
         """Return the messages that `chunk` completes, with their lines. The last item may be a ValueError."""
@@ -42,10 +57,17 @@ class CsvReader:
         if lines and not last and not lines[-1].endswith(b"\n"):
             lines.pop()
         if not self._names:
-            self._separator, self._spaced = _dialect_of(lines)
+            try:
+                sample = b"".join(lines[:SAMPLE_LINES]).decode(errors="replace")
+                self._dialect = dialect_of(sample, self._separator)
+            except ValueError as error:  # further rows may still decide it
+                return [(self._line, error)] if last or len(lines) >= SAMPLE_LINES else []
+            if self._dialect.doubtful and len(lines) < 2 and not last:
+                return []
+        separator, spaced, _ = self._dialect
         # The extra line shows an open quote as an error that is raised beyond the last line.
         texts = (each.decode() for each in [*lines, bytearray()])
-        rows = csv.reader(texts, delimiter=self._separator, skipinitialspace=self._spaced, strict=True)
+        rows = csv.reader(texts, delimiter=separator, skipinitialspace=spaced, strict=True)
         found, used = list[tuple[int, Any]](), 0
         try:
             for row in rows:
@@ -66,7 +88,9 @@ class CsvReader:
     def _take(self, row: list[str]) -> dict[str, Any] | None:
         """Return the message of a row, or None for the header. Raises ValueError."""
         if not self._names:
-            if not row[0].startswith("sep="):  # Excel's note of the separator
+            if row[0].startswith("sep="):  # Excel's note of the separator
+                self._separator = self._dialect.separator
+            else:
                 self._read_header([name.strip() for name in row])
             return None
         if len(row) != len(self._names) or any(
@@ -74,9 +98,17 @@ class CsvReader:
         ):
             raise ValueError(
                 f"the cells of this row do not match the columns {self._names}; the first row must name each "
-                f"column, and a cell with {self._separator!r} needs quotes"
+                f"column, and a cell with {self._dialect.separator!r} needs quotes, unless --separator names "
+                "another separator"
             )
         cells = {name: cell for name, cell in zip(self._names, row, strict=True) if name}
+        if self._unescape:
+            cells = {name: unescape_formulas(cell) for name, cell in cells.items()}
+        elif self._is_table and any(cell != unescape_formulas(cell) for cell in row):
+            self._warn(
+                "keys or values are published with the apostrophes that `liftbridge table` puts before "
+                "formulas; --unescape removes them, and `table --exact` writes none"
+            )
         message: dict[str, Any] = {"key": cells.pop(self._key_column) if self._key_column else None}
         if cells.keys() >= _EXPORT_MARKS:
             message["partition"] = int(cells.pop("partition"))
@@ -102,13 +134,6 @@ class CsvReader:
         if self._key_column and key is None:
             raise ValueError(f"there is no column {wanted!r} for --key-column; the first row has {names}")
         self._names, self._key_column = names, key
-
-
-def _dialect_of(lines: list[bytearray]) -> tuple[str, bool]:
-    """Return the separator that splits the first line into the most cells, and whether a space follows it.
-
-    The following lines decide if the first has only one cell, so that a title is not taken for a header.
-    """
-    texts = [each.decode(errors="replace") for each in lines[:10] if each.strip()] or [""]
-    found = max(_SEPARATORS, key=lambda each: [len(row) for row in csv.reader(texts, delimiter=each)])
-    return found, 0 < texts[0].count(f"{found} ") == texts[0].count(found)
+        self._is_table = set(names) >= _EXPORT_MARKS and "value_bytes" not in names
+        if self._dialect.doubtful:
+            self._warn(f"cells are split at {self._dialect.separator!r}; --separator names another separator")

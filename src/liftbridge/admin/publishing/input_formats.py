@@ -16,14 +16,14 @@ import contextlib
 import os
 import re
 import sys
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from liftbridge.admin.deferred import anyio, lc, trio
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.publishing.csv_input import CsvReader
-from liftbridge.admin.publishing.json_input import JsonReader
+from liftbridge.admin.publishing.json_input import JsonObject, JsonReader
 from liftbridge.admin.publishing.text_input import Utf8Transcoder, not_utf8
 from liftbridge.admin.values import raw_bytes
 
@@ -113,7 +113,8 @@ class PublishInputReader:
     """A reader that turns the contents of a file descriptor into messages.
 
     `name` identifies the input in errors. Without `encoding`, a byte order mark determines the encoding. With
-    `exact`, lines are published byte for byte. `blank` counts the blank lines that were skipped.
+    `exact`, lines are published byte for byte. `blank` counts the blank lines that were skipped. `warn` is
+    called for each message that may not arrive as it was meant.
     """
 
     def __init__(
@@ -122,15 +123,20 @@ class PublishInputReader:
         name: str,
         form: str,
         defaults: MessageDefaults,
+        warn: Callable[[str], None],
         *,
         encoding: str | None = None,
         exact: bool = False,
         key_column: str | None = None,
+        separator: str | None = None,
+        unescape: bool = False,
     ) -> None:
         self._descriptor = descriptor
         self._name = name
         self._form = form
         self._defaults = defaults
+        self._warn = warn
+        self._key_column = key_column
         self._trimmed = form == "lines" and not exact
         self._checked = self._trimmed and encoding is None
         text = encoding is not None or self._trimmed or form in ("json", "csv")
@@ -138,7 +144,9 @@ class PublishInputReader:
         end = {"whole": None, "null": b"\0"}.get(form, b"\n")
         self._reader: CsvReader | JsonReader | RecordSplitter
         if form == "csv":
-            self._reader = CsvReader(key_column, MAX_MESSAGE_BYTES)
+            self._reader = CsvReader(
+                key_column, MAX_MESSAGE_BYTES, warn, separator=separator, unescape=unescape
+            )
         else:
             self._reader = JsonReader() if form == "json" else RecordSplitter(name, end)
         self.bytes_read = 0
@@ -218,11 +226,31 @@ class PublishInputReader:
         try:
             if isinstance(value, ValueError):
                 raise value
+            if isinstance(value, JsonObject):
+                value = _message_fields(value, self._key_column)
+                if value.get("continued"):
+                    self._warn(
+                        "the input has appends of several messages, which are published singly, so a reader "
+                        "may see a part of one; `liftbridge stream copy` keeps them whole"
+                    )
             return _message_of(value, self._defaults)
         except ValueError as error:
             raise CommandError(
                 f"{where}: {error}; docs/guides/command-line.md describes the format", ExitStatus.USAGE
             ) from error
+
+
+def _message_fields(record: JsonObject, key_field: str | None) -> dict[str, Any]:
+    """Return the fields of a message. With `key_field`, the whole record is its value. Raises ValueError."""
+    if key_field is None:
+        nested = isinstance(record.get("value"), (dict, list))
+        return record | {"value": record.text_of("value")} if nested else record
+    key = record.get(key_field)
+    if type(key) not in (str, int, float):
+        raise ValueError(
+            f"--key-column needs a string or a number in {key_field!r}; the fields are {list(record)}"
+        )
+    return {"key": key if isinstance(key, str) else record.text_of(key_field), "value": record.text}
 
 
 def _message_of(document: Any, defaults: MessageDefaults) -> Outgoing:
@@ -233,7 +261,7 @@ def _message_of(document: Any, defaults: MessageDefaults) -> Outgoing:
     if unknown:
         raise ValueError(
             f"in the JSON message format, there is no field {min(unknown)!r}; without --input json, each "
-            "line is published unchanged"
+            "line is published unchanged, and with --key-column NAME, each object under the key in that field"
         )
     partition = defaults.partition if defaults.partition is not None else document.get("partition")
     if partition is not None and (type(partition) is not int or not 0 <= partition < 1 << 31):

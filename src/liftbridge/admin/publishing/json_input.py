@@ -13,10 +13,29 @@ from typing import Any
 
 _BETWEEN = re.compile(r"\s*")
 _BETWEEN_ITEMS = re.compile(r"[\s,]*")
+_BEFORE_NAME = re.compile(r"\s*[{,]\s*")
+_COLON = re.compile(r"\s*:\s*")
 _MAX_TOKEN_LENGTH = 16
 """A parse error within this many characters of the end may just mean that the last token is incomplete."""
 _LARGE_VALUE_SIZE = 4 << 20
 """An incomplete value above this size is reparsed only each time it doubles, to keep parsing linear."""
+
+
+class JsonObject(dict[str, Any]):
+    """A parsed object with its source text, because encoding it again would round and reformat numbers."""
+
+    text: str
+
+    def text_of(self, name: str) -> str:
+        """Return the source text of a member."""
+        decode, end, texts = json.JSONDecoder().raw_decode, 0, {}
+        while before := _BEFORE_NAME.match(self.text, end):
+            member, end = decode(self.text, before.end())
+            colon = _COLON.match(self.text, end)
+            assert colon is not None, "the text has been parsed before"
+            _, end = decode(self.text, colon.end())
+            texts[member] = self.text[colon.end() : end]
+        return texts[name]
 
 
 class JsonReader:
@@ -70,6 +89,9 @@ class JsonReader:
             except RecursionError:
                 wrong = ValueError("the JSON value is nested too deeply")
                 break
+            if isinstance(value, dict):
+                value = JsonObject(value)
+                value.text = text[position:end]
             found.append((self._line, value))
             self._line += text.count("\n", position, end)
             position = end

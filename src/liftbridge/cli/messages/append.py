@@ -44,6 +44,8 @@ def parser() -> argparse.ArgumentParser:
 
 
 async def _append(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    if b"-" in options.values:
+        output.note('the message is a dash; write "$(cat)" instead to append standard input')
     try:
         ack = await client.append(
             options.stream,

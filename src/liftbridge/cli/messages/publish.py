@@ -18,12 +18,13 @@ import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, TypeAlias
 
 from liftbridge.admin.deferred import anyio, lc, trio
 from liftbridge.admin.errors import CommandError, ExitStatus, contains_exception, explain
 from liftbridge.admin.formatting import as_json, plain
+from liftbridge.admin.publishing.csv_dialect import separator_value
 from liftbridge.admin.publishing.input_formats import (
     INPUT_FORMATS,
     MessageDefaults,
@@ -104,7 +105,19 @@ def parser() -> argparse.ArgumentParser:
     what.add_argument(
         "--key-column",
         metavar="NAME",
-        help="the column of the key with --input csv (default: key, if it exists)",
+        help="the column of the key with --input csv (default: key, if it exists); with --input json, "
+        "publish each object unchanged, with the key in this field",
+    )
+    what.add_argument(
+        "--separator",
+        type=argument(separator_value),
+        metavar="CHARACTER",
+        help="what separates cells with --input csv; \\t is a tab (default: detected from the first rows)",
+    )
+    what.add_argument(
+        "--unescape",
+        action="store_true",
+        help="with --input csv, remove the apostrophes that `liftbridge table` puts before formulas",
     )
     what.add_argument(
         "--header",
@@ -198,8 +211,10 @@ def _check(options: argparse.Namespace) -> None:
         wrong = "--encoding and --exact apply to input that is read, not to a VALUE on the command line"
     elif options.exact and options.input in ("json", "csv"):
         wrong = f"--exact applies to lines, and cannot be combined with --input {options.input}"
-    elif options.key_column is not None and (options.input != "csv" or options.key is not None):
-        wrong = "--key-column requires --input csv, and cannot be combined with --key"
+    elif options.key_column is not None and (options.input not in ("csv", "json") or options.key is not None):
+        wrong = "--key-column requires --input csv or json, and cannot be combined with --key"
+    elif (options.separator or options.unescape) and options.input != "csv":
+        wrong = "--separator and --unescape require --input csv"
     elif options.key_separator is not None and options.input == "csv":
         wrong = "--key-separator applies to lines: name the key of CSV with --key-column"
     elif options.expected_offset is not None and options.value is None and options.input != "whole":
@@ -263,7 +278,8 @@ async def _publish_pipelined(
     noted, default = partitioner is not None, None
     # These formats name the partitions that the messages had in the stream that they come from.
     has_partitions = options.input in ("json", "csv") and options.partition is None
-    by_key = has_partitions and await _is_keyed(client, options.name)
+    keyed, warn = await _is_keyed(client, options.name), cache(output.note)
+    by_key = has_partitions and keyed
     publishing = client.publisher(
         options.name,
         ack_policy=_policy(options),
@@ -278,6 +294,8 @@ async def _publish_pipelined(
                     if not noted and any(entry.message.partition is None for entry in batch):
                         noted = True
                         default = await _default_partition(client, options.name, output)
+                    if keyed and not all(entry.message.key for entry in batch):
+                        warn(_missing_key_note(options.name))
                     futures = await publisher.send_batch(
                         [_with_partition(entry.message, default, by_key=by_key) for entry in batch]
                     )
@@ -295,6 +313,13 @@ def _with_partition(message: lc.Outgoing, default: int | None, *, by_key: bool =
     if message.key and (by_key or message.partition is None):
         return message._replace(partition=default)
     return message
+
+
+def _missing_key_note(stream: str) -> str:
+    return (
+        f"stream {stream} is keyed, and `get` and `history` will not find messages without a key; give one "
+        "with --key, --key-column or --key-separator"
+    )
 
 
 async def _is_keyed(client: lc.Client, name: str) -> bool:
@@ -478,6 +503,7 @@ async def _to_subject(options: argparse.Namespace, client: lc.Client, output: Co
     tally = PublishResultCounter(
         output, options.name, single=options.value is not None, verbose=options.verbose
     )
+    checked = tally.single
     try:
         with tally.interruptible():
             async with aclosing(_messages(options)) as batches:
@@ -493,6 +519,9 @@ async def _to_subject(options: argparse.Namespace, client: lc.Client, output: Co
                         )
                         tally.count(ack, acks)
                         await tally.print_acks(acks)
+                        if ack is not None and not (message.key or checked):
+                            checked = True
+                            await _note_missing_key(client, ack.stream, options.name, output)
     except lc.LiftbridgeError as error:
         number = tally.stored + tally.unacked + 1
         if isinstance(error, lc.DeadlineExceededError):
@@ -503,6 +532,14 @@ async def _to_subject(options: argparse.Namespace, client: lc.Client, output: Co
     except CommandError as error:
         tally.input_error = error
     tally.end()
+
+
+async def _note_missing_key(client: lc.Client, stream: str, subject: str, output: CommandOutput) -> None:
+    """Warn if the stream is keyed, unless it records the subject by a wildcard, which may supply the key."""
+    with contextlib.suppress(lc.RpcError):
+        info = await client.stream(stream)
+        if info.keyed and subject in info.subjects:
+            output.note(_missing_key_note(stream))
 
 
 async def _explain_missing_ack(client: lc.Client, subject: str) -> str:
@@ -546,6 +583,8 @@ async def _messages(options: argparse.Namespace) -> AsyncGenerator[list[Numbered
     separators = () if options.key_separator is None else separator_variants(options.key_separator)
     defaults = MessageDefaults(raw_bytes(options.key or ""), headers, options.partition, separators)
     if options.value is not None:
+        if options.value == "-":
+            note("the message is a dash; leave it out to publish standard input")
         yield [NumberedInputMessage(1, defaults.outgoing(raw_bytes(options.value), "VALUE"))]
         return
     name = "standard input" if options.file in (None, "-") else options.file
@@ -560,9 +599,12 @@ async def _messages(options: argparse.Namespace) -> AsyncGenerator[list[Numbered
             name,
             options.input or "lines",
             defaults,
+            cache(note),  # each warning appears once
             encoding=options.encoding,
             exact=options.exact,
             key_column=options.key_column,
+            separator=options.separator,
+            unescape=options.unescape,
         )
         if options.input is None and name.lower().endswith((".csv", ".tsv")):
             note(f"each line of {name} is published as it is; --input csv reads its header and columns")
