@@ -18,6 +18,7 @@ import anyio
 
 from liftbridge.client._cluster.cluster import Cluster
 from liftbridge.client._cluster.streams import requested
+from liftbridge.client._connections.addresses import listed_addresses
 from liftbridge.client._connections.connection import NO_METADATA
 from liftbridge.client._connections.credentials import AuthTokenProvider, Token
 from liftbridge.client._connections.routing import RpcRouter, open_router
@@ -595,8 +596,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         gaps or duplicates.
 
         Args:
-            partition: The partition to read. Defaults to 0, with a warning if the stream has
-                several partitions.
+            partition: The partition to read. With `keys` of a keyed stream, the default is their
+                partitions. Otherwise it is 0, with a warning if the stream has several partitions.
             all_partitions: Read all partitions, including those that are added later. Messages are ordered
                 within each partition, but not across partitions.
             start: Where to start in each partition.
@@ -764,8 +765,9 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             on_gap: Called when messages were removed before they were read, as in `subscribe`.
 
         Raises:
-            AlreadyMemberError: One of the streams does not exist. Older servers also reject a `consumer_id`
-                that is in use, whereas current servers replace the old member.
+            NotFoundError: One of the streams does not exist.
+            AlreadyMemberError: An older server rejects a `consumer_id` that is in use. Current servers
+                replace the old member.
         """
         import secrets  # imported late, because only group members need it
 
@@ -881,7 +883,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
 
 @asynccontextmanager
 async def connect(
-    *addresses: str,
+    *addresses: str | Iterable[str],
     tls: ssl.SSLContext | None = None,
     token: Token | None = None,
     options: Options | None = None,
@@ -890,7 +892,8 @@ async def connect(
     """Connect to a cluster: `async with connect("host:9292") as client`.
 
     Args:
-        *addresses: The "host:port" of one or more servers. The client discovers the others through them.
+        *addresses: The "host:port" of one or more servers, also as a list or separated by commas. The client
+            discovers the others through them.
         tls: A TLS context, such as one from `tls_context`. Without it, connections are not encrypted.
         token: A token from `liftbridge token create`, the `Path` of a file that contains one, or a
             function or coroutine function that returns one. A file is reread when it changes, and a
@@ -907,7 +910,7 @@ async def connect(
     """
     options = options or Options()
     credentials = None if token is None else AuthTokenProvider(token)
-    async with open_router(addresses, tls, credentials, options) as router:
+    async with open_router(listed_addresses(addresses), tls, credentials, options) as router:
         if fail_fast:
             await router.find_first()
         await router.discover()

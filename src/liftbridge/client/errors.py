@@ -237,11 +237,13 @@ class UnsupportedError(RpcError):
 
 
 class AlreadyMemberError(RpcError):
-    """The group already has a member with this id, or one of the streams does not exist."""
+    """The group already has a member with this id."""
 
-    advice = (
-        "choose another consumer_id, or wait until the group removes the old member; create missing streams"
-    )
+    advice = "choose another consumer_id, or wait until the group removes the old member"
+
+
+class StreamNotFoundError(NotFoundError, AlreadyMemberError):
+    """A stream of a joining member does not exist. Programs for version 0.5 catch the second base class."""
 
 
 class ConsumerFencedError(RpcError):

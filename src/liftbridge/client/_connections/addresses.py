@@ -9,9 +9,22 @@ Tests: tests/client/connections/test_client_silence.py.
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from liftbridge.client._connections.transport import connect_first, resolve
+
+
+def listed_addresses(given: Iterable[object]) -> list[str]:
+    """Flatten lists of addresses, and split texts at commas. Raises TypeError for anything else."""
+    found: list[str] = []
+    for each in given:
+        if isinstance(each, str):
+            found += filter(None, map(str.strip, each.split(",")))
+        elif isinstance(each, Iterable) and not isinstance(each, bytes):
+            found += listed_addresses(each)
+        else:
+            raise TypeError(f'an address must be a string such as "localhost:9292", not {each!r}')
+    return found
 
 
 class AddressRotation:

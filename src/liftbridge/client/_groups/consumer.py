@@ -323,7 +323,12 @@ class Consumer:
 
     async def join(self) -> None:
         """Join the group. `Client.consumer` calls this; applications do not."""
-        await self._membership.join()
+        try:
+            await self._membership.join()
+        except BaseException:
+            self._receiver.close()
+            self._sender.close()
+            raise
 
     async def begun(self) -> None:
         """Wait for the first assignment poll. `Client.consumer` calls this; applications do not.

@@ -13,7 +13,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client.errors import AlreadyMemberError, ConsumerFencedError, RpcError, StatusCode
+from liftbridge.client.errors import (
+    AlreadyMemberError,
+    ConsumerFencedError,
+    Reason,
+    RpcError,
+    StatusCode,
+    StreamNotFoundError,
+)
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.names import CURSORS_STREAM
 
@@ -57,7 +64,8 @@ class GroupMembershipClient:
         """Join the group. The first join replaces any member with the same id, which may have crashed.
 
         Raises:
-            AlreadyMemberError: The member already exists, or a stream does not exist.
+            AlreadyMemberError: The member already exists.
+            NotFoundError: A stream does not exist.
             RpcError: The call failed.
         """
         request = api_pb2.JoinConsumerGroupRequest(
@@ -72,6 +80,8 @@ class GroupMembershipClient:
         except RpcError as error:
             if error.code is not StatusCode.FAILED_PRECONDITION:
                 raise
+            if error.reason == Reason.STREAM_NOT_FOUND:
+                raise error.reworded(StreamNotFoundError) from error
             if error.cut_off:  # an earlier attempt may have succeeded, with its response lost
                 with suppress(RpcError):
                     await self.leave()
