@@ -186,6 +186,19 @@ def test_a_problem_fits_a_narrow_screen(tab):
         assert place["x"] + place["width"] <= NARROW[0]
 
 
+def test_long_subject_breaks_no_word_in_another_column(tab):
+    def lengthen(route):
+        found = route.fetch()
+        rows = [found.json()["rows"][0] | {"subject": "x" * 200, "retention": "everything"}]
+        route.fulfill(response=found, json=found.json() | {"rows": rows})
+
+    lines = "td => { const it = new Range(); it.selectNodeContents(td); return it.getClientRects().length }"
+    tab.page.route("**/api/streams?*", lengthen)
+    with tab.at("streams", (1366, 900)) as page:
+        assert page.get_by_role("cell", name="everything").evaluate(lines) == 1
+        assert page.locator("table.streams").bounding_box()["width"] < 1366
+
+
 def test_text_of_users_stays_text(tab):
     with tab.at("stream?name=shop-orders") as page:
         page.get_by_role("button", name=HOSTILE).click()

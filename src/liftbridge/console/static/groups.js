@@ -42,7 +42,7 @@ export function Groups({ at }) {
 
 function Member({ member }) {
   const streams = Object.entries(member.streams);
-  return html`<tr><td>${member.id}</td><td>${streams.map(([name, numbers]) => html`<div key=${name}>
+  return html`<tr><td class="name">${member.id}</td><td>${streams.map(([name, numbers]) => html`<div key=${name}>
     <a href=${link("stream", { name })}>${name}</a> <span class="muted">${numbers.length ? ranges(numbers) : "waits for partitions"}</span></div>`)}</td></tr>`;
 }
 

@@ -10,7 +10,7 @@ const ROWS = 50;
 
 function Reader({ row }) {
   return html`<tr>
-    <td>${row.kind === "group" ? html`<a class="title" href=${link("group", { id: row.name })}>${row.name}</a>` : row.name}
+    <td class="name">${row.kind === "group" ? html`<a class="title" href=${link("group", { id: row.name })}>${row.name}</a>` : row.name}
       ${" "}<${Badge}>${row.kind}</${Badge}>${row.details && html`<small class="under">${row.details}</small>`}</td>
     <td class="number medium">${whole(row.partitions)}</td>
     <td class="number">${whole(row.lag)}</td>

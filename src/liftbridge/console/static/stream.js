@@ -48,8 +48,8 @@ function Partition({ row, name, columns }) {
       ${row.readonly && html` <${Badge} level="note">read-only</${Badge}>`}
       ${row.problem && html`<small class="under wrong">${row.problem.reason}${row.problem.advice && `. ${row.problem.advice}`}
         ${row.problem.since ? ` (since ${ago(row.problem.since / 1e6)})` : ""}</small>`}</td>
-    <td>${row.leader || (row.paused ? "–" : html`<span class="wrong">nobody</span>`)}</td>
-    <td class="replicas wide">${sync}</td>
+    <td class="name">${row.leader || (row.paused ? "–" : html`<span class="wrong">nobody</span>`)}</td>
+    <td class="name replicas wide">${sync}</td>
     <td class="number medium">${row.messages ? `${whole(row.first)} – ${whole(row.next - 1)}` : "–"}</td>
     <td class="number">${short(row.messages)}</td>
     ${columns.map(({ title, kind }, i) => html`<td key=${title} class="number wide">${CELLS[kind](row.cells[i])}</td>`)}
@@ -88,7 +88,7 @@ function Settings({ data, actions }) {
         <tbody>
           <tr><td>Created</td><td><${Time} at=${data.stream.created} /></td><td class="wide"></td><td class="medium"></td></tr>
           ${data.settings.map(({ name, label, text, own, flag }) => html`<tr key=${name}><td>${label}</td>
-            <td>${text}</td><td class="wide">${own ? "this stream" : html`<span class="muted">the server</span>`}</td>
+            <td class="name">${text}</td><td class="wide">${own ? "this stream" : html`<span class="muted">the server</span>`}</td>
             <td class="medium muted"><code>${flag}</code></td></tr>`)}
         </tbody>
       </table>
