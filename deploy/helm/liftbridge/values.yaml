@@ -99,6 +99,9 @@ podAnnotations: {}
 # not wait.
 waitForReplicasSeconds: 90
 
+# Let `helm upgrade` stop a healthy server while another is down.
+upgradeWhileDown: false
+
 # For the Prometheus operator.
 podMonitor:
   enabled: false

@@ -179,6 +179,33 @@ def test_an_upgrade_leaves_volumes_as_they_are():
     assert claim["spec"] == {"accessModes": ["ReadWriteOnce"], **volume}
 
 
+@pytest.mark.parametrize(
+    ("pods", "values", "refused"),
+    [
+        ("+++", "replicas=5", False),
+        ("-++", "replicas=3", True),
+        ("+ +", "replicas=3", True),
+        ("-++", "upgradeWhileDown=true", False),
+        ("++-", "replicas=3", False),  # a failed rollout, whose pod is replaced first
+        ("--+", "replicas=3", False),
+        ("+++-+", "replicas=3", False),
+    ],
+)
+def test_an_upgrade_stops_no_healthy_server_while_another_is_down(pods, values, refused):
+    """Each pod is ready (+), not ready (-) or missing."""
+    found = stateful_set(replicas=len(pods), volumeClaimTemplates=[{}])
+    objects = [found | {"status": {"readyReplicas": pods.count("+")}}]
+    for number, state in enumerate(pods):
+        meta = {"name": f"logs-liftbridge-{number}", "namespace": "data"}
+        status = {"conditions": [{"type": "Ready", "status": str(state == "+")}]}
+        if state != " ":
+            objects.append({"apiVersion": "v1", "kind": "Pod", "metadata": meta, "status": status})
+    with kubernetes_api(*objects) as url:
+        command = [program("helm"), *TEMPLATE, "--dry-run=server", "--kube-apiserver", url, "--set", values]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert bool(done.returncode) == ("would stop logs-liftbridge-2" in done.stderr) == refused, done.stderr
+
+
 def test_an_upgrade_keeps_the_secret_of_the_cluster():
     data = {"secret": b64encode(b"the text of the secret").decode()}
     meta = {"name": "logs-liftbridge-cluster", "namespace": "data"}

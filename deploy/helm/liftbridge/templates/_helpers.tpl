@@ -22,6 +22,36 @@
 {{- toYaml $wanted }}
 {{- end }}
 
+{{/*
+A rollout replaces pods from the highest number down. It ignores the disruption budget, and may ignore that a pod with a
+lower number is down. Without a majority there is nothing left to protect, and the upgrade may be the repair.
+*/}}
+{{- define "liftbridge.checkRollout" -}}
+{{- $name := include "liftbridge.name" . }}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if and (lt (int ($set.status).readyReplicas) (int ($set.spec).replicas)) (not .Values.upgradeWhileDown) }}
+{{- $down := list }}
+{{- $ready := 0 }}
+{{- $endangered := "" }}
+{{- range until (int (min $set.spec.replicas .Values.replicas)) }}
+{{- $pod := printf "%s-%d" $name . }}
+{{- $isReady := false }}
+{{- range ((lookup "v1" "Pod" $.Release.Namespace $pod).status).conditions }}
+{{- if and (eq .type "Ready") (eq .status "True") }}{{ $isReady = true }}{{ end }}
+{{- end }}
+{{- if $isReady }}
+{{- $ready = add1 $ready }}
+{{- if $down }}{{ $endangered = $pod }}{{ end }}
+{{- else }}
+{{- $down = append $down $pod }}
+{{- end }}
+{{- end }}
+{{- if and $endangered (gt $ready (len $down)) }}
+{{- fail (printf "%s is not ready, and a rollout would stop %s too, which can cost the majority. Repair the pod first, or accept an outage with --set upgradeWhileDown=true" (first $down) $endangered) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- define "liftbridge.labels" -}}
 app.kubernetes.io/name: liftbridge
 app.kubernetes.io/instance: {{ .Release.Name }}

@@ -1,6 +1,7 @@
 {{- $name := include "liftbridge.name" . }}
 {{- $labels := printf "%s\napp.kubernetes.io/component: server" (include "liftbridge.labels" .) }}
 {{- $readNode := (.Values.zones).readNode }}
+{{- include "liftbridge.checkRollout" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
