@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from liftbridge.util.durable_files import sync_file
+from liftbridge.util.durable_files import sync_directory, sync_file
 
 SOURCE = Path(__file__).parents[2] / "src/liftbridge"
 PROGRAM = r"""
@@ -35,7 +35,10 @@ cases = pytest.mark.parametrize(
 
 
 @cases
-def test_sync_of_python(monkeypatch, failure, error, fsyncs):
+@pytest.mark.parametrize(
+    ("sync", "target"), [(sync_file, 0), (sync_directory, SOURCE)], ids=["file", "directory"]
+)
+def test_sync_of_python(monkeypatch, sync, target, failure, error, fsyncs):
     def full_sync(descriptor, command):
         if failure:
             raise OSError(failure, os.strerror(failure))
@@ -45,7 +48,7 @@ def test_sync_of_python(monkeypatch, failure, error, fsyncs):
     monkeypatch.setattr(fcntl, "fcntl", full_sync)
     monkeypatch.setattr(os, "fsync", synced.append)
     try:
-        sync_file(0)
+        sync(target)
     except OSError as found:
         raised = found.errno
     assert (raised, len(synced)) == (error, fsyncs)

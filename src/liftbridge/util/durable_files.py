@@ -57,10 +57,9 @@ def _sync_through_drive_cache(descriptor: int) -> bool:
 def sync_directory(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
-    note_sync()
 
 
 def make_directory(directory: Path) -> None:
