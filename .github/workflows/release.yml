@@ -22,10 +22,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.13"
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: wheels-manylinux-x86_64
           path: dist
@@ -35,7 +35,7 @@ jobs:
           installed/bin/pip install --only-binary :all: --no-binary nkeys dist/liftbridge-*-cp313-*.whl
           installed/bin/pip uninstall --yes pip
           pipx run cyclonedx-bom==7.5.0 environment --output-reproducible --output-file liftbridge.cdx.json installed
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: sbom
           path: liftbridge.cdx.json
@@ -53,23 +53,23 @@ jobs:
       id-token: write
       attestations: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           pattern: "{wheels-*,sdist,client}"
           path: dist
           merge-multiple: true
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: sbom
-      - uses: actions/attest-build-provenance@v3
+      - uses: actions/attest-build-provenance@v4
         with:
           subject-path: dist/*
-      - uses: actions/attest-sbom@v3
+      - uses: actions/attest-sbom@v4
         with:
           subject-path: dist/liftbridge-*
           sbom-path: liftbridge.cdx.json
       # It adds the attestations of PyPI itself (PEP 740).
-      - uses: pypa/gh-action-pypi-publish@v1.13.0
+      - uses: pypa/gh-action-pypi-publish@v1.14.2
 
   image:
     name: image for ${{ matrix.arch }}
@@ -85,7 +85,7 @@ jobs:
           - {os: ubuntu-24.04, arch: amd64}
           - {os: ubuntu-24.04-arm, arch: arm64}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: echo "$TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
@@ -122,7 +122,7 @@ jobs:
           digest=$(docker buildx imagetools inspect "$name:$version" --format '{{json .Manifest.Digest}}' | tr -d '"')
           echo "name=$name" >> "$GITHUB_OUTPUT"
           echo "digest=$digest" >> "$GITHUB_OUTPUT"
-      - uses: actions/attest-build-provenance@v3
+      - uses: actions/attest-build-provenance@v4
         with:
           subject-name: ${{ steps.join.outputs.name }}
           subject-digest: ${{ steps.join.outputs.digest }}
@@ -147,11 +147,11 @@ jobs:
       - run: |
           apt-get update
           DEBIAN_FRONTEND=noninteractive apt-get install --yes debhelper python3-venv python3-dev gcc git
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: deploy/deb/build
-      - uses: actions/attest-build-provenance@v3
+      - uses: actions/attest-build-provenance@v4
         with:
           subject-path: dist/*.deb
       - id: artifact
@@ -161,7 +161,7 @@ jobs:
         env:
           RELEASE: ${{ matrix.release }}
           ARCH: ${{ matrix.arch }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ steps.artifact.outputs.name }}
           path: dist/*.deb
