@@ -62,6 +62,10 @@ def test_value_survives_pickling(name):
         assert kind in ERRORS
     elif issubclass(kind, enum.Enum):
         assert all(copy_of(member) is member for member in kind)
+    elif kind is lc.KeyHistory:
+        history = kind([1])
+        history.truncated = True
+        assert (copy_of(history), copy_of(history).truncated) == ([1], True)
     elif kind is lc.RoundRobin:
         partitioner = kind()
         assert [partitioner("s", b"", b"", 3), copy_of(partitioner)("s", b"", b"", 3)] == [0, 1]
