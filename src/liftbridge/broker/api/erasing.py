@@ -30,6 +30,7 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.partition_settings import partition_settings
+from liftbridge.broker.partitions.erased_ids import ids_without_keys
 from liftbridge.broker.partitions.erased_keys import (
     emptied_keys,
     erased_key,
@@ -358,6 +359,8 @@ class EraseHandler:
         )
         try:
             plan.empty.extend(await trio.to_thread.run_sync(_empty_offsets, log, question.offsets))
+            if log.options.keyed and not self._controller.state.in_effect(DELETIONS_LEVEL):
+                plan.ids[:] = await trio.to_thread.run_sync(ids_without_keys, log, list(plan.ids))
             if not question.skips_keys:
                 await trio.to_thread.run_sync(_check_keys, log, question.offsets, floor, plan)
         except (OSError, LogError):
