@@ -2,14 +2,23 @@
 
 import random
 from collections import Counter, deque
+from types import SimpleNamespace
 
 import pytest
 from test_wire_ingest import Receiver
 
 from liftbridge.core.replication.standby import MAX_SKEW, USUAL_SKEW, ListenerState
 from liftbridge.log import ReceivedBatches
-from liftbridge.native._wire import StandbyBuffer, StandbyMemory, encode_publish_envelope
+from liftbridge.native._wire import (
+    KeyRouterSink,
+    MessageCollectingSink,
+    NatsParser,
+    StandbyBuffer,
+    StandbyMemory,
+    encode_publish_envelope,
+)
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.keys import partition_of_key
 
 
 def delivered(*values):
@@ -180,3 +189,17 @@ def test_flood_evicts_its_own_oldest_messages(pair):
     assert memory.limit / 2 < memory.used <= memory.limit
     del flooded
     assert memory.used == pair.buffer.size
+
+
+def test_router_gives_each_message_to_the_partition_of_its_key():
+    router, parser = KeyRouterSink(300, 2, b"private."), NatsParser()
+    sinks = [MessageCollectingSink(SimpleNamespace(on_messages=lambda: None)) for _ in range(299)]
+    for number, sink in enumerate(sinks):
+        router.set_sink(number, sink)
+    parser.attach(1, router)
+    keys = [b"a.%d" % number for number in range(2000)]
+    parser.feed(b"".join(b"MSG %s.x 1 0\r\n\r\n" % key for key in (*keys, b"private.1")))
+    parser.feed(delivered(encode_publish_envelope(api_pb2.Message(key=keys[0]).SerializeToString())))
+    parser.dispatch_messages(0)
+    expected = Counter(partition_of_key(key, 300) for key in (*keys, keys[0]))
+    assert [len(sink.take()) for sink in sinks] == [expected[number] for number in range(299)]

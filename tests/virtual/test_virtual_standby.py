@@ -6,6 +6,7 @@ from datetime import timedelta
 
 import pytest
 import trio
+from chaos.gaps import check_once_and_in_order
 from virtual_cluster import servers
 from virtual_cluster.faults import FAULTS
 from virtual_cluster.plain_stream import PLAIN, PlainStream
@@ -221,3 +222,48 @@ async def test_remaining_gaps_are_reported(cluster, cause):
     async with cluster.client() as client:
         assert "may be missing from plain/0" in repr(await client.cluster.status())
     assert ("raise nats.standby.max.bytes" in "".join(world.lines)) == (cause == "overflow")
+
+
+@pytest.mark.parametrize(
+    ("event", "acks"),
+    [("kill", ""), ("stop", ""), ("nats-forgotten", ""), ("move", ""), ("stop", "acks"), ("move", "acks")],
+)
+@scenario
+async def test_partitions_by_subject_share_one_subscription_per_server(cluster, event, acks):
+    replicas = 1 if event == "move" else 3
+    settings = {"replication_factor": replicas, "min_isr": 1, "nats_acks": True, "nats_plain": True}
+    plain = await create(cluster, partitions=6, key_from_subject=2, **settings)
+    sent, is_over = [], False
+
+    async def send():
+        sent.append(b"%d-%d" % (key := len(sent) % 23, len(sent)))
+        await plain.send(sent[-1], str(key), reply=acks and f"inbox.{len(sent)}")
+
+    async def publish():
+        while not is_over:
+            await send()
+            await trio.sleep(0.01 if acks else 0.04)
+
+    for _ in range(2):
+        before = plain.gauge(received := 'nats_messages_received_total{purpose="streams"}')
+        for _ in range(100):
+            await send()
+        await trio.sleep(1)
+    assert plain.gauge(received) - before < 350
+    async with cluster.client() as client:
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(publish)
+            if event == "move":
+                await client.cluster.reassign([Move(PLAIN, number, ("s1",)) for number in range(6)])
+            else:
+                FAULTS[event].begin(cluster, LEADER)
+            await trio.sleep(3 if acks else 12)
+            is_over = True
+        await trio.sleep(1)
+        assert (
+            LEADER not in [(await client.partition(PLAIN, number)).leader for number in range(6)]
+            or "nats" in event
+        )
+    stored = [value for number in range(6) for value in await plain.stored(number)]
+    assert (set(stored), check_once_and_in_order(stored), plain.gaps) == (set(sent), [], [])
+    assert not (acks and plain.gauge("standby_partitions"))

@@ -78,6 +78,10 @@ class MessageCollectingSink(SubscriptionSink):
 class SubjectFilterSink(SubscriptionSink):
     def __init__(self, target: SubscriptionSink, subjects: Sequence[str]) -> None: ...
 
+class KeyRouterSink(SubscriptionSink):
+    def __init__(self, partitions: int, key_tokens: int, skipped: bytes) -> None: ...
+    def set_sink(self, partition: int, sink: SubscriptionSink | None) -> None: ...
+
 class ReceiveCounters:
     messages_received: int
     bytes_received: int
@@ -154,7 +158,7 @@ class StandbyBuffer:
 
 class PartitionSink(SubscriptionSink):
     standby: StandbyBuffer | None
-    on_unawaited: Callable[[], None] | None
+    on_unawaited: Callable[[], object] | None
     unawaited_end: int
     path: DirectPublishState
     builder: BatchBuilder

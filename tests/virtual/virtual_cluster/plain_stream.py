@@ -77,10 +77,10 @@ class PlainStream:
     def gaps(self) -> list[Period]:
         return logged_gaps("\n".join(world.lines), PLAIN)
 
-    async def stored(self) -> list[bytes]:
+    async def stored(self, partition: int = 0) -> list[bytes]:
         async with (
             self._cluster.client() as client,
-            client.subscribe(PLAIN, start="earliest", stop="latest") as messages,
+            client.subscribe(PLAIN, partition=partition, start="earliest", stop="latest") as messages,
         ):
             return [message.value async for message in messages]
 

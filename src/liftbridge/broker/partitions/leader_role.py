@@ -24,7 +24,7 @@ import logging
 import math
 import sys
 import time
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Set
 from functools import partial
 
 import trio
@@ -41,6 +41,7 @@ from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.plain_subjects import plain_route, private_subject
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
+from liftbridge.broker.partitions.shared_subscriptions import SHARED_GROUP, SharedSubscriptions
 from liftbridge.broker.partitions.standby import Standby
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
 from liftbridge.core.metadata.model import PartitionRecord
@@ -143,14 +144,17 @@ class LeaderRole(ReplicaRole):
 
     # -- beginning and ending ----------------------------------------------------------------------------
 
-    async def receive(self, group: str) -> None:
+    async def receive(self, group: str, shared: SharedSubscriptions | None) -> None:
         """Subscribe to the partition's subjects in a NATS queue group, or take over those of the standby.
 
         Incoming messages are held until `store_held`, because the previous leader's messages may have to be
         stored first. Check `ended` afterwards, since the role may have been replaced in the meantime.
+        `shared` is None if the previous leader is in the group.
         """
         if self.ended:
             return
+        if shared is None and self.refusals is not None and self.refusals.joinable_group == SHARED_GROUP:
+            self.refusals.end()  # they cannot move into the group
         standby = self._recovering_standby
         if standby is not None:
             self._sink.standby, self._sink.holding = standby.buffer, False
@@ -167,6 +171,8 @@ class LeaderRole(ReplicaRole):
             self._subscriptions.set_sink(self._sink)
             self._subscriptions.set_group(group)
             self._replica.adjust(self._subscriptions)
+        elif shared is not None:
+            self._subscriptions = shared.create(self._replica, self._sink, group)
         else:
             self._subscriptions = self._replica.reception(self._sink, group)
         await self._subscriptions.begin(self._report_refused_subjects)
@@ -314,17 +320,16 @@ class LeaderRole(ReplicaRole):
         super().end()
         self.refusals, self._subscriptions = self._subscriptions, None
 
-    def hand_over(self, cause: str) -> tuple[PartitionSink, Sequence[int], str]:
+    def hand_over(self, cause: str) -> NatsSubscriptions:
         """Stop storing, and send negative acks for all unacknowledged messages.
 
-        Returns the sink, which can hold new messages for the next leader, with the ids and the queue group of
-        its subscriptions.
+        Returns the subscriptions, whose sink can hold new messages for the next leader.
         """
         reception = self._subscriptions
         assert reception is not None, f"{self._replica} receives no messages"
         self._committer.ended = True
         self._refuse_waiting(cause)
-        return self._sink, reception.detach(), reception.group
+        return reception
 
     async def finish(self) -> None:
         """Unsubscribe from NATS, and wait until the messages in flight have been stored."""
@@ -434,11 +439,11 @@ class LeaderRole(ReplicaRole):
             return False
         return connection.ready and not (connection.silent or self.ended or self._sink.holding)
 
-    def subscribe_anew(self, group: str) -> None:
+    def subscribe_anew(self, standby: Standby) -> None:
         """Replace the subscriptions, and drop the messages that are on their way to the old ones."""
         assert self._subscriptions is not None, f"{self._replica} receives no messages"
         self._subscriptions.end()
-        self._subscriptions = self._replica.reception(self._sink, group)
+        self._subscriptions = standby.create_subscriptions(self._sink)
         self._subscriptions.start(self._report_refused_subjects)
 
     def note_recovered(self, messages: bytes) -> None:

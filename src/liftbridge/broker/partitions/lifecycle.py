@@ -44,9 +44,9 @@ from liftbridge.broker.partitions.retry_scheduler import ReplicaRetryScheduler
 from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
+from liftbridge.broker.partitions.takeover import Takeover
 from liftbridge.broker.replication.replica import KEPT_ASIDE, key_of
 from liftbridge.broker.time_slices import TaskPacer
-from liftbridge.core.epochs import epoch_before
 from liftbridge.core.replication.verdict import Duty
 from liftbridge.log import MasterKeyring, discard_log
 from liftbridge.log.encryption_keys import MasterKeyError
@@ -184,32 +184,13 @@ class ReplicaLifecycle:
             role.cancel()  # unlike `role.end()`, this lets a closing leader store in-flight messages
 
     async def _take_over(self, partition: PartitionReplica, role: LeaderRole) -> None:
-        """Subscribe to NATS, and store the messages that previous leaders buffered (`held_messages.py`) or
-        have missed (`standby_recovery.py`)."""
+        """Store what was published before this leadership (`takeover.py`), and become ready."""
         role.commit_stored()
-        key, held, log = key_of(partition), b"", partition.data.log
         own_group = partition.queue_group
-        newest_epoch = epoch_before(log.epochs, log.next_offset)
-        try:
-            if partition.records:
-                predecessor, partition.predecessor = partition.predecessor, ""
-                has_listened = await self._standbys.prepare(partition, predecessor)
-                joins = predecessor and not has_listened
-                group = await self._held_messages.join(predecessor, key) if joins else ""
-                held = self._held_messages.take_own(key, group, newest_epoch)
-                self._standbys.begin_leadership(partition, role, shares_group=bool(group))
-                await role.receive(group or partition.queue_group)
-                if predecessor and has_listened:
-                    await self._standbys.drain_predecessor(predecessor)
-                if predecessor and (group or has_listened) and not role.ended:
-                    with trio.CancelScope(shield=True):  # cancelling would lose the buffered messages
-                        held += await self._held_messages.take(predecessor, key)
-        finally:
-            if role.ended:
-                self._held_messages.add(key, held)
-            else:
-                role.store_held(held)
-        await self._standbys.recover(role)
+        if partition.records:
+            await Takeover(partition, role, self._standbys).run()
+        else:
+            role.resume()
         if role.ended:
             return
         if partition.queue_group != own_group:  # a link to NATS was abandoned meanwhile
@@ -218,7 +199,7 @@ class ReplicaLifecycle:
         partition.transition(ReplicaEvent.LEADS)
         if partition.state is ReplicaState.LEADING and partition.records:
             text, end = "%s leads at offset %d on subject %s", partition.data.log.next_offset
-            subjects = ", ".join(partition.stream.partition_subjects(key[1]))
+            subjects = ", ".join(partition.stream.partition_subjects(partition.model.id))
             partition.data.services.role_changes.info(text, partition, end, subjects)
         self._set_ready(partition)
 

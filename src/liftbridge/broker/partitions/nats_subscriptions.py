@@ -22,10 +22,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import Generic, TypeVar
 
 import trio
 
-from liftbridge.native._wire import PartitionSink, SubjectFilterSink
+from liftbridge.native._wire import PartitionSink, SubjectFilterSink, SubscriptionSink
 from liftbridge.net.nats.connection import PROPAGATION_DELAY, NatsConnection
 
 # How long the subscription to a removed subject stays, in seconds.
@@ -33,16 +34,17 @@ OVERLAP = 30.0
 # The same if the subscription is in the way. Nothing is filtered during this time, and the edit waits for it.
 SHORT_OVERLAP = 2.0
 
+Sink = TypeVar("Sink", bound=SubscriptionSink)
 
-class NatsSubscriptions:
-    """The subscriptions of a partition, and the sink that gets their messages.
+
+class SubjectSubscriptions(Generic[Sink]):
+    """Subscriptions in one queue group, and the sink that gets their messages.
 
     Arguments:
         spawn: starts a task that ends with the server.
 
     Attributes:
         active: whether the subscriptions have started and not yet ended.
-        refused: the subjects that NATS refuses, with its reasons.
         is_balanced: whether other streams are in the queue group.
     """
 
@@ -52,13 +54,13 @@ class NatsSubscriptions:
         "_ended",
         "_leaving",
         "_on_change",
+        "_refused",
         "_sids",
         "_spawn",
         "_subjects",
         "active",
         "group",
         "is_balanced",
-        "refused",
         "sink",
     )
 
@@ -67,7 +69,7 @@ class NatsSubscriptions:
         connection: NatsConnection,
         spawn: Callable[[Callable[[], Awaitable[None]]], None],
         group: str,
-        sink: PartitionSink,
+        sink: Sink,
         *,
         is_balanced: bool,
     ) -> None:
@@ -77,7 +79,7 @@ class NatsSubscriptions:
         self._sids: dict[str, int] = {}
         # The subscriptions to removed subjects, by id. The subject is "" once its messages are dropped.
         self._leaving: dict[int, str] = {}
-        self.refused: dict[str, str] = {}
+        self._refused: dict[str, str] = {}
         self._on_change: Callable[[], None] | None = None  # None until `begin`
         self._changed: trio.Event | None = None  # set when NATS has processed the last change
         self._ended = False
@@ -85,6 +87,11 @@ class NatsSubscriptions:
         self.group = group
         self.is_balanced = is_balanced
         self.sink = sink
+
+    @property
+    def refused(self) -> dict[str, str]:
+        """The subjects that NATS refuses, with its reasons."""
+        return self._refused
 
     def set_subjects(self, subjects: Sequence[str]) -> None:
         """Change the subscribed subjects. Before `begin`, this only records them."""
@@ -107,7 +114,7 @@ class NatsSubscriptions:
             for sid in (*self._leaving, *self._sids.values()):
                 self._connection.change_queue(sid, group)
 
-    def set_sink(self, sink: PartitionSink) -> None:
+    def set_sink(self, sink: Sink) -> None:
         """Deliver all further messages to another sink."""
         self.sink = sink
         for sid in self._sids.values():
@@ -130,7 +137,7 @@ class NatsSubscriptions:
         await self._connection.wait_answers()
         # In a load-balance group, the filter would drop messages that another stream has to store. And if
         # NATS refuses a subject, the old subscriptions may be what exceeds its `max_subscriptions`.
-        is_in_the_way = self.is_balanced or bool(self.refused)
+        is_in_the_way = self.is_balanced or bool(self._refused)
         if removed and not is_in_the_way:
             await trio.sleep(PROPAGATION_DELAY)
             await self._connection.drain()
@@ -145,8 +152,8 @@ class NatsSubscriptions:
     def _note_answer(self, subject: str, refusal: str) -> None:
         assert self._on_change is not None, "subscriptions are requested after `begin`"
         if refusal and subject in self._sids:
-            self.refused[subject] = refusal
-        elif self.refused.pop(subject, None) is None:
+            self._refused[subject] = refusal
+        elif self._refused.pop(subject, None) is None:
             return
         self._on_change()
 
@@ -189,3 +196,17 @@ class NatsSubscriptions:
         """Unsubscribe, and wait until the messages that NATS has sent have arrived."""
         if sids := self.detach():
             await self._connection.finish(sids)
+
+
+class NatsSubscriptions(SubjectSubscriptions[PartitionSink]):
+    """The subscriptions of one replica."""
+
+    __slots__ = ()
+
+    @property
+    def joinable_group(self) -> str:
+        """The queue group in which a successor can share the messages."""
+        return self.group
+
+    def release(self) -> None:
+        """After `detach`, stop the messages from other subscriptions (`shared_subscriptions.py`)."""

@@ -671,7 +671,15 @@ class PartitionReplica:
         has_successor = self._state is not ReplicaState.PAUSED and model.leader not in ("", own)
         if leader_role.receives and has_successor and self._hands_over(own, model):
             held = leader_role.hand_over(NOT_LEADER)
-            self._services.held_messages.hold(key_of(self), str(self), *held, self.data.log.last_epoch)
+            self._services.held_messages.hold(
+                key_of(self),
+                str(self),
+                held.sink,
+                held.detach(),
+                held.joinable_group,
+                self.data.log.last_epoch,
+                held.release,
+            )
         else:
             leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 

@@ -20,12 +20,17 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.native._wire import PlainNatsRoute
 
 
+def stream_prefix(namespace: str, stream: StreamRecord) -> bytes:
+    """Return the prefix of the private subjects of all partitions of a stream."""
+    return f"{namespace}.partition.{stream.stream_id.hex}.".encode()
+
+
 def plain_route(namespace: str, stream: StreamRecord) -> PlainNatsRoute | None:
     """Return the route to a stream's private subjects, or None if the stream has never had either setting
     or is in a load-balance group."""
     if (stream.settings.nats_plain is None and stream.settings.nats_copies is None) or stream.group:
         return None
-    return PlainNatsRoute(f"{namespace}.partition.{stream.stream_id.hex}.".encode(), stream.stream_id.bytes)
+    return PlainNatsRoute(stream_prefix(namespace, stream), stream.stream_id.bytes)
 
 
 def private_prefix(route: PlainNatsRoute, partition_id: int) -> bytes:

@@ -21,10 +21,10 @@ from dataclasses import dataclass
 
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.replica_log import ReplicaLog
-from liftbridge.core.metadata.model import PartitionRecord
+from liftbridge.broker.partitions.shared_subscriptions import SharedSubscriptions
 from liftbridge.core.replication.standby import ListenerState
 from liftbridge.log import ReceivedBatches
-from liftbridge.native._wire import StandbyBuffer, StandbyMemory, StandbyMode
+from liftbridge.native._wire import PartitionSink, StandbyBuffer, StandbyMemory, StandbyMode
 from liftbridge.net.nats.gaps import DeliveryGap, DeliveryGapTracker
 
 # A message may be published this many ns before a server gets it, so a reported gap begins that much earlier.
@@ -65,6 +65,7 @@ class Standby:
         replica: ReplicaLog,
         memory: StandbyMemory,
         gaps: DeliveryGapTracker,
+        shared: SharedSubscriptions,
         is_enabled: Callable[[], bool],
         hasten: Callable[[], None],
     ) -> None:
@@ -77,15 +78,17 @@ class Standby:
         self.listeners: dict[str, float] = {}
         self.complete_listeners: set[str] = set()
         self._gaps = gaps
+        self._shared = shared
         self._is_enabled = is_enabled
         self._hasten = hasten
         self._rules = self._current_rules()
 
     @property
     def is_usable(self) -> bool:
-        """Whether the replicas of the partition listen."""
+        """Whether the replicas of the partition listen. One that has just become the only one goes on."""
         model = self.replica.model
-        return len(model.replicas) > 1 and not (model.readonly or model.paused) and self._is_enabled()
+        is_replicated = len(model.replicas) > 1 or self.subscriptions is not None
+        return is_replicated and not (model.readonly or model.paused) and self._is_enabled()
 
     def _current_rules(self) -> tuple[object, ...]:
         """Return what determines which messages the partition stores, and as which records."""
@@ -98,9 +101,10 @@ class Standby:
             self.replica.model.readonly_times,
         )
 
-    def new_group(self) -> str:
-        """Return a NATS queue group that no other subscriber is in."""
-        return f"{self.replica.stream.stream_id}.{self.replica.model.id}.{secrets.token_hex(8)}"
+    def create_subscriptions(self, sink: PartitionSink) -> NatsSubscriptions:
+        """Return subscriptions in a NATS queue group that no other server is in."""
+        group = f"{self.replica.stream.stream_id}.{self.replica.model.id}.{secrets.token_hex(8)}"
+        return self._shared.create(self.replica, sink, group)
 
     def reset(self) -> None:
         """Stop listening, and forget all messages."""
@@ -128,10 +132,16 @@ class Standby:
             self.reset()
         if self.subscriptions is not None:
             replica.adjust(self.subscriptions)
-        elif is_wanted and follows and connection.ready and not connection.silent:
+        elif (
+            is_wanted
+            and follows
+            and connection.ready
+            and not connection.silent
+            and not self._shared.is_taken(replica)
+        ):
             sink = replica.make_sink(self)
             sink.standby, self.buffer.mode = self.buffer, StandbyMode.STANDBY_FOLLOW
-            self._rules, self.subscriptions = self._current_rules(), replica.reception(sink, self.new_group())
+            self._rules, self.subscriptions = self._current_rules(), self.create_subscriptions(sink)
             self.subscriptions.start(lambda: None)
             self._hasten()
         self.state.follow(replica.model.leader_epoch)
@@ -191,8 +201,3 @@ class Standby:
             self.outage = Outage(before.since, reason, has_silent_link or before.has_silent_link)
         self.buffer.mode, self.state = mode, ListenerState(self.buffer)
         self._hasten()
-
-
-def closed_until(model: PartitionRecord) -> int:
-    """Return when a partition was last resumed or made writable, in ns. Earlier messages are not missing."""
-    return max(model.pause_times.latest_ns, model.readonly_times.latest_ns)

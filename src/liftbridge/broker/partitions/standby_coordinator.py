@@ -27,7 +27,8 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partitions.follower_role import FollowerRole
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.standby import GAP_MARGIN, Outage, Standby, closed_until
+from liftbridge.broker.partitions.shared_subscriptions import SharedSubscriptions
+from liftbridge.broker.partitions.standby import Standby
 from liftbridge.broker.partitions.standby_recovery import ALIGNMENT_INTERVAL, FETCH, OutageRecovery, describe
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
@@ -35,7 +36,6 @@ from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.features import STANDBY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.log import Log, LogError, ReceivedBatches
 from liftbridge.native._wire import StandbyMemory, SubscriptionSink
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import standby_pb2
@@ -50,10 +50,6 @@ QUICK_ROUNDS = 6
 INVITATION_INTERVAL = 1.0
 # Replicas stop listening after this many messages in a row whose publishers wait for acks.
 MAX_AWAITED_MESSAGES = 1_000_000
-# How many of its newest messages a leader examines for plain ones when it begins.
-EXAMINED_MESSAGES = 100
-# A leadership that begins within this many ns after a resume is its result, and follows no outage.
-RESUME_NS = 2 * 10**9
 POLL_INTERVAL = 0.01
 
 
@@ -63,6 +59,9 @@ class StandbyCoordinator:
     Arguments:
         max_bytes: the memory for all of them; 0 turns listening off.
         find: returns the local replica of a partition.
+
+    Attributes:
+        drain: waits until this server has received the messages that are on their way to it.
     """
 
     def __init__(
@@ -79,36 +78,40 @@ class StandbyCoordinator:
         self._connection, self._gaps = connections.streams, connections.gaps
         self._connection.on_interrupted = self._interrupt
         self._connection.recovered_sinks = self._recovered_sinks
+        self.shared = SharedSubscriptions(self.is_enabled)
         self._find = find
         self._standbys: dict[PartitionReplica, Standby] = {}
         self._running: set[Hashable] = set()
         self._quick_rounds = 0
         self._wakeup = trio.Event()
-        self._drain = CoalescedCall(partial(metadata.nats_paths.drain, self._timeout / 2))
+        self.drain = CoalescedCall(partial(metadata.nats_paths.drain, self._timeout / 2))
         requests.serve(INVITE, self._answer_invitation)
         requests.serve(CHECKPOINT, self._answer_checkpoint)
         requests.serve(FETCH, self._answer_fetch)
-        requests.serve(DRAIN, lambda _: self._drain.ask())
+        requests.serve(DRAIN, lambda _: self.drain.ask())
 
     @property
     def complete_count(self) -> int:
         """The number of followers here that could lead without a gap."""
         return sum(bool(each.subscriptions) and each.state.is_complete for each in self._standbys.values())
 
-    def _is_enabled(self) -> bool:
+    def is_enabled(self) -> bool:
         return self.memory.limit > 0 and self._state.in_effect(STANDBY_LEVEL)
 
-    def _hasten(self) -> None:
+    def hasten(self) -> None:
         self._quick_rounds = QUICK_ROUNDS
         self._wakeup.set()
 
-    def _activate(self, partition: PartitionReplica) -> Standby:
+    def activate(self, partition: PartitionReplica) -> Standby:
+        """Return the standby of a replica, which is new if it had none."""
         if partition not in self._standbys:
-            standby = Standby(partition.data, self.memory, self._gaps, self._is_enabled, self._hasten)
+            standby = Standby(
+                partition.data, self.memory, self._gaps, self.shared, self.is_enabled, self.hasten
+            )
             self._standbys[partition] = standby
             partition.standby = standby
             partition.update_standby()
-            self._hasten()
+            self.hasten()
         return self._standbys[partition]
 
     def _deactivate(self, partition: PartitionReplica) -> None:
@@ -116,13 +119,15 @@ class StandbyCoordinator:
         partition.standby = None
         partition.update_standby()
         if partition.leader_role is not None:
-            partition.leader_role.sink.on_unawaited = partial(self._note_unawaited, partition, None)
+            partition.leader_role.sink.on_unawaited = partial(self.activate, partition)
 
     def _named(self, named: standby_pb2.Partition) -> PartitionReplica | None:
         partition = self._find((uuid.UUID(bytes=named.stream_id), named.partition))
         return None if partition is None or partition.closing else partition
 
     def _interrupt(self, has_silent_link: bool) -> None:
+        if has_silent_link:
+            self.shared.retire()
         for partition, standby in self._standbys.items():
             if partition.leader_role is not None:
                 partition.leader_role.note_nats_outage(has_silent_link=has_silent_link)
@@ -136,7 +141,7 @@ class StandbyCoordinator:
                 sinks.add(standby.subscriptions.sink)
             elif partition.leader_role is not None and standby.is_usable:
                 sinks.add(partition.leader_role.sink)
-        return sinks
+        return sinks | self.shared.routers_of(sinks)
 
     # -- rounds
 
@@ -204,7 +209,7 @@ class StandbyCoordinator:
     async def _answer_invitation(self, invitation: standby_pb2.Partitions) -> None:
         async for named in in_slices(invitation.partitions):
             if (partition := self._named(named)) is not None:
-                self._activate(partition)
+                self.activate(partition)
 
     async def _ask_checkpoints(self, leader: str, partitions: Sequence[PartitionReplica]) -> None:
         question, asked = standby_pb2.Partitions(broker=self._requests.own), trio.current_time()
@@ -226,7 +231,7 @@ class StandbyCoordinator:
             state.checkpoint(asked, named.end, same_nats=same_nats, repetitions=named.repetitions)
             partition.standby.committed()
             if state.is_aligning:
-                self._hasten()
+                self.hasten()
 
     async def _answer_fetch(self, question: standby_pb2.Fetch) -> standby_pb2.Held:
         named = question.partition
@@ -264,9 +269,10 @@ class StandbyCoordinator:
         standby.buffer.release(0)
         if not standby.buffer.size:
             role.sink.standby = None
-            if role.awaited_in_a_row >= MAX_AWAITED_MESSAGES:
+        if role.awaited_in_a_row >= MAX_AWAITED_MESSAGES:
+            if not standby.buffer.size:
                 self._deactivate(partition)
-                return []
+            return []
         due = flushed - INVITATION_INTERVAL
         absent = [each for each in partition.model.replicas if standby.listeners.get(each, due) <= due]
         standby.complete_listeners.difference_update(absent)
@@ -296,7 +302,7 @@ class StandbyCoordinator:
                 role.awaited_in_a_row >= MAX_AWAITED_MESSAGES,
             )
             if not named.unneeded:
-                standby = self._activate(partition)
+                standby = self.activate(partition)
                 standby.listeners[question.broker], named.repetitions = (
                     trio.current_time(),
                     standby.repetitions,
@@ -320,64 +326,9 @@ class StandbyCoordinator:
             while any(is_awaited(*each) for each in successors):  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
 
-    # -- on a new leader
-
-    async def prepare(self, partition: PartitionReplica, predecessor: str) -> bool:
-        """Return whether a new leader's standby is complete, so that it keeps its own subscriptions.
-
-        It first reads and drops the messages with acks that the previous leader may have stored.
-        """
-        standby = partition.standby
-        if standby is None or standby.subscriptions is None:
-            return False
-        if predecessor:
-            await self._drain.ask()
-        with trio.move_on_after(self._timeout), suppress(NatsUnavailableError):
-            await self._connection.flush()
-            return standby.state.is_complete
-        standby.reset()
-        return False
-
-    async def drain_predecessor(self, predecessor: str) -> None:
-        """Wait until the previous leader has received the messages that `prepare` has dropped."""
-        await self._requests.ask(predecessor, DRAIN, None, self._timeout)
-
-    def begin_leadership(self, partition: PartitionReplica, role: LeaderRole, *, shares_group: bool) -> None:
-        """Decide what a new leader does about the messages before it. Call this just before it subscribes.
-
-        If it `shares_group` with the previous leader, that one has them.
-        """
-        if partition.stream.group or role.ended:
-            return
-        log, model, now = partition.data.log, partition.model, partition.data.services.clock()
-        is_first = log.next_offset in (0, *partition.stream.promoted_at[model.id : model.id + 1])
-        is_resumed = closed_until(model) > max(log.last_timestamp, now - RESUME_NS)
-        is_expected = shares_group or model.readonly or is_resumed or (is_first and partition.standby is None)
-        since = max(log.last_timestamp, closed_until(model), partition.stream.creation_ns)
-        outage = Outage(since, "" if is_expected else "the partition had no leader")
-        if partition.standby is None and not _ends_with_unawaited(log):
-            role.sink.on_unawaited = partial(self._note_unawaited, partition, (outage, now))
-            return
-        standby = self._activate(partition)
-        self._hasten()
-        if standby.is_usable and not shares_group:
-            standby.outage = outage
-        else:
-            standby.reset()
-            self._note_unawaited(partition, (outage, now))
-
-    def _note_unawaited(self, partition: PartitionReplica, before: tuple[Outage, int] | None) -> None:
-        """Activate the standby of a leader, and report the outage `before` its start, with its end."""
-        standby = self._activate(partition)
-        if before is not None and before[0].reason:
-            outage, end = before
-            cause = (
-                "no other replica was listening"
-                if len(partition.model.replicas) > 1
-                else "has only one replica"
-            )
-            end += GAP_MARGIN  # for NATS to learn of the subscriptions
-            standby.report_gap(outage.since, end, f"{outage.reason}, and {cause}")
+    async def drain_at(self, broker: str) -> None:
+        """Wait until another server has received the messages that are on their way to it."""
+        await self._requests.ask(broker, DRAIN, None, self._timeout)
 
     async def recover(self, role: LeaderRole) -> None:
         """Try to end the outage of a leader, if it has one and can store messages."""
@@ -390,15 +341,3 @@ def _follows(partition: PartitionReplica, named: standby_pb2.Partition) -> bool:
     """Return whether a replica's log is a prefix of the log of the leader that has sent `named`."""
     is_current = partition.model.leader_epoch == named.leader_epoch
     return is_current and isinstance(partition.data.role, FollowerRole) and partition.matches_leader
-
-
-def _ends_with_unawaited(log: Log) -> bool:
-    """Return whether a log's newest messages include one without an ack, if the page cache can tell."""
-    if log.start_offset == log.next_offset:
-        return False
-    try:
-        first = max(log.start_offset, log.next_offset - EXAMINED_MESSAGES)
-        payload, batches = log.reader.read_batches(first, 0, nowait=True)
-        return bool(log.writer.fingerprints(ReceivedBatches(payload, 0), len(batches)))
-    except (OSError, LogError, ValueError):  # the next such message activates the standby
-        return False

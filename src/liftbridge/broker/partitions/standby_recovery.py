@@ -83,7 +83,7 @@ class OutageRecovery:
     async def _fetch_from(self, broker: str) -> bool:
         """Store what a listener holds until the own standby is complete. Returns whether it is."""
         if self._outage.has_silent_link:  # which would keep a share of the messages, or deliver them late
-            self._role.subscribe_anew(self._standby.new_group())
+            self._role.subscribe_anew(self._standby)
         state = self._standby.state = ListenerState(self._buffer)
         position, evicted = 0, self._buffer.evicted
         self._standby.repetitions += 1
@@ -138,7 +138,7 @@ class OutageRecovery:
             cause = "no replica has held them all; raise nats.standby.max.bytes"
         else:
             cause = "no other replica was listening"
-        # Without an alignment, a record that waits for its message may be of one that was never heard.
-        self._buffer.forget_records(self._buffer.position)
         if outage.reason:
+            # Without an alignment, a record that waits for its message may be of one that was never heard.
+            self._buffer.forget_records(self._buffer.position)
             standby.report_gap(outage.since, self._replica.services.clock(), f"{outage.reason}, and {cause}")

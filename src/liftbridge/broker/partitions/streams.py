@@ -320,6 +320,7 @@ class ReplicaManager:
         group keeps NATS from delivering a message to its predecessor too, and both copies would be stored.
         """
         self._ingest.abandoned_links += 1
+        self.standbys.shared.retire()
         for partition in self:
             if partition.leader_role is not None and partition.state is not ReplicaState.OPENING:
                 partition.leader_role.set_group(partition.queue_group)

@@ -11,6 +11,10 @@ each message to only one member. The transfer has these steps:
 3. The new leader requests the held messages (`take`). The old leader unsubscribes after `OVERLAP`, waits
    for messages in flight, and sends everything. The new leader stores these messages first and then its own.
 
+Step 2 relies on NATS rerouting messages in flight, which leaf nodes and gateways do not. A new leader that
+has been listening (`broker/partitions/standby.py`) therefore skips it and keeps its own queue group, as does
+the successor of a leader on shared subscriptions. Its standby cancels the messages that both have received.
+
 A leader that was declared dead holds nothing, and its successor uses a new queue group. Otherwise NATS would
 still give messages to a broker that does not respond. The successor does the same if step 2 gets no response.
 Both then receive every message, so the old leader must not store its copies if it leads again.
@@ -24,7 +28,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -59,6 +63,7 @@ class _HeldPartitionMessages:
 
     Attributes:
         sids, group: the NATS subscriptions and their queue group. `sids` is empty after unsubscribing.
+        release: stops the messages that come from subscriptions shared with other partitions.
         epoch: the leader epoch in which this broker led.
         messages: the messages that arrived before unsubscribing.
         until: the deadline at which they are dropped.
@@ -71,6 +76,7 @@ class _HeldPartitionMessages:
     group: str
     epoch: int
     until: float
+    release: Callable[[], None]
     messages: bytes = b""
     taken: trio.Event = field(default_factory=trio.Event)
 
@@ -112,13 +118,20 @@ class LeaderHandoverBuffer:
     # -- on the old leader
 
     def hold(
-        self, key: PartitionKey, name: str, sink: PartitionSink, sids: Sequence[int], group: str, epoch: int
+        self,
+        key: PartitionKey,
+        name: str,
+        sink: PartitionSink,
+        sids: Sequence[int],
+        group: str,
+        epoch: int,
+        release: Callable[[], None] = lambda: None,
     ) -> None:
         """Hold new messages of a partition until its new leader asks for them."""
         assert key not in self._held, f"{name} still has held messages from an earlier handover"
         sink.holding = True
         expiry = trio.current_time() + self.timeouts.handover_expiry
-        self._held[key] = _HeldPartitionMessages(name, sink, sids, group, epoch, expiry)
+        self._held[key] = _HeldPartitionMessages(name, sink, sids, group, epoch, expiry, release)
         self._wakeup.set()
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
@@ -166,25 +179,25 @@ class LeaderHandoverBuffer:
                 len(messages),
             )
 
-    async def _finish(self, partitions: Iterable[_HeldPartitionMessages], overlap: float = 0) -> None:
+    async def _finish(self, partitions: Sequence[_HeldPartitionMessages], overlap: float = 0) -> None:
         """Unsubscribe, and collect the messages that were still in flight."""
         with trio.CancelScope(shield=True):
             async with self._finishing:
-                open_ones = [held for held in partitions if held.sids]
-                sids = [sid for held in open_ones for sid in held.sids]
-                for held in open_ones:
+                sids = [sid for held in partitions for sid in held.sids]
+                for held in partitions:
                     held.sids = ()
                 await self._ingest.finish(sids, overlap)
-                for held in open_ones:
+                for held in partitions:
+                    held.release()
                     held.messages += held.sink.take_held()
                     if refusals := held.sink.refusals():  # for the messages that did not fit in the buffer
                         self._acks.enqueue(refusals)
 
     def _drop(self, held: _HeldPartitionMessages, cause: str) -> None:
-        if held.sids:
-            for sid in held.sids:
-                self._ingest.unsubscribe(sid)
-            held.messages += held.sink.take_held()
+        for sid in held.sids:
+            self._ingest.unsubscribe(sid)
+        held.release()
+        held.messages += held.sink.take_held()
         held.taken.set()
         if held.messages:
             self.dropped += len(held.messages)

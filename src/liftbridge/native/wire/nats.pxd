@@ -2,6 +2,7 @@ cdef class SubscriptionSink:
     cdef readonly object owner
     cdef bint touched
     cdef bint filters  # whether this is a `SubjectFilterSink`
+    cdef bint routes  # whether this is a `KeyRouterSink`
     cdef bint keeping  # whether each message is offered to `keep` before `add`
     cdef const uint8_t* mark  # messages that begin with it go to `drop_copy`; NULL for none
     # The current message:

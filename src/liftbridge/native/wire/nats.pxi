@@ -1,6 +1,6 @@
 # The parser of a client connection to NATS, and the base of the sinks that receive its messages.
 #
-# Uses: bytes, ttl, envelope, direct
+# Uses: bytes, ttl, appends, envelope, direct
 
 include "../shared/filter_rules.pxi"
 
@@ -135,6 +135,60 @@ cdef class SubjectFilterSink(SubscriptionSink):
     def __cinit__(self, SubscriptionSink target not None, subjects):
         self.target, self.filters = target, True
         self.accepted = FilterRules([subject.encode() for subject in subjects])
+
+
+@cython.final
+cdef class KeyRouterSink(SubscriptionSink):
+    """A sink that gives each message to the sink of its key's partition, and drops it if there is none.
+
+    A message without a key has the first `key_tokens` tokens of its subject as the key. Messages whose subject begins
+    with `skipped` are dropped, because they arrive on other subscriptions too.
+    """
+
+    cdef dict owned
+    cdef PyObject** sinks
+    cdef uint32_t partitions, key_tokens
+    cdef ByteBuffer skipped, headers
+
+    def __cinit__(self, uint32_t partitions, uint32_t key_tokens, bytes skipped not None):
+        assert partitions and skipped
+        self.routes, self.partitions, self.key_tokens, self.owned = True, partitions, key_tokens, {}
+        self.sinks = <PyObject**> calloc(partitions, sizeof(PyObject*))
+        if self.sinks == NULL or bytes_reserve(&self.skipped, len(skipped)) < 0:
+            raise MemoryError
+        put(&self.skipped, PyBytes_AS_STRING(skipped), len(skipped))
+
+    def __dealloc__(self):
+        free(self.sinks)
+        bytes_free(&self.skipped)
+        bytes_free(&self.headers)
+
+    def set_sink(self, uint32_t partition, SubscriptionSink sink) -> None:
+        if partition >= self.partitions:
+            raise IndexError(partition)
+        self.sinks[partition] = NULL if sink is None else <PyObject*> sink
+        self.owned[partition] = sink
+
+    cdef int choose(self, const MessageLine* line, const uint8_t* data, PyObject** sink) except -1 nogil:
+        cdef const uint8_t* encoded = envelope_payload(
+            data + line.header_size, line.size - line.header_size, TYPE_PUBLISH,
+        )
+        cdef Envelope envelope
+        cdef int status = -1
+        sink[0] = NULL
+        if bytes_equal(
+            line.subject, min(line.subject_length, self.skipped.length), self.skipped.data, self.skipped.length,
+        ):
+            return 0
+        if encoded != NULL:
+            status = decode_message(encoded, data + line.size - encoded, &envelope, &self.headers)
+            if status == -2:
+                return out_of_memory()
+        if status < 0 or envelope.key_length < 0:
+            envelope.key = line.subject
+            envelope.key_length = tokens_length(line.subject, line.subject_length, self.key_tokens)
+        sink[0] = self.sinks[partition_of_key(envelope.key, envelope.key_length, self.partitions)]
+        return 0
 
 
 cdef class NatsParser:
@@ -348,6 +402,8 @@ cdef class NatsParser:
             p = line_end + 1
             if p[line.size] != 13 or p[line.size + 1] != 10:
                 return PARSE_BAD
+            if 0 < self.touched_count == self.sinks_capacity:  # a router has more sinks than subscriptions
+                return PARSE_FULL
             self.start += total
             self.messages += 1
             if self.deliver(&line, p, now) == 1:
@@ -365,6 +421,10 @@ cdef class NatsParser:
             if not subject_passes(&(<SubjectFilterSink> sink).accepted.rules, line.subject, line.subject_length):
                 return 0
             sink = <PyObject*> (<SubjectFilterSink> sink).target
+        if (<SubscriptionSink> sink).routes:
+            (<KeyRouterSink> sink).choose(line, data, &sink)
+            if sink == NULL:
+                return 0
         if (<SubscriptionSink> sink).mark != NULL and line.size - line.header_size >= ENVELOPE_HEADER + MARK_BYTES \
                 and memcmp(data + line.header_size, (<SubscriptionSink> sink).mark, MARKED_START) == 0:
             (<SubscriptionSink> sink).drop_copy(data + line.header_size, now)
