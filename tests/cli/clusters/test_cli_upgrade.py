@@ -222,7 +222,9 @@ def test_keyed_streams_wait_for_the_end_of_the_upgrade_and_a_rollback_keeps_the_
     with started_with(tmp_path, "0.4.0") as (server, client):
         restart(server)
         said = cli(server, "cluster", "upgrade", "hold").out
-        assert "; keyed streams; giving up lost messages on all replicas, erasing keys." in said
+        assert (
+            "; keyed streams; giving up lost messages on all replicas, erasing keys, ordered queues." in said
+        )
         for command in (
             ["create", "orders", "--keyed"],
             ["create", "orders", "--subject", "a.*,b.*", "--key-from-subject", "2"],
@@ -264,7 +266,7 @@ def test_keyed_streams_of_0_5_work_during_the_upgrade_and_a_rollback_keeps_the_h
         assert (upgrade.held, upgrade.feature_level, upgrade.rollback_version) == (True, 6, "0.5.0")
         assert list(upgrade.disabled) == [
             "the agreed removal of tombstones and expired messages",
-            "giving up lost messages on all replicas, erasing keys",
+            "giving up lost messages on all replicas, erasing keys, ordered queues",
         ]
 
 

@@ -107,7 +107,7 @@ _FEATURES = {
     5: "pausing, moving and restoring queues, delayed jobs without a limit, mirrors that copy consumer "
     "state, settings and erasures",
     6: "keyed streams",
-    7: "giving up lost messages on all replicas, erasing keys",
+    7: "giving up lost messages on all replicas, erasing keys, ordered queues",
 }
 
 # The feature level that each operation type needs. Every version supports the types that are not listed.
