@@ -95,7 +95,7 @@ class Standby:
         stream, settings = self.replica.stream, self.replica.settings
         return (
             stream.partition_subjects(self.replica.model.id),
-            stream.settings.is_keyed and (len(stream.partitions), stream.settings.key_from_subject),
+            stream.refuses_misplaced_keys and (len(stream.partitions), stream.settings.key_from_subject),
             settings.nats_acks,
             settings.check_offsets,
             self.replica.model.readonly_times,
