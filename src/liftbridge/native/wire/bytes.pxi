@@ -211,24 +211,21 @@ cdef inline int get_decimal(const uint8_t* p, size_t length, uint64_t* value) no
 
 cdef inline size_t decimal_size(uint64_t value) noexcept nogil:
     cdef size_t size = 1
-    while value >= 10:
-        value //= 10
+    cdef uint64_t limit = 10
+    while value >= limit and size < 20:
+        limit *= 10
         size += 1
     return size
 
 
 cdef inline void put_decimal(ByteBuffer* b, size_t value) noexcept nogil:
-    cdef uint8_t digits[20]
-    cdef int count = 0
-    while True:
-        digits[count] = <uint8_t> (48 + value % 10)
-        count += 1
+    cdef uint8_t* first = b.data + b.length
+    cdef uint8_t* p = first + decimal_size(value)
+    b.length = p - b.data
+    while p > first:
+        p -= 1
+        p[0] = <uint8_t> (48 + value % 10)
         value //= 10
-        if value == 0:
-            break
-    while count:
-        count -= 1
-        put_byte(b, digits[count])
 
 
 cdef inline bint bytes_equal(const void* data, size_t length, const void* other, size_t other_length) noexcept nogil:

@@ -326,7 +326,7 @@ cdef class PublishCall(InlineRequestHandler):
             if failure is None:
                 return PARTITION_NOT_READY
             return self.refuse(request, ERROR_INTERNAL, failure[0].encode(), failure[1].encode())
-        sink = route.sinks.get(request.partition) if route.sinks else None
+        sink = <PartitionSink> route.sinks.get(request.partition)
         obstacle = self.choose_path(request, route, sink, &layout)
         if obstacle != NO_OBSTACLE:
             return obstacle

@@ -31,7 +31,7 @@ cdef class NonBlockingSocket:
     def __init__(self, int fd, ReadCycle read_cycle not None):
         self.fd = fd
         self.read_cycle = read_cycle
-        self.max_read = MAX_READ_BYTES // 2
+        self.max_read = MAX_READ_BYTES
         self.output = SendBuffer(read_cycle)
         self.output.connection = self
         self.output.is_open = True
