@@ -5,6 +5,7 @@ from collections import Counter, deque
 from types import SimpleNamespace
 
 import pytest
+from harness import run_command
 from test_wire_ingest import Receiver
 
 from liftbridge.core.replication.standby import MAX_SKEW, USUAL_SKEW, ListenerState
@@ -175,6 +176,13 @@ def test_envelopes_are_held_only_if_no_publisher_would_retry(pair, fields, is_he
     pair.replicate(envelope)
     pair.buffer.release(1)
     assert pair.buffer.size == 0
+
+
+def test_marked_records_pass_verification(pair):
+    assert pair.store(b"plain")
+    pair.leader.log.close()
+    verified = run_command("log", "verify", str(pair.leader.log.directory))
+    assert verified.status == 0, verified.out
 
 
 def test_flood_evicts_its_own_oldest_messages(pair):

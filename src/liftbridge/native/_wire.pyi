@@ -104,6 +104,7 @@ class NatsRepublishBuffer:
     needs_echo: bool
     def use(self, upstream: SendBuffer, *, is_echoed: bool) -> None: ...
     enabled: bool
+    marks_unawaited: bool
     generation: Final[int]
     count: Final[int]
     size: Final[int]

@@ -32,7 +32,7 @@ from __future__ import annotations
 import secrets
 
 from liftbridge.broker.partitions.nats_copies import NatsRepublishQueue
-from liftbridge.core.metadata.features import MARKS_LEVEL
+from liftbridge.core.metadata.features import MARKS_LEVEL, STANDBY_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.subject_index import SubjectIndex
@@ -53,6 +53,7 @@ class DirectPublishRegistry:
         """Let publishes bypass NATS, provided that every server can recognize and drop the copy that is then
         republished to NATS."""
         self._copies.enabled = state.feature_level >= MARKS_LEVEL
+        self._copies.marks_unawaited = state.in_effect(STANDBY_LEVEL)
 
     def stream_changed(self, stream: StreamRecord) -> None:
         """Index a stream that is new or whose partitions or subjects have changed."""

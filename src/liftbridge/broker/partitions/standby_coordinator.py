@@ -284,6 +284,8 @@ class StandbyCoordinator:
 
     async def _answer_checkpoint(self, question: standby_pb2.Partitions) -> standby_pb2.Partitions:
         answer = standby_pb2.Partitions(nats_server=self._connection.server_name)
+        if not self._state.in_effect(STANDBY_LEVEL):
+            return answer  # this server marks no records yet
         try:
             await self._connection.flush()
         except NatsUnavailableError:

@@ -1,7 +1,8 @@
 /*
  * Marks and identifies the records of messages whose publishers wait for no ack (native/wire/standby.pxi).
  *
- * The mark is bit 0 of byte 14 of a record, which versions up to 0.5.0 write as zero and ignore.
+ * The mark is bit 0 of byte 14 of a record. It needs a finished upgrade, because the `log` commands of versions up to
+ * 0.5.0 take it for damage.
  */
 #ifndef LIFTBRIDGE_UNAWAITED_H
 #define LIFTBRIDGE_UNAWAITED_H

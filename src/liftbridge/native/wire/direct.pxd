@@ -20,6 +20,7 @@ cdef class NatsRepublishBuffer:
     cdef public bint is_urgent  # whether a confirmation is needed now
     cdef public bint needs_echo  # whether `require_echo` was called since this was cleared
     cdef public bint enabled  # whether all servers of the cluster understand copy marks
+    cdef public bint marks_unawaited  # whether they all understand the mark in records (unawaited.h)
     cdef readonly uint64_t generation  # incremented when the NATS connection is lost
     cdef readonly uint32_t count  # how many copies wait for their confirmation
     # The numbers of all copies, of resent copies, and of copies dropped as too large for NATS.

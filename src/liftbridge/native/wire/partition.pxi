@@ -371,7 +371,8 @@ cdef class PartitionSink(SubscriptionSink):
         return self.is_full()
 
     cdef inline int note_unawaited(self, size_t start, int64_t offset) except -1 nogil:
-        mark_unawaited(self.builder.buf + start)
+        if self.path is None or self.path.copies.marks_unawaited:
+            mark_unawaited(self.builder.buf + start)
         self.unawaited_end = offset + 1
         if self.on_unawaited is not None:
             with gil:
