@@ -453,7 +453,6 @@ class NonBlockingSocket:
     tls_input: ssl.MemoryBIO
     tls_output: ssl.MemoryBIO
     error: OSError | None
-    max_read: int
     read_cycle: Final[ReadCycle]
     @property
     def fd(self) -> int: ...

@@ -9,7 +9,6 @@ cdef class NonBlockingSocket:
     cdef public object session, tls_input, tls_output
     cdef readonly bint at_eof  # whether the peer has sent everything, or reading has failed
     cdef public object error  # the first error of the socket or the session, or None
-    cdef public size_t max_read  # the maximum size of a read in bytes
     cdef bint read_was_full
     cdef ByteBuffer unsent  # bytes that the socket has not accepted; already encrypted, so their order is fixed
     cdef size_t start  # the position in `unsent` of the first byte still to send

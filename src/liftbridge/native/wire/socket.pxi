@@ -31,7 +31,6 @@ cdef class NonBlockingSocket:
     def __init__(self, int fd, ReadCycle read_cycle not None):
         self.fd = fd
         self.read_cycle = read_cycle
-        self.max_read = MAX_READ_BYTES
         self.output = SendBuffer(read_cycle)
         self.output.connection = self
         self.output.is_open = True
@@ -65,7 +64,7 @@ cdef class NonBlockingSocket:
         """Read from the socket. Returns a view of the plaintext that is valid until the next read of any connection,
         or None if there is nothing to handle. The end of the stream and errors set `at_eof`."""
         cdef size_t offset = 0 if self.session is None else PLAINTEXT_BYTES
-        cdef size_t most = min(self.max_read, MAX_READ_BYTES) if self.read_was_full else SMALL_READ_BYTES
+        cdef size_t most = MAX_READ_BYTES if self.read_was_full else SMALL_READ_BYTES
         cdef ssize_t count = 0
         cdef uint8_t* target
         if self.read_cycle.buffer is None:

@@ -35,7 +35,6 @@ FLUSH_TIMEOUT = 10.0  # seconds without any data from the NATS server
 # How many unanswered PINGs trigger a migration, and how many close the link.
 SILENT_PINGS = 2
 LOST_PINGS = 30
-READ_BYTES = 512 * 1024
 # Any client can crash an older server that requires no login (GHSA-q59r-vq66-pxc2). See also pyproject.toml.
 MIN_VERSION = (2, 14, 3)
 
@@ -92,7 +91,6 @@ class NatsLink:
         self._scope = trio.CancelScope()
         parser.reset()
         parser.feed(opened.early)
-        opened.stream.max_read = READ_BYTES
 
     @property
     def writer(self) -> SendBuffer:
