@@ -126,5 +126,5 @@ def test_documented_worker_leaves_its_group_on_sigterm(tmp_path):
 
 
 def test_document_contains_the_expected_examples():
-    assert len(EXAMPLES) == 9
+    assert len(EXAMPLES) == 11
     assert FILES.keys() == {*COMMANDS, "conftest.py", "worker.py"}
