@@ -112,7 +112,7 @@ async def test_each_message_reaches_one_of_two_leaders(tmp_path):
             old.succession.hold(KEY, "orders/0", sink, [sid], "g", epoch=1)
             assert await new.succession.join("old", KEY) == "g"
             successor, _ = await new.subscribe("orders", "g")
-            left = numbers(await new.succession.take("old", KEY))
+            left = numbers((await new.succession.take("old", KEY)).messages)
             await new.connection.flush()
             over.set()
         await new.connection.flush()
@@ -134,7 +134,7 @@ async def test_many_held_messages_are_sent_in_several_answers(tmp_path, monkeypa
         found = {}
 
         async def take(number, key):
-            found[number] = numbers(await new.succession.take("old", key))
+            found[number] = numbers((await new.succession.take("old", key)).messages)
 
         async with trio.open_nursery() as nursery:
             for number, key in enumerate(keys):
@@ -165,7 +165,7 @@ async def test_unrequested_messages_are_dropped(tmp_path, caplog):
         await old.succession.taken([KEY])
         assert old.succession.dropped
         assert "has not asked for" in caplog.text
-        assert await new.succession.take("old", KEY) == b""
+        assert await new.succession.take("old", KEY) is None
 
 
 async def test_broker_that_leads_again_has_its_held_messages(tmp_path):

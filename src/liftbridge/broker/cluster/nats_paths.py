@@ -41,6 +41,7 @@ class _NatsRouteStatus:
     """The state of the route from another broker's NATS server to this broker's."""
 
     arrived: int  # when a message last arrived, ns since the epoch
+    server: str = ""  # the name of the NATS server at which it was published
     misses: int = 0
     reason: str = ""  # why it is broken; empty while it works
 
@@ -78,6 +79,17 @@ class NatsRouteMonitor:
     def broken(self) -> dict[str, str]:
         """The reason for each broken NATS route, keyed by the id of the broker at its far end."""
         return {broker: path.reason for broker, path in self._paths.items() if path.reason}
+
+    def is_routed_to(self, broker: str, nats_cluster: str) -> bool:
+        """Return False if a leaf node or a gateway is known to lie between a broker and this one.
+
+        `nats_cluster` is that broker's `NatsConnection.cluster_name`, or "" if its version does not tell.
+        """
+        own = self._receives.cluster_name
+        if nats_cluster:
+            return nats_cluster == own
+        has_routes, path = own != self._receives.server_name, self._paths.get(broker)
+        return has_routes or path is None or path.server in ("", own)
 
     async def answer(self, payload: bytes) -> str:
         """Publish a probe for another broker. Returns the NATS server's name, or "" if nothing was sent."""
@@ -130,17 +142,17 @@ class NatsRouteMonitor:
         finally:
             del self._waiting[subject]
         if arrival.is_set():
-            self._works(broker)
+            self._works(broker, server)
         elif receives.connected and not receives.silent and before == (receives.reconnects, receives.moves):
             self._fails(broker, server)
 
-    def _works(self, broker: str) -> None:
+    def _works(self, broker: str, server: str) -> None:
         now = time.time_ns()
         path = self._paths.setdefault(broker, _NatsRouteStatus(now))
         if path.reason:
             logger.info("NATS delivers again: the route from the NATS server of %s has recovered", broker)
             self._gaps.add(DeliveryGap(path.arrived, now, path.reason))
-        path.arrived, path.misses, path.reason = now, 0, ""
+        path.arrived, path.server, path.misses, path.reason = now, server, 0, ""
 
     def _fails(self, broker: str, server: str) -> None:
         path = self._paths.setdefault(broker, _NatsRouteStatus(time.time_ns()))

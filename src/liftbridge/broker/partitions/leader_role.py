@@ -51,6 +51,7 @@ from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import Reason
 
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
+OVERFLOWED = "more messages arrived during a leadership transfer than a leader can hold"
 # The task that completes delayed batches stays for this many seconds, because the next batch may need it.
 IDLE_TIMER_SECONDS = 1.0
 # Health problems from these sources are cleared when the leadership ends.
@@ -85,6 +86,7 @@ class LeaderRole(ReplicaRole):
         "_ingest",
         "_log",
         "_position_at_start",
+        "_refused_at_hold",
         "_replica",
         "_sink",
         "_subject",
@@ -114,7 +116,7 @@ class LeaderRole(ReplicaRole):
         self._sink.unawaited_end = self._log.next_offset
         self.standby: Standby | None = None
         self._position_at_start = 0  # of the standby's buffer
-        self._sink.holding = True
+        self._begin_holding()
         self._set_readonly()
         self._subject = replica.stream.partition_subject(replica.model.id)
         services.paths.add(replica.stream, replica.model.id, self._sink)
@@ -262,8 +264,16 @@ class LeaderRole(ReplicaRole):
         if self.followers is None or not self.receives or self._sink.holding:
             return False
         self._committer.append()
-        self._sink.holding = True
+        self._begin_holding()
         return True
+
+    def _begin_holding(self) -> None:
+        self._sink.holding, self._refused_at_hold = True, self._sink.counts.messages_refused
+
+    @property
+    def refused_before_holding(self) -> int:
+        """The sink's count of refused messages, without those for which it has no room while it holds."""
+        return self._refused_at_hold if self._sink.holding else self._sink.counts.messages_refused
 
     def resume(self) -> None:
         """Undo `hold` and store the held messages, unless another server has become the leader."""
@@ -273,7 +283,8 @@ class LeaderRole(ReplicaRole):
     def store_held(self, before: bytes = b"") -> None:
         """Stop buffering, and store the messages that were buffered during a leadership transfer: first those
         from previous leaders (`before`), then this leader's own."""
-        self._sink.holding = False
+        has_overflowed = self._sink.counts.messages_refused > self.refused_before_holding
+        self._sink.holding, since = False, self._log.last_timestamp
         if before and (standby := self._recovering_standby) is not None:
             standby.prepare_replay()
             self.note_recovered(before)
@@ -286,6 +297,8 @@ class LeaderRole(ReplicaRole):
             self.store_recovered(before)
             before = b""
         self._replay(before + self._sink.take_held())
+        if has_overflowed and self.standby is not None and self.stores_messages:
+            self.standby.report_gap(max(since, self._replica.stream.creation_ns), self._clock(), OVERFLOWED)
 
     def _replay(self, held: bytes) -> None:
         """Give messages in the NATS protocol to the sink, and append them."""
@@ -430,10 +443,24 @@ class LeaderRole(ReplicaRole):
             self.standby.interrupt(reason, mode, has_silent_link=has_silent_link)
             self._sink.standby = self.standby.buffer
 
+    @property
+    def can_write(self) -> bool:
+        """Whether the disk has space, and the last write has succeeded."""
+        space = self._replica.space
+        return not self._committer.refused_batches and (space is None or space.problem is None)
+
+    def _note_unwritten(self) -> None:
+        """Recover the plain messages of a batch that was not appended, or report them as lost."""
+        if self._sink.unawaited_end > self._log.next_offset:
+            self._sink.unawaited_end = self._log.next_offset
+            self._interrupt("its leader could not write", StandbyMode.STANDBY_HOLD_UNAWAITED)
+            if self.standby is not None and not self.standby.is_usable:
+                self.standby.note_refusals(self._log.last_timestamp)
+
     def may_recover(self) -> bool:
         """Return whether an outage can end now. While the disk prevents that, publishers get refusals."""
-        space, connection = self._replica.space, self._ingest.connection
-        if self._committer.refused_batches or (space is not None and space.problem is not None):
+        connection = self._ingest.connection
+        if not self.can_write:
             if self._sink.standby is not None:
                 self._sink.standby.mode = StandbyMode.STANDBY_HOLD_UNAWAITED
             return False
@@ -509,9 +536,7 @@ class LeaderRole(ReplicaRole):
         self._sink.refusal = Reason.UNKNOWN, str(problem)
         self._discard_batch()
         self._replica.send_refusals(self._sink)
-        if self._sink.unawaited_end > self._log.next_offset:
-            self._sink.unawaited_end = self._log.next_offset
-            self._interrupt("its leader could not write", StandbyMode.STANDBY_HOLD_UNAWAITED)
+        self._note_unwritten()
 
     def note_failed_append(self, error: Exception) -> None:
         """Refuse the batch that could not be written, and report why."""
@@ -519,6 +544,7 @@ class LeaderRole(ReplicaRole):
         if self._log.failed is not None:
             problem = log_problem(f"the log failed: {error}", error, PartitionProblemCause.WRITE_FAILED)
             self._report_unknown(str(problem), self._discard_batch)
+            self._note_unwritten()
             replica.take_offline(problem)
             return
         problem = log_problem(

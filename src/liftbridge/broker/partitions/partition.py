@@ -670,6 +670,7 @@ class PartitionReplica:
         own, model = self._broker, self.model
         has_successor = self._state is not ReplicaState.PAUSED and model.leader not in ("", own)
         if leader_role.receives and has_successor and self._hands_over(own, model):
+            refused = leader_role.refused_before_holding
             held = leader_role.hand_over(NOT_LEADER)
             self._services.held_messages.hold(
                 key_of(self),
@@ -679,6 +680,7 @@ class PartitionReplica:
                 held.joinable_group,
                 self.data.log.last_epoch,
                 held.release,
+                refused,
             )
         else:
             leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)

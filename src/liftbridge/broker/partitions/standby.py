@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.replica_log import ReplicaLog
@@ -78,6 +78,7 @@ class Standby:
         self.listeners: dict[str, float] = {}
         self.complete_listeners: set[str] = set()
         self._gaps = gaps
+        self._refused: DeliveryGap | None = None  # grows until `end_refusals`
         self._shared = shared
         self._is_enabled = is_enabled
         self._hasten = hasten
@@ -88,7 +89,8 @@ class Standby:
         """Whether the replicas of the partition listen. One that has just become the only one goes on."""
         model = self.replica.model
         is_replicated = len(model.replicas) > 1 or self.subscriptions is not None
-        return is_replicated and not (model.readonly or model.paused) and self._is_enabled()
+        is_excluded = model.readonly or model.paused or self.replica.stream.group
+        return is_replicated and not is_excluded and self._is_enabled()
 
     def _current_rules(self) -> tuple[object, ...]:
         """Return what determines which messages the partition stores, and as which records."""
@@ -116,9 +118,10 @@ class Standby:
         self.listeners.clear()
         self.complete_listeners.clear()
 
-    def report_gap(self, since: int, until: int, reason: str) -> None:
+    def report_gap(self, since: int, until: int, reason: str) -> DeliveryGap:
         partition = self.replica.stream.name, self.replica.model.id
-        self._gaps.add(DeliveryGap(min(since, until) - GAP_MARGIN, until, reason, partition))
+        self._gaps.add(gap := DeliveryGap(min(since, until) - GAP_MARGIN, until, reason, partition))
+        return gap
 
     # -- on a follower
 
@@ -185,6 +188,22 @@ class Standby:
             )
 
     # -- on a leader
+
+    def note_refusals(self, since: int) -> None:
+        """Report that plain messages are refused while no replica listens, or extend that gap until now."""
+        now = self.replica.services.clock()
+        if self._refused is None:
+            reason = "its leader could not write, and no other replica was listening"
+            self._refused = self.report_gap(max(since, self.replica.stream.creation_ns), now, reason)
+        else:
+            self._refused = replace(self._refused, end=max(now, self._refused.end))
+            self._gaps.show(self._refused)
+
+    def end_refusals(self) -> None:
+        """Log the whole period of the refusals, if there were any."""
+        if self._refused is not None:
+            self._refused.log()
+            self._refused = None
 
     def prepare_replay(self) -> None:
         """Make the unmatched messages exactly those that have to be stored."""

@@ -26,6 +26,7 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partitions.follower_role import FollowerRole
 from liftbridge.broker.partitions.leader_role import LeaderRole
+from liftbridge.broker.partitions.offline_role import OfflineRole
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.shared_subscriptions import SharedSubscriptions
 from liftbridge.broker.partitions.standby import Standby
@@ -62,6 +63,7 @@ class StandbyCoordinator:
 
     Attributes:
         drain: waits until this server has received the messages that are on their way to it.
+        is_routed_to: see `NatsRouteMonitor`.
     """
 
     def __init__(
@@ -85,6 +87,7 @@ class StandbyCoordinator:
         self._quick_rounds = 0
         self._wakeup = trio.Event()
         self.drain = CoalescedCall(partial(metadata.nats_paths.drain, self._timeout / 2))
+        self.is_routed_to = metadata.nats_paths.is_routed_to
         requests.serve(INVITE, self._answer_invitation)
         requests.serve(CHECKPOINT, self._answer_checkpoint)
         requests.serve(FETCH, self._answer_fetch)
@@ -115,7 +118,9 @@ class StandbyCoordinator:
         return self._standbys[partition]
 
     def _deactivate(self, partition: PartitionReplica) -> None:
-        self._standbys.pop(partition).reset()
+        standby = self._standbys.pop(partition)
+        standby.end_refusals()
+        standby.reset()
         partition.standby = None
         partition.update_standby()
         if partition.leader_role is not None:
@@ -163,8 +168,10 @@ class StandbyCoordinator:
         async for partition in in_slices(self._standbys):
             if partition.closed and partition in self._standbys:
                 self._deactivate(partition)
-            elif partition.standby is not None and partition.standby.subscriptions is None:
-                partition.update_standby()
+            elif partition.standby is not None:
+                _report_refusals(partition, partition.standby)
+                if partition.standby.subscriptions is None:
+                    partition.update_standby()
         states = [
             (partition, each, each.state)
             for partition, each in self._standbys.items()
@@ -337,6 +344,19 @@ class StandbyCoordinator:
         standby = role.standby
         if standby is not None and standby.outage is not None and role.may_recover():
             await OutageRecovery(role, standby, standby.outage, self._requests, self._timeout * 2).run()
+
+
+def _report_refusals(partition: PartitionReplica, standby: Standby) -> None:
+    """Extend the gap of a leader that is offline, and end that of a replica that refuses nothing now."""
+    role = partition.data.role
+    if isinstance(role, OfflineRole) and role.refuses and partition.is_named_leader:
+        if not (standby.is_usable or partition.model.readonly):
+            standby.note_refusals(role.problem.since_ns)
+    elif isinstance(role, LeaderRole):
+        if role.can_write:
+            standby.end_refusals()
+    elif not partition.is_named_leader:
+        standby.end_refusals()
 
 
 def _follows(partition: PartitionReplica, named: standby_pb2.Partition) -> bool:

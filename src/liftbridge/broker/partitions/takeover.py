@@ -21,7 +21,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.partitions.leader_role import LeaderRole
+from liftbridge.broker.partitions.leader_role import OVERFLOWED, LeaderRole
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.shared_subscriptions import SHARED_GROUP
 from liftbridge.broker.partitions.standby import GAP_MARGIN, Outage
@@ -31,6 +31,7 @@ from liftbridge.core.epochs import epoch_before
 from liftbridge.core.replication.standby import USUAL_SKEW
 from liftbridge.log import Log, LogError, ReceivedBatches
 from liftbridge.net.nats.connection import NatsUnavailableError
+from liftbridge.proto.internal_pb2 import PartitionLeft
 
 # How many of its newest messages a leader examines for plain ones.
 EXAMINED_MESSAGES = 100
@@ -46,12 +47,13 @@ class Takeover:
         self._role = role
         self._standbys = standbys
         self._services = partition.data.services
+        self._first_offset = partition.data.log.next_offset
 
     async def run(self) -> None:
         """Take over. If the role ends meanwhile, the predecessor's messages go to the next leader."""
         partition, role, handover = self._partition, self._role, self._services.held_messages
         key, held, log = key_of(partition), b"", partition.data.log
-        newest_epoch = epoch_before(log.epochs, log.next_offset)
+        newest_epoch, since = epoch_before(log.epochs, log.next_offset), log.last_timestamp
         predecessor, partition.predecessor = partition.predecessor, ""
         try:
             has_listened = await self._has_listened(predecessor)
@@ -68,7 +70,10 @@ class Takeover:
                 await self._standbys.drain_at(predecessor)
             if (group or merges) and not role.ended:
                 with trio.CancelScope(shield=True):  # cancelling would lose the buffered messages
-                    held += await handover.take(predecessor, key)
+                    left = await handover.take(predecessor, key)
+                held += b"" if left is None else left.messages
+                if group:
+                    self._check_handover(predecessor, left, since)
         finally:
             if role.ended:
                 handover.add(key, held)
@@ -92,7 +97,7 @@ class Takeover:
     def _note_outage(self, *, shares_group: bool, merges: bool) -> None:
         """Decide whether the time before this leader has to be recovered, reported or ignored."""
         partition, role, now = self._partition, self._role, self._services.clock()
-        if partition.stream.group or role.ended:
+        if role.ended:
             return
         log, outage = partition.data.log, self._outage_until(now, shares_group=shares_group)
         if partition.standby is not None or _ends_with_unawaited(log):
@@ -109,24 +114,46 @@ class Takeover:
         else:  # nothing is missing unless the partition turns out to get plain messages
             role.sink.on_unawaited = partial(self._report, outage, now)
 
+    def _check_handover(self, predecessor: str, left: PartitionLeft | None, since: int) -> None:
+        """Report a gap if the handover in a queue group may have lost plain messages."""
+        if left is None:
+            reason = f"its previous leader {predecessor} has not handed over what it held"
+        elif left.overflowed:
+            reason = OVERFLOWED
+        elif not self._standbys.is_routed_to(predecessor, left.nats_cluster):
+            reason = "its leadership moved across a NATS leaf node or gateway"
+        else:
+            return
+        if self._partition.model.readonly or self._is_first:
+            return
+        outage = Outage(max(since, self._partition.stream.creation_ns), reason)
+        report = partial(self._report, outage, self._services.clock())
+        if self._partition.standby is not None:
+            report()
+        elif not self._role.ended:
+            self._role.sink.on_unawaited = report
+
+    @property
+    def _is_first(self) -> bool:
+        """Whether nothing seems to have been published to the partition yet."""
+        partition, number = self._partition, self._partition.model.id
+        starts = 0, *partition.stream.promoted_at[number : number + 1]
+        return partition.standby is None and self._first_offset in starts
+
     def _outage_until(self, now: int, *, shares_group: bool) -> Outage:
         stream, model, log = self._partition.stream, self._partition.model, self._partition.data.log
         closed_until = max(model.pause_times.latest_ns, model.readonly_times.latest_ns)
         is_resumed = closed_until > max(log.last_timestamp, now - RESUME_NS)
-        is_first = self._partition.standby is None and log.next_offset in (
-            0,
-            *stream.promoted_at[model.id : model.id + 1],
-        )
-        reason = (
-            "" if shares_group or model.readonly or is_resumed or is_first else "the partition had no leader"
-        )
+        has_receiver = shares_group or stream.group  # the predecessor, or another stream of the group
+        is_harmless = has_receiver or model.readonly or is_resumed or self._is_first
+        reason = "" if is_harmless else "the partition had no leader"
         return Outage(max(log.last_timestamp, closed_until, stream.creation_ns), reason)
 
     def _report(self, outage: Outage, end: int) -> None:
         standby = self._standbys.activate(self._partition)
         if outage.reason:
             is_alone = len(self._partition.model.replicas) == 1
-            cause = "has only one replica" if is_alone else "no other replica was listening"
+            cause = "it has only one replica" if is_alone else "no other replica was listening"
             end += GAP_MARGIN  # for NATS to learn of the subscriptions
             standby.report_gap(outage.since, end, f"{outage.reason}, and {cause}")
 

@@ -64,6 +64,7 @@ class _HeldPartitionMessages:
     Attributes:
         sids, group: the NATS subscriptions and their queue group. `sids` is empty after unsubscribing.
         release: stops the messages that come from subscriptions shared with other partitions.
+        refused: the sink's count of refused messages when it began to hold.
         epoch: the leader epoch in which this broker led.
         messages: the messages that arrived before unsubscribing.
         until: the deadline at which they are dropped.
@@ -77,6 +78,7 @@ class _HeldPartitionMessages:
     epoch: int
     until: float
     release: Callable[[], None]
+    refused: int
     messages: bytes = b""
     taken: trio.Event = field(default_factory=trio.Event)
 
@@ -126,12 +128,13 @@ class LeaderHandoverBuffer:
         group: str,
         epoch: int,
         release: Callable[[], None] = lambda: None,
+        refused: int = 0,
     ) -> None:
         """Hold new messages of a partition until its new leader asks for them."""
         assert key not in self._held, f"{name} still has held messages from an earlier handover"
         sink.holding = True
         expiry = trio.current_time() + self.timeouts.handover_expiry
-        self._held[key] = _HeldPartitionMessages(name, sink, sids, group, epoch, expiry, release)
+        self._held[key] = _HeldPartitionMessages(name, sink, sids, group, epoch, expiry, release, refused)
         self._wakeup.set()
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
@@ -245,7 +248,12 @@ class LeaderHandoverBuffer:
             if size > MAX_RESPONSE_BYTES and size > len(held.messages):
                 answer.partitions.add(partition=encode_key(key), later=True)
                 continue
-            answer.partitions.add(partition=encode_key(key), messages=held.messages)
+            answer.partitions.add(
+                partition=encode_key(key),
+                messages=held.messages,
+                nats_cluster=self._ingest.cluster_name,
+                overflowed=held.sink.counts.messages_refused > held.refused,
+            )
             del self._held[key]
             held.taken.set()
         return answer
@@ -261,12 +269,12 @@ class LeaderHandoverBuffer:
         held = await self._ask_predecessor(predecessor, JOIN, key)
         return "" if held is None else held.group
 
-    async def take(self, predecessor: str, key: PartitionKey) -> bytes:
-        """Fetch the old leader's held messages. The caller must have joined its NATS queue group."""
+    async def take(self, predecessor: str, key: PartitionKey) -> internal_pb2.PartitionLeft | None:
+        """Fetch the old leader's held messages, or None if they are lost. The caller must have subscribed."""
         while (held := await self._ask_predecessor(predecessor, TAKE, key)) is not None:
             if not held.later:
-                return held.messages
-        return b""
+                return held
+        return None
 
     async def _ask_predecessor(
         self, broker: str, kind: _Request, key: PartitionKey

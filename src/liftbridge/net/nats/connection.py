@@ -225,6 +225,11 @@ class NatsConnection:
         return "" if self._link is None else str(self._link.info.get("server_name", ""))
 
     @property
+    def cluster_name(self) -> str:
+        """The name that the connected NATS server shares with those to which it has routes, or its own."""
+        return "" if self._link is None else str(self._link.info.get("cluster") or self.server_name)
+
+    @property
     def wants_login(self) -> bool:
         """Whether the connected NATS server requires authentication."""
         return self._link is not None and self._link.opened.wants_login

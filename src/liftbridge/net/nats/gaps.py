@@ -40,6 +40,9 @@ class DeliveryGap:
             f"UTC may be missing{where}: {self.reason}"
         )
 
+    def log(self) -> None:
+        logger.warning("%s; publishers that wait for acks can tell which of their messages were lost", self)
+
 
 class DeliveryGapTracker:
     """The number of delivery gaps since the server started, and the newest one of each partition."""
@@ -50,7 +53,11 @@ class DeliveryGapTracker:
 
     def add(self, gap: DeliveryGap) -> None:
         self.count += 1
-        logger.warning("%s; publishers that wait for acks can tell which of their messages were lost", gap)
+        gap.log()
+        self.show(gap)
+
+    def show(self, gap: DeliveryGap) -> None:
+        """Show a gap without counting or logging it, as when it has become longer."""
         before = self._newest.pop(gap.partition, None)
         if before is not None and before.begin < gap.begin <= before.end:
             gap = replace(gap, begin=before.begin, end=max(before.end, gap.end))

@@ -1,0 +1,118 @@
+"""Where no follower listens, the plain messages that a full disk or a transfer may lose are reported."""
+
+import pytest
+import trio
+from test_virtual_standby import FAILOVER, LEADER, create
+from virtual_cluster import servers
+from virtual_cluster.faults import FAULTS
+from virtual_cluster.plain_stream import PLAIN
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.steps import elect, wait_healthy, wait_line
+from virtual_cluster.world import world
+
+OFF = {"nats.standby.max.bytes": 0}
+ALONE = {"replication_factor": 1, "min_isr": 1}
+SETUPS = {"alone": ALONE, "off": {"config": OFF}, "group": {"group": "g"}}
+
+
+@pytest.mark.parametrize(
+    ("setup", "fault"),
+    [*((setup, "full-disk") for setup in SETUPS), ("alone", "syncs-fail"), ("off", "syncs-fail")],
+)
+@scenario
+async def test_refused_messages_are_a_gap(cluster, setup, fault):
+    plain = await create(cluster, **SETUPS[setup])
+    plain.start(0.1)
+    await trio.sleep(1)
+    FAULTS[fault].begin(cluster, leader := await servers.leader(cluster, PLAIN))
+    await trio.sleep(6)
+    if setup == "alone":
+        end = plain.gauge('nats_gap_end_time_seconds{stream="plain",partition="0"}')
+        assert end > world.time_ns() / 1e9 - 1
+    FAULTS[fault].end(cluster, leader)
+    await wait_healthy(cluster)
+    await trio.sleep(1)
+    assert await plain.finish(allow_gaps=True) == []
+    assert 1 <= plain.gauge("nats_gaps_total") <= (1 if (setup, fault) == ("alone", "full-disk") else 4)
+
+
+@scenario
+async def test_refusals_that_publishers_learn_of_are_no_gap(cluster):
+    plain = await create(cluster, nats_acks=True, **ALONE)
+    await plain.send(b"first")
+    await trio.sleep(1)
+    FAULTS["full-disk"].begin(cluster, await servers.leader(cluster, PLAIN))
+    await wait_line("messages are refused until")
+    await plain.send(b"refused", reply="inbox")
+    await trio.sleep(2)
+    assert (await plain.stored(), plain.gaps) == ([b"first"], [])
+
+
+@pytest.mark.parametrize(
+    ("setup", "nats", "outcome"),
+    [
+        ("off", "single", "none"),
+        ("off", "routes", "none"),
+        ("off", "leaves", "gap"),
+        ("group", "routes", "none"),
+        ("group", "gateways", "gap"),
+        ("listening", "leaves", "none"),
+        ("acks", "leaves", "none"),
+    ],
+)
+@scenario
+async def test_transfer_in_a_queue_group_is_a_gap_unless_nats_reroutes(cluster, setup, nats, outcome):
+    def rename_nats(target, data):
+        name = "nats" if nats == "single" else f"nats-{target}"
+        more = {"routes": ', "cluster": "all"', "gateways": f', "cluster": "{target}"'}.get(nats, "")
+        return data.replace(b'"server_name": "nats"', f'"server_name": "{name}"{more}'.encode())
+
+    cluster.network.rewrite = rename_nats
+    plain = await create(cluster, nats_acks=True, **SETUPS.get(setup, {}))
+    await plain.send(b"first", reply="inbox" if setup == "acks" else "")
+    await trio.sleep(2)
+    async with cluster.client() as client:
+        await elect(client, "s1", PLAIN)
+    await trio.sleep(1)
+    assert len(plain.gaps) == "".join(world.lines).count("leaf node or gateway") == (outcome == "gap")
+
+
+@scenario
+async def test_messages_that_a_predecessor_fails_to_hand_over_are_a_gap(cluster):
+    plain = await create(cluster, OFF)
+    plain.start(0.02)
+    await trio.sleep(1)
+    subscribed = trio.Event()
+
+    def watch(target, data):
+        if b"SUB plain.*" in data:
+            subscribed.set()
+        return data
+
+    cluster.network.rewrite = watch
+    async with cluster.client() as client, trio.open_nursery() as tasks:
+        tasks.start_soon(elect, client, "s1", PLAIN)
+        await subscribed.wait()
+        cluster.kill(LEADER)
+        tasks.cancel_scope.cancel()
+    await trio.sleep(FAILOVER)
+    assert await plain.finish(allow_gaps=True) == []
+    assert "has not handed over" in "".join(world.lines)
+
+
+@scenario
+async def test_messages_that_neither_leader_can_hold_are_a_gap(cluster):
+    plain = await create(cluster, OFF)
+    await plain.send(b"first")
+    await trio.sleep(1)
+    async with cluster.client() as client, trio.open_nursery() as tasks:
+        cluster.network.cut_one_way("s1", cluster.nats)  # which delays its subscription
+        tasks.start_soon(elect, client, "s1", PLAIN)
+        await wait_line("plain/0 stopped leading at offset 1")
+        for _ in range(18):
+            await plain.send(bytes(10**6))
+        await trio.sleep(0.3)
+        cluster.network.heal()
+    await trio.sleep(1)
+    assert len(await plain.stored()) == 17
+    assert "than a leader can hold" in "".join(world.lines)
