@@ -44,6 +44,7 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - quick-start.md  # docs/hooks.py takes it from the README
+  - concepts.md
   - Guides:
       - guides/publish.md
       - guides/consume.md
