@@ -21,8 +21,9 @@ if TYPE_CHECKING:
 
 _DESCRIPTION = """Simulate clusters in virtual time under injected faults: lost, delayed and duplicated
 messages, crashes, power failures, disk damage and membership changes. `consensus` runs the Raft core, and
-`cluster` runs whole servers with replicas and clients. The command prints every invariant violation and the
-number of simulated events. An event is a message delivery, a disk sync, a timer or a client call."""
+`cluster` adds the cores of metadata, replication and queues, with models of servers and clients. The command
+prints every invariant violation and the number of simulated events. An event is a message delivery, a disk
+sync, a timer or a client call."""
 # Repeated from `liftbridge.sim.seeds`, because importing that module would slow down --help.
 KINDS = {
     "consensus": ("network", "crashes", "power", "members", "snapshots", "everything"),
