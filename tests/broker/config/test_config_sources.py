@@ -105,6 +105,7 @@ OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "quotas.stream.publish.bytes": ("7", lambda c: c.quotas.stream_publish_bytes, 7),
     "busy.polling": ("false", lambda c: c.busy_polling, False),
     "clustering.replica.fill.max.rate": ("7", lambda c: c.clustering.replica_fill_max_rate, 7),
+    "nats.standby.max.bytes": ("7", lambda c: c.nats.standby_max_bytes, 7),
     "logging.format": ("JSON", lambda c: c.logging.format, "json"),
     "clustering.host": ("inner", lambda c: c.clustering.host, "inner"),
     "clustering.port": ("19292", lambda c: c.clustering.port, 19292),
