@@ -71,14 +71,14 @@ class RequestEncoder:
 
     def request(self, future: PublishFuture) -> bytes:
         """Return the PublishRequest of a message, for a unary call."""
-        return self._heads[future.partition] + _ANY_OFFSET + future.encoded
+        return self._heads[future.partition] + _ANY_OFFSET + future.frame
 
     def singly(self, futures: Iterable[PublishFuture], numbers: Iterable[bytes]) -> list[bytes]:
         """Return the parts of a framed PublishRequest for each message with its sequence number fields."""
         parts: list[bytes] = []
         for future, fields in zip(futures, numbers, strict=False):
             head = self._heads[future.partition] + _ANY_OFFSET
-            parts += message_prefix(len(head) + future.bytes + len(fields)), head, future.encoded, fields
+            parts += message_prefix(len(head) + future.bytes + len(fields)), head, future.frame, fields
         return parts
 
     def batch(self, batch_id: int, futures: list[PublishFuture], fields: bytes) -> list[bytes]:
@@ -94,7 +94,7 @@ class RequestEncoder:
         parts, size = [b"", head], len(head)
         for future in futures:
             prefix = _entry_prefix(future.bytes)
-            parts += prefix, future.encoded
+            parts += prefix, future.frame
             size += len(prefix) + future.bytes
         parts[0] = message_prefix(size)
         return parts

@@ -66,7 +66,7 @@ class FireAndForgetTracker:
 
     def remember(self, future: PublishFuture) -> None:
         """Retain a message that is about to be sent, in case it must be resent."""
-        self._sent[future.correlation_id] = future.encoded, future.partition
+        self._sent[future.correlation_id] = future.frame, future.partition
         self._bytes += future.bytes
         while self._bytes > _MAX_RETAINED_BYTES:
             _, (encoded, _) = self._sent.popitem(last=False)

@@ -29,7 +29,7 @@ class PublishFuture:
         "bytes",
         "correlation_id",
         "deadline",
-        "encoded",
+        "frame",
         "give_up",
         "may_be_stored",
         "number",
@@ -39,10 +39,10 @@ class PublishFuture:
         "sent",
     )
 
-    def __init__(self, correlation_id: str, encoded: bytes, partition: int) -> None:
+    def __init__(self, correlation_id: str, frame: bytes, partition: int) -> None:
         self.correlation_id = correlation_id
-        self.encoded = encoded  # as a BatchMessage
-        self.bytes = len(encoded)
+        self.frame = frame  # a serialized BatchMessage
+        self.bytes = len(frame)
         self.partition = partition
         self.deadline = math.inf
         self.give_up = math.inf
@@ -84,6 +84,6 @@ class PublishFuture:
         """Set the result and wake the waiting tasks. Only the publisher calls this."""
         event, self._event = self._event, True
         self._ack, self._error = ack, error
-        self.encoded = b""
+        self.frame = b""
         if isinstance(event, anyio.Event):
             event.set()

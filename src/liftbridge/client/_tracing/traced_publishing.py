@@ -43,7 +43,7 @@ class _TracedFuture(PublishFuture):
     __slots__ = ("_sending",)
 
     def __init__(self, plain: PublishFuture, sending: PublishTraceSpan) -> None:
-        super().__init__(plain.correlation_id, plain.encoded, plain.partition)
+        super().__init__(plain.correlation_id, plain.frame, plain.partition)
         self._sending: PublishTraceSpan | None = sending
 
     def settle(self, ack: Ack | None, error: LiftbridgeError | None = None) -> None:
