@@ -58,18 +58,24 @@ class OutageRecovery:
         self._connection = standby.replica.services.ingest.connection
 
     async def run(self) -> None:
-        """End the outage. It lasts if the leader fails again meanwhile."""
+        """End the outage. It lasts if the leader fails again meanwhile, or cannot tell that it leads."""
         self._buffer.mode = StandbyMode.STANDBY_HOLD_ALL
         first = self._replica.log.next_offset
         try:
             if not self._standby.state.is_complete and self._outage.reason:
                 await self._fetch_from_any()
+                if not self._standby.state.is_complete and self._may_be_deposed():
+                    return  # a successor may have stored everything, so there may be no gap
             await self._store_own()
         except (_InterruptedError, NatsUnavailableError):
             return
         self._end()
         if count := self._replica.log.next_offset - first:
             self._replica.services.role_changes.info("%s has stored %d held messages", self._replica, count)
+
+    def _may_be_deposed(self) -> bool:
+        now, lease = trio.current_time(), self._replica.services.replicator.lease
+        return now >= lease.until and self._replica.followed_at < now - self._timeout
 
     def _check(self) -> None:
         if self._standby.outage is not self._outage or self._role.ended:
