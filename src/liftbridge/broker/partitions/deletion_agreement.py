@@ -16,6 +16,7 @@ import trio
 
 from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.key_expiry import announced_until
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.requests import PeerRequest, RequestRouter, answered
 from liftbridge.broker.services import ServerProblem
@@ -81,6 +82,8 @@ class DeletionCoordinator:
                 await self._clocks.wait_checked()
                 reports.append(own._replace(now_ns=now - self._clocks.lead_ns))
             if step := next_agreement(before, deletions_end, reports, retention):
+                limit = max(before.expired_ns, announced_until(partition))
+                step = step._replace(expired_ns=min(step.expired_ns, limit))
                 await self._controller.propose(
                     AgreeOnDeletionsOperation(stream.name, *key, model.leader_epoch, step)
                 )

@@ -169,6 +169,14 @@ class KeyExpirer:
             leader.restore(builder, log.next_offset)
 
 
+def announced_until(partition: PartitionReplica) -> int:
+    """Return the time up to which expired messages need no further tombstones, and so may be removed."""
+    if not partition.settings.log.deletes_expired_keys or partition.stream.mirror is not None:
+        return INT64_MAX
+    table = _table_of(partition)
+    return 0 if table is None or table.lacks_expiries or not table.is_complete else table.next_expiry - 1
+
+
 def _table_of(partition: PartitionReplica) -> KeyTable | None:
     """Return the key table of a partition whose expired keys this server has to delete, otherwise None."""
     leads = partition.leader_role is not None and partition.data.is_open and not partition.closing
