@@ -190,6 +190,19 @@ async def test_one_fast_clock_removes_no_live_value(cluster, server):
         assert await current_values(client, STREAM) == FILLED | {KEY: b"live"}
 
 
+@scenario
+async def test_expired_message_stays_until_its_tombstone_is_stored(cluster):
+    """The slow clock of a server without a replica delays the tombstone, but not the agreement."""
+    cluster.machine("s3").set_clock(-1800)
+    async with compacted_stream(cluster) as client:
+        await reassign("s1", ["s1", "s2"])
+        await put(client, b"guest", ttl=b"1s")
+        await fill_and_wait(client, 2 * REMOVAL_SECONDS)
+        assert files_with(cluster, "s1", b"guest")
+        cluster.machine("s3").set_clock(0)
+        await poll(lambda: expiry_tombstones("s1"), bool)
+
+
 @pytest.mark.parametrize("remedy", ["tombstone", "erasure"])
 @scenario
 async def test_scrub_reports_a_value_that_only_one_replica_has(cluster, remedy):
