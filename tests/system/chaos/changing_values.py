@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 import logging
 import math
+import os
 import random
 import time
 from collections import Counter
@@ -233,8 +234,10 @@ class ChangingValues:
 
         async def search() -> list[str]:
             found = []
-            for path in (path for each in directories for path in each.glob("streams/**/*")):
-                with suppress(FileNotFoundError, IsADirectoryError):
+            # Unlike `glob`, this skips the directory of a stream that is deleted meanwhile.
+            folders = (folder for each in directories for folder in os.walk(each / "streams"))
+            for path in (Path(folder, name) for folder, _, names in folders for name in names):
+                with suppress(FileNotFoundError):
                     content = path.read_bytes()
                     found += [f"{path} has the erased key {key}" for key in keys if key in content]
             return found
