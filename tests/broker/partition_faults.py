@@ -36,7 +36,7 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config import load
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partition_health import PartitionProblemCause
-from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation

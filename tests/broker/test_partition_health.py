@@ -13,7 +13,7 @@ from waiting import until_async
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.reserve import RESERVE_BYTES, RESERVE_FILE
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
-from liftbridge.broker.partitions.partition import ReplicaState
+from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.proto import api_pb2
 

@@ -18,7 +18,7 @@ KEYED_STREAMS = (
         "first-change-missing-after-the-current-values",
         [
             Edit(
-                "broker/partitions/current_values.py",
+                "broker/partitions/reading/current_values.py",
                 "changes(caught_up, None)",
                 "changes(caught_up + 1, None)",
             )

@@ -12,7 +12,9 @@ REPEATED_MESSAGES = (
         "new-leader-forgets-ids",
         [
             Edit(
-                "broker/partitions/replica_log.py", NEW_SINK, "            log.known.purge(log.next_offset)\n"
+                "broker/partitions/replica/replica_log.py",
+                NEW_SINK,
+                "            log.known.purge(log.next_offset)\n",
             )
         ],
         ["tests/virtual/test_virtual_replicas.py::test_new_leader_knows_the_ids_of_messages"],
@@ -21,7 +23,7 @@ REPEATED_MESSAGES = (
         "new-leader-forgets-numbers",
         [
             Edit(
-                "broker/partitions/replica_log.py",
+                "broker/partitions/replica/replica_log.py",
                 NEW_SINK,
                 f"{NEW_SINK}            log.known.complete_since = 1 << 62  # drops all producers\n"
                 "            log.known.complete_since = 0\n",
@@ -33,7 +35,7 @@ REPEATED_MESSAGES = (
         "copy-stored-by-the-next-leader",
         [
             Edit(
-                "broker/partitions/replica_log.py",
+                "broker/partitions/replica/replica_log.py",
                 "copy_mark(self.stream.stream_id.bytes, self.model.id)",
                 "copy_mark(self.stream.stream_id.bytes, self.model.id | self.model.leader_epoch << 16)",
             )

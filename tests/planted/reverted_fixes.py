@@ -7,7 +7,7 @@ fault, the bug removes them all.
 
 from planted_bug import Bug, Edit
 
-_CLEANER = "broker/partitions/cleaner.py"
+_CLEANER = "broker/partitions/maintenance/cleaner.py"
 _FITNESS = "broker/cluster/fitness.py"
 _SILENCE_TESTS = "tests/client/connections/test_client_silence.py"
 
@@ -17,7 +17,7 @@ REVERTED_FIXES = (
         "truncation-for-deposed-leader",
         [
             Edit(
-                "broker/partitions/follower_role.py",
+                "broker/partitions/replica/follower_role.py",
                 "not replicator.broker_epoch:\n            return\n        if (newest := ",
                 "not replicator.broker_epoch:\n            return\n        if False and (newest := ",
             ),
@@ -52,7 +52,7 @@ REVERTED_FIXES = (
     ),
     Bug(
         "erasure-with-stale-metadata",
-        [Edit("broker/partitions/eraser.py", "await self._wait_current()", "pass")],
+        [Edit("broker/partitions/maintenance/eraser.py", "await self._wait_current()", "pass")],
     ),
     Bug(
         "moved-replica-deleted-with-stale-metadata",
@@ -112,11 +112,17 @@ REVERTED_FIXES = (
     # Definite answers are true.
     Bug(
         "deposed-leader-answers",
-        [Edit("broker/partitions/confirmation.py", "        if are_followed():\n", "        if True:\n")],
+        [
+            Edit(
+                "broker/partitions/replica/confirmation.py",
+                "        if are_followed():\n",
+                "        if True:\n",
+            )
+        ],
     ),
     Bug(
         "deposed-leader-refuses",
-        [Edit("broker/partitions/replica_log.py", "if self.followed_at == math.inf:", "if True:")],
+        [Edit("broker/partitions/replica/replica_log.py", "if self.followed_at == math.inf:", "if True:")],
     ),
     Bug(
         "deposed-leader-describes-queue",
@@ -126,7 +132,7 @@ REVERTED_FIXES = (
         "failed-sync-is-a-refusal",
         [
             Edit(
-                "broker/partitions/leader_role.py",
+                "broker/partitions/replica/leader_role.py",
                 "(Reason.OUTCOME_UNKNOWN, cause)",
                 "(Reason.UNKNOWN, cause)",
             )
@@ -150,6 +156,6 @@ REVERTED_FIXES = (
     ),
     Bug(
         "silent-source-shows-no-lag",
-        [Edit("broker/partitions/mirror_progress.py", "(lag or is_recent)", "True")],
+        [Edit("broker/partitions/replica/mirror_progress.py", "(lag or is_recent)", "True")],
     ),
 )

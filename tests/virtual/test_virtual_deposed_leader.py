@@ -6,7 +6,7 @@ from virtual_cluster.servers import form_quiet
 from virtual_cluster.steps import STREAM, prepare
 
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.partitions.partition import ReplicaState
+from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.core.metadata.operations import PauseStreamOperation, ResumeStreamOperation
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange

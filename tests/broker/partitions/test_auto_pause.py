@@ -15,7 +15,7 @@ from liftbridge.broker.partitions.auto_pause import (
     is_idle,
     seconds_until_idle,
 )
-from liftbridge.broker.partitions.partition import ReplicaState
+from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 

@@ -11,8 +11,8 @@ import trio
 import trio.testing
 from waiting import spin_until
 
-from liftbridge.broker.partitions.cleaner import LogCleaner
-from liftbridge.broker.partitions.partition import ReplicaState
+from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
+from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.core.metadata.model import NO_AGREEMENT
 from liftbridge.log import BatchBuilder, DiskBandwidthThrottle, Log, LogOptions
 from liftbridge.proto import api_pb2

@@ -3,7 +3,7 @@
 import trio
 import trio.testing
 
-from liftbridge.broker.partitions.commit_waiters import MAX_CALLBACKS_PER_COMMIT, CommitWaiters
+from liftbridge.broker.partitions.replica.commit_waiters import MAX_CALLBACKS_PER_COMMIT, CommitWaiters
 
 
 class Reader:

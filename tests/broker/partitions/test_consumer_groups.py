@@ -10,9 +10,9 @@ from waiting import spin_until
 from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.forwarding.errors import WrongServerError
+from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager, MemberHeartbeats
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
-from liftbridge.broker.partitions.consumer_groups import ConsumerGroupManager, MemberHeartbeats
 from liftbridge.core.metadata.operations import (
     ChangeCoordinatorOperation,
     CreateStreamOperation,
@@ -252,7 +252,7 @@ async def test_other_operations_run_between_joins(controller, groups):
 
 
 async def test_waiting_joins_are_limited(controller, groups, monkeypatch):
-    monkeypatch.setattr("liftbridge.broker.partitions.consumer_groups.MAX_WAITING", 5)
+    monkeypatch.setattr("liftbridge.broker.groups.consumer_groups.MAX_WAITING", 5)
     codes = []
 
     async def join(name):

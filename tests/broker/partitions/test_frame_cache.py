@@ -8,7 +8,7 @@ import trio.testing
 from calls import create, drain, publish_many, subscribe, take
 from harness import Server
 
-from liftbridge.broker.partitions.frame_cache import LARGE_BYTES, OVERHEAD_BYTES, EncodedMessageCache
+from liftbridge.broker.partitions.reading.frame_cache import LARGE_BYTES, OVERHEAD_BYTES, EncodedMessageCache
 
 LOG_VERSION = object()
 

@@ -7,7 +7,7 @@ import trio
 from nats_connections import Inbox, connected, publish, start
 from waiting import until_async
 
-from liftbridge.broker.partitions.ingest import FLOOD_MESSAGES, IngestConnection
+from liftbridge.broker.partitions.nats.ingest import FLOOD_MESSAGES, IngestConnection
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import NatsCredentials
 

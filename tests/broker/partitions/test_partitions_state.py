@@ -2,7 +2,7 @@
 
 import pytest
 
-from liftbridge.broker.partitions.state import (
+from liftbridge.broker.partitions.replica.state import (
     ENDED,
     TRANSITIONS,
     ImpossibleTransitionError,

@@ -9,9 +9,9 @@ import trio
 from log_helpers import numbered, open_log
 from replicas_support import LIMITS, RECORDS, Cluster
 
-from liftbridge.broker.partitions.partition import ReplicaState
-from liftbridge.broker.partitions.problems import PartitionProblems
-from liftbridge.broker.partitions.scrubber import LogScrubber
+from liftbridge.broker.partitions.maintenance.scrubber import LogScrubber
+from liftbridge.broker.partitions.replica.partition import ReplicaState
+from liftbridge.broker.partitions.replica.problems import PartitionProblems
 from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator
 from liftbridge.broker.replication.value_comparison import CurrentValueComparator
 from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle

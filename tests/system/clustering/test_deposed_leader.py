@@ -20,7 +20,7 @@ from waiting import until_async
 from liftbridge.broker.app import LiftbridgeServer
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config import load
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client import Client, connect

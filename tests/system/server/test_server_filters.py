@@ -12,7 +12,7 @@ from calls import create, drain, partition_metadata, publish, refused, subscribe
 from harness import Server
 from raw_peers import RawNats
 
-from liftbridge.broker.partitions.scans import REPORT_OFFSETS, FilteredScan
+from liftbridge.broker.partitions.reading.scans import REPORT_OFFSETS, FilteredScan
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
 

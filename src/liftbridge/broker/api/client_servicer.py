@@ -30,15 +30,13 @@ from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
+from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.internal_streams.cursors import CursorStore
-from liftbridge.broker.partitions import key_reads
-from liftbridge.broker.partitions.consumer_groups import ConsumerGroupManager
-from liftbridge.broker.partitions.current_values import current_values, resolve_current
-from liftbridge.broker.partitions.frame_cache import EncodedMessageCache
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.resumption import response_headers, with_reader_state
-from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.partitions.subscriptions import (
+from liftbridge.broker.partitions.reading import key_reads
+from liftbridge.broker.partitions.reading.current_values import current_values, resolve_current
+from liftbridge.broker.partitions.reading.frame_cache import EncodedMessageCache
+from liftbridge.broker.partitions.reading.resumption import response_headers, with_reader_state
+from liftbridge.broker.partitions.reading.subscriptions import (
     Delivery,
     SubscriptionRange,
     confirm_leader,
@@ -48,7 +46,9 @@ from liftbridge.broker.partitions.subscriptions import (
     refuse_paused,
     resolve,
 )
-from liftbridge.broker.partitions.watchers import WatcherRegistry
+from liftbridge.broker.partitions.reading.watchers import WatcherRegistry
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import replicates_paused

@@ -2,8 +2,8 @@
 
 An operator can call any server. That server asks the partition leader whether the offsets are committed,
 and then commits one metadata operation that lists them. Every replica erases them, including replicas
-that were down at the time (`partitions/eraser.py`). Finally the server asks each replica for its progress
-and reports it.
+that were down at the time (`partitions/maintenance/eraser.py`). Finally the server asks each replica for its
+progress and reports it.
 
 A key is erased as its newest offsets, with an entry that covers the rest (`core/metadata/erasures.py`).
 
@@ -30,14 +30,14 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.partition_settings import partition_settings
-from liftbridge.broker.partitions.erased_ids import ids_without_keys
-from liftbridge.broker.partitions.erased_keys import (
+from liftbridge.broker.partitions.maintenance.erased_ids import ids_without_keys
+from liftbridge.broker.partitions.maintenance.erased_keys import (
     emptied_keys,
     erased_key,
     erasure_refusal,
     stored_messages,
 )
-from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, PeerRequest, answered
 from liftbridge.broker.services import ServiceRegistry

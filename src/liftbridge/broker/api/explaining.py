@@ -20,7 +20,7 @@ import trio
 
 from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, PeerRequest
 from liftbridge.broker.services import ServiceRegistry

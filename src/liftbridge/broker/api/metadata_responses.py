@@ -25,7 +25,7 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.connections.own_addresses import Address, AdvertisedAddresses
-from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.features import NUMBERS_LEVEL

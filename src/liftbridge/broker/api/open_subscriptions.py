@@ -17,8 +17,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from liftbridge.broker.authz.authorizer import RpcAuthorizer, identity_of
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.subscriptions import SubscriptionRange
+from liftbridge.broker.partitions.reading.subscriptions import SubscriptionRange
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.net.rpc import CallContext

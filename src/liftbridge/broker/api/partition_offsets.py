@@ -20,8 +20,8 @@ import trio
 
 from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.time_slices import in_slices

@@ -25,7 +25,7 @@ import trio
 from liftbridge.broker.api.ack_inboxes import AckInboxValidator
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.partitions.publisher import AutoResetEvent
+from liftbridge.broker.partitions.nats.publisher import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.publishing import PublishThrottle
 from liftbridge.broker.quotas.service import QuotaService

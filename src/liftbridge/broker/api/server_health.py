@@ -23,7 +23,7 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, metadata_problem
-from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.requests import NOTHING, Answer, NoResponse, PeerRequest, Question, answered

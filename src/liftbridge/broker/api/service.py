@@ -37,6 +37,7 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerifier
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
+from liftbridge.broker.groups.consumer_groups import REPORT, ConsumerGroupManager
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, create_internal_streams
 from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister
@@ -44,7 +45,6 @@ from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
 from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher
 from liftbridge.broker.mirrors.service import MirrorService
-from liftbridge.broker.partitions.consumer_groups import REPORT, ConsumerGroupManager
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, by_cause
 from liftbridge.broker.queues.queues import QueueManager

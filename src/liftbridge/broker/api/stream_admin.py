@@ -27,9 +27,9 @@ from liftbridge.broker.api.stream_settings import requested_resets, requested_se
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
-from liftbridge.broker.partitions.key_reads import start_of_append
-from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.broker.partitions.readiness import READY, about_partitions
+from liftbridge.broker.partitions.reading.key_reads import start_of_append
+from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.dead_letters import extend_retention
@@ -204,7 +204,7 @@ class StreamAdmin:
 
         Each leader then receives its messages on a private NATS subject, so it must subscribe
         first. It does so as soon as `nats_plain` has any stored value, even False
-        (`partitions/plain_subjects.py`).
+        (`partitions/nats/plain_subjects.py`).
 
         The leaders must confirm their subscriptions even if False is already stored, because an earlier
         request may have failed after storing it.

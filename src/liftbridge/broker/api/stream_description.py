@@ -9,9 +9,9 @@ import time
 
 import trio
 
-from liftbridge.broker.partitions.decoding import messages_in
-from liftbridge.broker.partitions.partition import PartitionReplica
-from liftbridge.broker.partitions.replica_log import ReplicaLog
+from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.log import LogError
 from liftbridge.proto import cluster_pb2
 

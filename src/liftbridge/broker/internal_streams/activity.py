@@ -43,9 +43,9 @@ from liftbridge.broker.internal_streams.publisher import (
     MessageTooLargeError,
 )
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.decoding import messages_in
-from liftbridge.broker.partitions.partition import PartitionReplica
-from liftbridge.broker.partitions.publisher import AutoResetEvent
+from liftbridge.broker.partitions.nats.publisher import AutoResetEvent
+from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.activity import abridged, event_of
 from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM

@@ -22,8 +22,8 @@ import trio
 from liftbridge.broker.cluster.reassignment import replication_factors
 from liftbridge.broker.config import CursorsConfig, ServerConfig
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation

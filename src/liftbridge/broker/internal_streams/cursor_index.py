@@ -33,8 +33,8 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, decode
 from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, CursorTableError
-from liftbridge.broker.partitions.decoding import messages_in
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, Log
 
 # The memory that one entry uses, excluding its key, measured with CPython 3.11.

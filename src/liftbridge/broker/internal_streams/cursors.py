@@ -47,8 +47,8 @@ from liftbridge.broker.internal_streams.cursor_positions import (
 )
 from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher, MessageNotStoredError
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.partition import PartitionReplica
-from liftbridge.broker.partitions.subscriptions import ended, wait_established
+from liftbridge.broker.partitions.reading.subscriptions import ended, wait_established
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown

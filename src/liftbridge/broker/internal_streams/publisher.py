@@ -20,7 +20,11 @@ from dataclasses import dataclass, field
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.partitions.publisher import NatsPublisher, NatsUnavailableError, PublishRefusedError
+from liftbridge.broker.partitions.nats.publisher import (
+    NatsPublisher,
+    NatsUnavailableError,
+    PublishRefusedError,
+)
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.native._wire import MessageCollectingSink, decode_ack_envelope
 from liftbridge.proto import api_pb2

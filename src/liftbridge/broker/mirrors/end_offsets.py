@@ -11,8 +11,8 @@ from typing import TypeAlias
 
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.partition_health import PartitionProblemCause
-from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.broker.partitions.readiness import about_partitions
+from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry

@@ -33,7 +33,7 @@ from liftbridge.broker.mirrors.sources import MirrorSourceRegistry
 from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, StateCopierDependencies
 from liftbridge.broker.mirrors.target import MirrorWriter, report
 from liftbridge.broker.partition_health import PartitionProblemCause
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
 from liftbridge.broker.stream_state.kinds import ConsumerStateStoreSet

@@ -20,8 +20,8 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
 from liftbridge.broker.partitions.appended_copies import append_copies
-from liftbridge.broker.partitions.decoding import messages_in
-from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.features import DELETIONS_LEVEL
 from liftbridge.core.metadata.mirror_operations import RecordMirrorCheckOperation
 from liftbridge.core.metadata.model import MirrorDivergenceResult, MirrorRecord

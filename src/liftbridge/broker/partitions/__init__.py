@@ -1,10 +1,13 @@
-"""The replicas on this server: storing, publishing and delivering messages, and consumer groups.
+"""The replicas on this server: storing, publishing and delivering messages.
 
-- Life of a replica: `streams.py` starts and stops replicas, `lifecycle.py` is the task of each, and
-  `partition.py` has its state. `role.py` and the `*_role.py` modules decide what it does with messages.
-- Messages in: `ingest.py` receives them from NATS, and `direct_paths.py` decides which ones skip that trip.
-- Messages out: `subscriptions.py`, `consumer_groups.py`, and `publisher.py` for NATS.
-- Background work: `cleaner.py` (retention and compaction), `eraser.py` and `scrubber.py`.
+`service.py` starts this package's tasks, `streams.py` starts and stops replicas as the metadata changes, and
+`lifecycle.py` is the task of each replica. They use these parts:
+
+- `replica`: the state, the log and the roles of one replica.
+- `nats`: how messages arrive from NATS, and how they are published there.
+- `handover`: how a leadership moves without a loss of messages.
+- `reading`: subscriptions, and reads of keys.
+- `maintenance`: retention, compaction, expiry, erasure and the scrub.
 
 `broker/partition_health.py` defines why a partition may be unable to store messages or to be read.
 """

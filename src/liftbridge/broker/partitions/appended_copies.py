@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from liftbridge._log import KEYED_BATCH_BYTES
-from liftbridge.broker.partitions.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.log import BatchBuilder, Log, LogError
 from liftbridge.native._wire import ttl_of
 from liftbridge.proto import api_pb2

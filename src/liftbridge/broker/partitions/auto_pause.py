@@ -20,7 +20,7 @@ from math import inf
 
 import trio
 
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # The delay after a pause attempt, and the minimum check interval while subscribers or a reassignment prevent

@@ -32,19 +32,19 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds_until_idle
-from liftbridge.broker.partitions.cleaner import LogCleaner
-from liftbridge.broker.partitions.eraser import LogEraser
-from liftbridge.broker.partitions.follower_role import FollowerRole
-from liftbridge.broker.partitions.key_expiry import KeyExpirer
-from liftbridge.broker.partitions.leader_role import LeaderRole
-from liftbridge.broker.partitions.offline_role import OfflineRole
-from liftbridge.broker.partitions.partition import PartitionReplica
-from liftbridge.broker.partitions.replica_log import ReplicaDependencies
+from liftbridge.broker.partitions.handover.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.handover.takeover import Takeover
+from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
+from liftbridge.broker.partitions.maintenance.eraser import LogEraser
+from liftbridge.broker.partitions.maintenance.key_expiry import KeyExpirer
+from liftbridge.broker.partitions.replica.follower_role import FollowerRole
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.offline_role import OfflineRole
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
+from liftbridge.broker.partitions.replica.role import ReplicaRole
+from liftbridge.broker.partitions.replica.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.partitions.retry_scheduler import ReplicaRetryScheduler
-from liftbridge.broker.partitions.role import ReplicaRole
-from liftbridge.broker.partitions.standby_coordinator import StandbyCoordinator
-from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
-from liftbridge.broker.partitions.takeover import Takeover
 from liftbridge.broker.replication.replica import KEPT_ASIDE, key_of
 from liftbridge.broker.time_slices import TaskPacer
 from liftbridge.core.replication.verdict import Duty

@@ -21,8 +21,8 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import leaderless_problem
 from liftbridge.broker.partitions.auto_pause import is_idle
-from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operations import (

@@ -18,7 +18,7 @@ from math import inf
 import trio
 
 from liftbridge.broker.partition_health import PartitionProblemCause
-from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 
 FIRST_DELAY = 0.25
 MAX_DELAY = 5.0

@@ -24,20 +24,20 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
-from liftbridge.broker.partitions.cleaner import LogCleaner
-from liftbridge.broker.partitions.commit_recorder import CommitRecorder
-from liftbridge.broker.partitions.confirmation import LeaderConfirmer
-from liftbridge.broker.partitions.deletion_agreement import DeletionCoordinator
-from liftbridge.broker.partitions.eraser import LogEraser
-from liftbridge.broker.partitions.key_expiry import KeyExpirer
-from liftbridge.broker.partitions.leadership_transfer import LeadershipTransfer
-from liftbridge.broker.partitions.long_delays import RetentionMaxAgeCache
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.handover.leadership_transfer import LeadershipTransfer
+from liftbridge.broker.partitions.handover.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
+from liftbridge.broker.partitions.maintenance.commit_recorder import CommitRecorder
+from liftbridge.broker.partitions.maintenance.deletion_agreement import DeletionCoordinator
+from liftbridge.broker.partitions.maintenance.eraser import LogEraser
+from liftbridge.broker.partitions.maintenance.key_expiry import KeyExpirer
+from liftbridge.broker.partitions.maintenance.long_delays import RetentionMaxAgeCache
+from liftbridge.broker.partitions.maintenance.scrubber import LogScrubber
+from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
-from liftbridge.broker.partitions.publisher import NatsPublisher
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
-from liftbridge.broker.partitions.scrubber import LogScrubber
-from liftbridge.broker.partitions.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.service import ReplicationService

@@ -49,19 +49,19 @@ from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager, hel
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
-from liftbridge.broker.partitions.cleaner import LogCleaner
-from liftbridge.broker.partitions.confirmation import LeaderConfirmer
-from liftbridge.broker.partitions.eraser import LogEraser
-from liftbridge.broker.partitions.ingest import IngestConnection
-from liftbridge.broker.partitions.key_expiry import KeyExpirer
+from liftbridge.broker.partitions.handover.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
-from liftbridge.broker.partitions.nats_ack_streams import NatsAckSubjectLookup
-from liftbridge.broker.partitions.partition import LOST, PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.plain_subjects import plain_route
-from liftbridge.broker.partitions.publisher import NatsPublisher
-from liftbridge.broker.partitions.replica_log import ReplicaDependencies
-from liftbridge.broker.partitions.standby_coordinator import StandbyCoordinator
-from liftbridge.broker.partitions.writable_subjects import WritableSubjects
+from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
+from liftbridge.broker.partitions.maintenance.eraser import LogEraser
+from liftbridge.broker.partitions.maintenance.key_expiry import KeyExpirer
+from liftbridge.broker.partitions.nats.ingest import IngestConnection
+from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLookup
+from liftbridge.broker.partitions.nats.plain_subjects import plain_route
+from liftbridge.broker.partitions.nats.publisher import NatsPublisher
+from liftbridge.broker.partitions.nats.writable_subjects import WritableSubjects
+from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
+from liftbridge.broker.partitions.replica.partition import LOST, PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, BurstLogger, in_slices

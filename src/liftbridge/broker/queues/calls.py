@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from liftbridge.broker.partitions.publisher import AutoResetEvent
+from liftbridge.broker.partitions.nats.publisher import AutoResetEvent
 from liftbridge.broker.quotas.reading import ReadThrottle
 from liftbridge.core.queues.state import WorkerCallState
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest

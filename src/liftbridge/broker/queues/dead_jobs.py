@@ -22,9 +22,9 @@ from typing import Protocol
 import trio
 
 from liftbridge._log import ErasedKeys
-from liftbridge.broker.partitions.decoding import messages_in
-from liftbridge.broker.partitions.partition import PartitionReplica
-from liftbridge.broker.partitions.publisher import AutoResetEvent
+from liftbridge.broker.partitions.nats.publisher import AutoResetEvent
+from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
 from liftbridge.core.metadata.erasures import ERASED_KEY
 from liftbridge.core.metadata.validation import shown

@@ -26,8 +26,8 @@ from liftbridge._log import RecordFilter
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import in_effect, partition_settings
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.leader_role import LeaderRole
-from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.leaders import PartitionLeaderClient, append, committed, or_status, scan
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings, is_unfinished

@@ -12,7 +12,7 @@ from contextlib import aclosing
 
 import trio
 
-from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.leaders import scan
 from liftbridge.core.queues.delays import SECOND
 from liftbridge.core.queues.state import MILLISECOND, QueueState

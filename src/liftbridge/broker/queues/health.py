@@ -9,7 +9,7 @@ import shlex
 import time
 from collections.abc import Iterable, Iterator, Mapping
 
-from liftbridge.broker.partitions.long_delays import (
+from liftbridge.broker.partitions.maintenance.long_delays import (
     DELAY_BEYOND_RETENTION,
     delay_beyond_retention,
     problems_of_delays,

@@ -15,11 +15,16 @@ import trio
 
 from liftbridge._log import RecordFilter
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.partitions.decoding import messages_in
-from liftbridge.broker.partitions.leader_role import LeaderRole
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.partitions.reading.subscriptions import (
+    READ_BYTES,
+    ended,
+    led_elsewhere,
+    wait_established,
+)
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere, wait_established
 from liftbridge.broker.requests import Answer, Codec, NoResponse, PeerRequest, Question
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError

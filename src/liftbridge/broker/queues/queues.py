@@ -17,7 +17,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.queues.dead_letters import DeadLetterStore, extend_retention
 from liftbridge.broker.queues.description import add_metrics, count_unread, describe
 from liftbridge.broker.queues.isolation_polls import WorkerIsolationCoordinator

@@ -25,11 +25,11 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge.broker.partitions.decoding import messages_in
-from liftbridge.broker.partitions.leader_role import LeaderRole
-from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.publisher import AutoResetEvent
-from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, read_batch
+from liftbridge.broker.partitions.nats.publisher import AutoResetEvent
+from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.partitions.reading.subscriptions import READ_BYTES, ended, read_batch
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.queues.calls import WorkResponseSender
 from liftbridge.broker.queues.dead_jobs import RETRY_DELAY, DeadJobManager, DeadLettersUnavailableError
 from liftbridge.broker.queues.dead_letters import DeadLetterStore

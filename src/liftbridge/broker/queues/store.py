@@ -20,8 +20,8 @@ import trio
 
 from liftbridge._log import RecordFilter
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
-from liftbridge.broker.partitions.leader_role import LeaderRole
-from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.leaders import (
     REQUEST_TIMEOUT,
     PartitionLeaderClient,

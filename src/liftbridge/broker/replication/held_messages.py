@@ -12,8 +12,9 @@ each message to only one member. The transfer has these steps:
    for messages in flight, and sends everything. The new leader stores these messages first and then its own.
 
 Step 2 relies on NATS rerouting messages in flight, which leaf nodes and gateways do not. A new leader that
-has been listening (`broker/partitions/standby.py`) therefore skips it and keeps its own queue group, as does
-the successor of a leader on shared subscriptions. Its standby cancels the messages that both have received.
+has been listening (`broker/partitions/handover/standby.py`) therefore skips it and keeps its own queue group,
+as does the successor of a leader on shared subscriptions. Its standby cancels the messages that both have
+received.
 
 A leader that was declared dead holds nothing, and its successor uses a new queue group. Otherwise NATS would
 still give messages to a broker that does not respond. The successor does the same if step 2 gets no response.

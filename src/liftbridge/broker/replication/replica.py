@@ -20,7 +20,7 @@ logger = logging.getLogger("liftbridge.replication")
 
 
 class ReplicaRoleCallbacks(Protocol):
-    """The callbacks of a replica's leader or follower role (`broker/partitions/role.py`)."""
+    """The callbacks of a replica's leader or follower role (`broker/partitions/replica/role.py`)."""
 
     @property
     def acks_wait(self) -> bool:
@@ -46,7 +46,7 @@ class ReplicaRoleCallbacks(Protocol):
 
 
 class ReplicatedLog(Protocol):
-    """The log of a replica, as replication uses it (`broker/partitions/replica_log.py`)."""
+    """The log of a replica, as replication uses it (`broker/partitions/replica/replica_log.py`)."""
 
     stream: StreamRecord
     model: PartitionRecord
@@ -77,7 +77,7 @@ class ReplicatedLog(Protocol):
 
 
 class RepairableReplica(Protocol):
-    """A replica, as repairs use it (`broker/partitions/partition.py`)."""
+    """A replica, as repairs use it (`broker/partitions/replica/partition.py`)."""
 
     stream: StreamRecord
     model: PartitionRecord

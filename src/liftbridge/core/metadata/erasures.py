@@ -4,7 +4,7 @@ The metadata lists the erased offsets. Each replica hides the messages at these 
 its files, even if it receives them only later. To keep the list bounded, the oldest erasures are forgotten
 once every replica has confirmed that it has completed them. Erasures are counted, and each log stores how
 many it has completed. A log that has not completed all forgotten erasures must be an outdated copy, and is
-replaced (`broker/partitions/eraser.py`).
+replaced (`broker/partitions/maintenance/eraser.py`).
 
 An erased message takes its id out of the log, so the metadata keeps hashes of the id. A publisher that
 resends the message within the dedup window is then answered as for any duplicate, also after a restart or a

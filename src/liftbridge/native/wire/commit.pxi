@@ -1,7 +1,7 @@
 # Appends the batches of a leader, commits them, and sends their acks.
 #
 # With many partitions, nearly every message is a batch of its own, so this is in C. Everything that is rare, such as
-# errors and changes of the leadership, is in `LeaderRole` (broker/partitions/leader_role.py).
+# errors and changes of the leadership, is in `LeaderRole` (broker/partitions/replica/leader_role.py).
 #
 # Invariants:
 # - After `ended` is set, nothing is appended.

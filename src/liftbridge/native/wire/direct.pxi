@@ -1,5 +1,5 @@
 # The direct path: a partition leader stores a message from its own gRPC client first, and sends a copy to NATS
-# afterwards. broker/partitions/direct_paths.py explains the rules.
+# afterwards. broker/partitions/nats/direct_paths.py explains the rules.
 #
 # A copy begins with a mark, the field `copyOf` of its Message. Numbers are little-endian.
 #

@@ -135,7 +135,7 @@ cdef class DurationHistogram:
 cdef class ReplicaProgress:
     """The high watermark, statistics and sync scheduling of a replica.
 
-    This is the base of `ReplicaLog` (broker/partitions/replica_log.py), which documents the attributes and has the
+    This is the base of `ReplicaLog` (broker/partitions/replica/replica_log.py), which documents the attributes and has the
     method `_on_sync_failed`.
     """
 

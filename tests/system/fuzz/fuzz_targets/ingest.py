@@ -223,7 +223,7 @@ def token(text: bytes) -> bytes:
 
 
 def receive(wire: bytes, cuts: bytes, log: Log, sink: PartitionSink) -> list[tuple[str, str, int, int]]:
-    """Let the partition have it, as `broker/partitions/partition.py` does; returns the acks."""
+    """Let the partition have it, as `broker/partitions/replica/partition.py` does; returns the acks."""
     parser = NatsParser(chunk=256)
     parser.attach(1, sink)
     sent = b""

@@ -1,0 +1,1 @@
+"""Consumer groups on this server. Their members and assignments are metadata (`core/metadata`)."""

@@ -1,0 +1,263 @@
+"""Transfers partition leaderships gracefully when a server stops or a preferred leader returns.
+
+The leader does this itself, for a batch of partitions at a time, because only it knows when all its messages
+are committed:
+
+1. All servers block their gRPC publishers to these partitions. Earlier messages reach the old leader and
+   later ones the new leader, so the order of each publisher is preserved.
+2. The leader stops storing messages, and waits until all stored ones are committed and acked.
+3. The leader proposes its successor to the controller, and holds messages that arrive in the meantime for
+   that successor (`held_messages.py`).
+
+Publishers only notice a delay. Programs that publish to NATS directly are not blocked. A successor that has
+been listening (`standby.py`) keeps their order. Any other joins the old leader's queue group for a few
+milliseconds, and messages that arrive then may be stored out of order.
+
+Invariants:
+- Every message is acked once, by one of the two leaders.
+- After an error or a timeout, the current leader stores messages again.
+- A server transfers a leadership only after it has stored the messages that the previous leader held for it.
+- A broker transfers one batch at a time. Two transfers of the same partition would interfere: the end of the
+  first would resume appends, and the second would leave uncommitted messages behind.
+
+Tests: tests/virtual/test_virtual_leadership_transfer.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+
+import trio
+
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
+from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
+from liftbridge.core.metadata import operations
+from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.handovers import successors
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
+from liftbridge.core.metadata.operation_format import decode_key, encode_key
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
+from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
+from liftbridge.proto import internal_pb2
+from liftbridge.protocol.metadata_errors import MetadataError
+
+MOVE = PeerRequest("handover.move", Codec(lambda operation: operation.encode(), operations.decode), NOTHING)
+HOLD = PeerRequest("handover.hold", internal_pb2.PartitionsMoving, NOTHING)
+RESUME = PeerRequest("handover.go-on", internal_pb2.PartitionsMoving, NOTHING)
+# The maximum number of partitions transferred together. Their publishers are blocked until all are done.
+BATCH_SIZE = 64
+# How long to wait for other servers to block their publishers. If this expires, messages may be reordered but
+# are not lost.
+BLOCK_TIMEOUT = 0.2
+# How long to wait for stored messages to commit. A replica that is slower drops out of the ISR anyway.
+COMMIT_TIMEOUT = 1.0
+# The total timeout for leadership transfers during a shutdown. It must be long enough for a dead replica to
+# leave the ISR, because messages that are still uncommitted when it expires are rejected.
+SHUTDOWN_TRANSFER_TIMEOUT = 4.0
+
+MOVES_REMEMBERED = 256
+# The maximum number of partitions for which a server blocks publishers when it shuts down.
+MAX_BLOCKED_PARTITIONS = 10_000
+
+logger = logging.getLogger("liftbridge.cluster")
+
+
+class LeadershipTransfer:
+    """The coordinator of graceful partition leadership transfers to and from this server.
+
+    Arguments:
+        published: waits until NATS has everything that clients have published through this server.
+        ingest: the connection that delivers messages to partitions.
+    """
+
+    def __init__(
+        self,
+        controller: MetadataController,
+        streams: ReplicaManager,
+        held_messages: LeaderHandoverBuffer,
+        published: Callable[[], Awaitable[None]],
+        ingest: NatsConnection,
+        requests: RequestRouter,
+    ) -> None:
+        self._controller = controller
+        self._streams = streams
+        self._held_messages = held_messages
+        self._published = published
+        self._ingest = ingest
+        self._requests = requests
+        self._turn = trio.Lock()
+        # The ids of finished transfers. A request to block publishers may be processed after the request to
+        # unblock them, and must then be ignored.
+        self._finished: deque[int] = deque(maxlen=MOVES_REMEMBERED)
+        requests.serve(MOVE, self._answer_move)
+        requests.serve(HOLD, self._answer_hold)
+        requests.serve(RESUME, self._answer_resume)
+
+    # -- on the leader of the partitions
+
+    async def transfer_all(self) -> None:
+        """Transfer every leadership that another server can take, and block publishers to the remaining
+        partitions that this server leads."""
+        tried: set[PartitionKey] = set()
+        end = trio.current_time() + SHUTDOWN_TRANSFER_TIMEOUT
+        while True:
+            chosen = successors(self._controller.state, self._controller.broker, self._may_lead)
+            changes = [each for each in chosen if (each.stream_id, each.partition) not in tried]
+            if not changes:
+                break
+            tried.update((each.stream_id, each.partition) for each in changes[:BATCH_SIZE])
+            seconds = max(COMMIT_TIMEOUT, end - trio.current_time())
+            await self._move(changes[:BATCH_SIZE], seconds, force=True)
+        left = [
+            (stream.stream_id, partition.id)
+            for stream in self._controller.state.streams.values()
+            for partition in stream.partitions
+            if partition.leader == self._controller.broker and not partition.paused
+        ]
+        if left:
+            # Publishers resume when a new leader is known or after a timeout, so they need no explicit
+            # unblock.
+            await self._hold_clients(_request_for(left[:MAX_BLOCKED_PARTITIONS]))
+
+    def _may_lead(self, broker: str) -> bool:
+        record = self._controller.state.brokers.get(broker)
+        return record is not None and record.state is BrokerState.ACTIVE and broker in self._requests.linked()
+
+    async def _answer_move(self, operation: operations.Operation) -> None:
+        """Handle the controller's request to transfer leaderships, and wait for the outcome."""
+        assert isinstance(operation, ChangeLeadersOperation), operation
+        for first in range(0, len(operation.changes), BATCH_SIZE):
+            await self._move(operation.changes[first : first + BATCH_SIZE], COMMIT_TIMEOUT, force=False)
+
+    async def _move(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
+        """Transfer a batch of leaderships, after any transfer that is in progress.
+
+        Without `force`, give up if NATS does not answer, or the messages are not committed, within `seconds`.
+        """
+        async with self._turn:
+            began = trio.current_time()
+            with trio.move_on_after(seconds) as waiting:
+                for change in changes:
+                    await self._wait_taken_over(change)
+            if waiting.cancelled_caught and not force:
+                logger.info("leaderships were not moved: this server is still taking them over")
+                return
+            await self._streams.standbys.wait_listening(
+                [((change.stream_id, change.partition), change.leader) for change in changes]
+            )
+            changes = [change for change in changes if not self._is_outdated(change)]
+            if changes:
+                seconds = max(COMMIT_TIMEOUT, began + seconds - trio.current_time())
+                await self._transfer_batch(changes, seconds, force=force)
+
+    async def _wait_taken_over(self, change: LeaderChange) -> None:
+        """Wait until this server has fully taken over the leadership that `change` is about to transfer.
+
+        Until then, it may still have to store messages that its predecessor held.
+        """
+        await self._controller.wait_until(
+            lambda: (partition := self._partition(change)) is None or partition.epoch >= change.epoch
+        )
+        await self._streams.wait_replica_ready(change.stream_id, change.partition)
+
+    def _partition(self, change: LeaderChange) -> PartitionRecord | None:
+        """Return the current metadata of the partition. None if the stream was deleted."""
+        stream = self._controller.state.stream_by_id(change.stream_id)
+        return None if stream is None else stream.partitions[change.partition]
+
+    def _is_outdated(self, change: LeaderChange) -> bool:
+        """Whether the controller would refuse the change, because the partition has changed meanwhile."""
+        partition = self._partition(change)
+        return partition is None or partition.epoch > change.epoch
+
+    async def _transfer_batch(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
+        keys = [(change.stream_id, change.partition) for change in changes]
+        async with self._clients_blocked(keys):
+            # A silent connection would keep publishers blocked even after another server has taken over.
+            with trio.move_on_after(seconds) as flushing, suppress(NatsUnavailableError):
+                await self._ingest.flush()
+            if flushing.cancelled_caught and not force:
+                logger.info("leaderships were not moved: NATS does not answer")
+                return
+            held = [leader_role for key in keys if (leader_role := self._hold(key)) is not None]
+            try:
+                with trio.move_on_after(seconds) as waiting:
+                    for leader_role in held:
+                        await leader_role.wait_committed()
+                if waiting.cancelled_caught:
+                    logger.info("some messages of partitions that get a new leader are not committed")
+                if force or not waiting.cancelled_caught:
+                    await self._controller.propose(ChangeLeadersOperation(tuple(changes)))
+                    with trio.move_on_after(self._held_messages.timeouts.handover_start):
+                        await self._held_messages.taken(keys)
+            except MetadataError as error:
+                logger.info("leaderships were not moved: %s", error.text)
+            finally:
+                for leader_role in held:
+                    leader_role.resume()
+
+    def _hold(self, key: PartitionKey) -> LeaderRole | None:
+        """Start buffering a partition's new messages for the next leader. Return the partition's leader role,
+        or None if buffering is not possible."""
+        partition = self._streams.replica(key)
+        leader_role = None if partition is None else partition.leader_role
+        return leader_role if leader_role is not None and leader_role.hold() else None
+
+    # -- publishers on all servers
+
+    @asynccontextmanager
+    async def _clients_blocked(self, keys: Sequence[PartitionKey]) -> AsyncIterator[None]:
+        """Block publishers to the partitions on all servers, after flushing the messages in flight."""
+        request, others = _request_for(keys), self._requests.linked()
+        try:
+            await self._hold_clients(request)
+            yield
+        finally:
+            self._streams.unblock_clients(keys)
+            with trio.CancelScope(shield=True):
+                # A server that misses this unblocks its publishers after a timeout.
+                await self._requests.ask_all(others, RESUME, request, BLOCK_TIMEOUT)
+
+    async def _hold_clients(self, request: internal_pb2.PartitionsMoving) -> None:
+        """Block publishers on all servers, and wait up to BLOCK_TIMEOUT for NATS to receive their
+        earlier messages."""
+        with trio.move_on_after(BLOCK_TIMEOUT):
+            await self._requests.ask_all([*self._requests.linked(), self._requests.own], HOLD, request)
+
+    async def _answer_hold(self, message: internal_pb2.PartitionsMoving) -> None:
+        if message.move not in self._finished:
+            self._streams.block_clients(map(decode_key, message.partitions))
+            with suppress(NatsUnavailableError):
+                await self._published()
+
+    async def _answer_resume(self, message: internal_pb2.PartitionsMoving) -> None:
+        self._finished.append(message.move)
+        self._streams.unblock_clients([decode_key(each) for each in message.partitions])
+
+    # -- on the controller
+
+    async def change_leaders(self, operation: ChangeLeadersOperation) -> None:
+        """Ask the current leaders to transfer leaderships. If a leader does not respond, commit the leader
+        change without its cooperation. Raises MetadataError."""
+        by_leader: dict[str, list[LeaderChange]] = {}
+        for change in operation.changes:
+            stream = self._controller.state.stream_by_id(change.stream_id)
+            if stream is not None and change.partition < len(stream.partitions):
+                by_leader.setdefault(stream.partitions[change.partition].leader, []).append(change)
+        for leader, changes in by_leader.items():
+            batch = ChangeLeadersOperation(tuple(changes))
+            if isinstance(response := await self._requests.ask(leader, MOVE, batch), NoResponse):
+                logger.info("%s does not transfer its leaderships: %s", leader, response)
+                await self._controller.propose(batch)
+
+
+def _request_for(keys: Sequence[PartitionKey]) -> internal_pb2.PartitionsMoving:
+    """Return the request that blocks or unblocks publishers, with a new transfer id."""
+    return internal_pb2.PartitionsMoving(partitions=map(encode_key, keys), move=secrets.randbits(64))

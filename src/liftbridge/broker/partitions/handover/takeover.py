@@ -1,0 +1,170 @@
+"""Subscribes a new leader to NATS, and lets it first store the messages that were published before it.
+
+| the new leader | its subscriptions | what it stores first |
+|---|---|---|
+| has a complete standby | those of the standby | what that and a live predecessor hold, merged |
+| can join its predecessor's queue group | in that group | what the predecessor holds |
+| neither | in a group of its own | what the predecessor and another listener hold, or it reports a gap |
+
+`held_messages.py` describes what a predecessor holds, and `standby_recovery.py` what listeners do.
+
+Invariant: a message with an ack that the predecessor has stored is not stored again. The new leader drops
+such messages until those that were on their way have arrived, and the predecessor holds the later ones.
+
+Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_leadership_transfer.py.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from liftbridge.broker.partitions.handover.standby import GAP_MARGIN, Outage
+from liftbridge.broker.partitions.handover.standby_coordinator import MAX_AWAITED_MESSAGES, StandbyCoordinator
+from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP
+from liftbridge.broker.partitions.replica.leader_role import OVERFLOWED, LeaderRole
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.broker.replication.replica import key_of
+from liftbridge.core.epochs import epoch_before
+from liftbridge.core.replication.standby import USUAL_SKEW
+from liftbridge.log import Log, LogError, ReceivedBatches
+from liftbridge.net.nats.connection import NatsUnavailableError
+from liftbridge.proto.internal_pb2 import PartitionLeft
+
+# How many of its newest messages a leader examines for plain ones.
+EXAMINED_MESSAGES = 100
+# A leadership that begins within this many ns after a resume is its result, and follows no outage.
+RESUME_NS = 2 * 10**9
+
+
+class Takeover:
+    """The start of one leadership of a partition that subscribes to NATS."""
+
+    def __init__(self, partition: PartitionReplica, role: LeaderRole, standbys: StandbyCoordinator) -> None:
+        self._partition = partition
+        self._role = role
+        self._standbys = standbys
+        self._services = partition.data.services
+        self._first_offset = partition.data.log.next_offset
+
+    async def run(self) -> None:
+        """Take over. If the role ends meanwhile, the predecessor's messages go to the next leader."""
+        partition, role, handover = self._partition, self._role, self._services.held_messages
+        key, held, log = key_of(partition), b"", partition.data.log
+        newest_epoch, since = epoch_before(log.epochs, log.next_offset), log.last_timestamp
+        predecessor, partition.predecessor = partition.predecessor, ""
+        try:
+            has_listened = await self._has_listened(predecessor)
+            group = await handover.join(predecessor, key) if predecessor and not has_listened else ""
+            merges = bool(predecessor) and has_listened
+            if group == SHARED_GROUP:
+                group, merges = "", self._standbys.is_enabled()
+                await self._standbys.drain.ask()
+            held = handover.take_own(key, group, newest_epoch)
+            self._note_outage(shares_group=bool(group), merges=merges)
+            await role.receive(group or partition.queue_group, None if group else self._standbys.shared)
+            if merges:
+                await trio.sleep(0 if has_listened else USUAL_SKEW)  # for NATS to learn of the subscriptions
+                await self._standbys.drain_at(predecessor)
+            if (group or merges) and not role.ended:
+                with trio.CancelScope(shield=True):  # cancelling would lose the buffered messages
+                    left = await handover.take(predecessor, key)
+                held += b"" if left is None else left.messages
+                if group:
+                    self._check_handover(predecessor, left, since)
+        finally:
+            if role.ended:
+                handover.add(key, held)
+            else:
+                role.store_held(held)
+        await self._standbys.recover(role)
+
+    async def _has_listened(self, predecessor: str) -> bool:
+        """Let the standby read what is on its way, and return whether it is complete."""
+        standby = self._partition.standby
+        if standby is None or standby.subscriptions is None:
+            return False
+        if predecessor:
+            await self._standbys.drain.ask()
+        with suppress(NatsUnavailableError):
+            await self._services.ingest.connection.flush()
+            return standby.state.is_complete
+        standby.reset()
+        return False
+
+    def _note_outage(self, *, shares_group: bool, merges: bool) -> None:
+        """Decide whether the time before this leader has to be recovered, reported or ignored."""
+        partition, role, now = self._partition, self._role, self._services.clock()
+        if role.ended:
+            return
+        log, outage = partition.data.log, self._outage_until(now, shares_group=shares_group)
+        if partition.standby is not None or _ends_with_unawaited(log):
+            standby = self._standbys.activate(partition)
+            self._standbys.hasten()
+            if merges or (standby.is_usable and not shares_group):
+                standby.outage = outage
+            else:
+                standby.reset()
+                self._report(outage, now)
+        elif merges:  # this standby ends after the merge, unless a plain message comes
+            self._standbys.activate(partition).outage = Outage(now, "")
+            role.sink.unawaited_end = log.next_offset - MAX_AWAITED_MESSAGES
+        else:  # nothing is missing unless the partition turns out to get plain messages
+            role.sink.on_unawaited = partial(self._report, outage, now)
+
+    def _check_handover(self, predecessor: str, left: PartitionLeft | None, since: int) -> None:
+        """Report a gap if the handover in a queue group may have lost plain messages."""
+        if left is None:
+            reason = f"its previous leader {predecessor} has not handed over what it held"
+        elif left.overflowed:
+            reason = OVERFLOWED
+        elif not self._standbys.is_routed_to(predecessor, left.nats_cluster):
+            reason = "its leadership moved across a NATS leaf node or gateway"
+        else:
+            return
+        if self._partition.model.readonly or self._is_first:
+            return
+        outage = Outage(max(since, self._partition.stream.creation_ns), reason)
+        report = partial(self._report, outage, self._services.clock())
+        if self._partition.standby is not None:
+            report()
+        elif not self._role.ended:
+            self._role.sink.on_unawaited = report
+
+    @property
+    def _is_first(self) -> bool:
+        """Whether nothing seems to have been published to the partition yet."""
+        partition, number = self._partition, self._partition.model.id
+        starts = 0, *partition.stream.promoted_at[number : number + 1]
+        return partition.standby is None and self._first_offset in starts
+
+    def _outage_until(self, now: int, *, shares_group: bool) -> Outage:
+        stream, model, log = self._partition.stream, self._partition.model, self._partition.data.log
+        closed_until = max(model.pause_times.latest_ns, model.readonly_times.latest_ns)
+        is_resumed = closed_until > max(log.last_timestamp, now - RESUME_NS)
+        has_receiver = shares_group or stream.group  # the predecessor, or another stream of the group
+        is_harmless = has_receiver or model.readonly or is_resumed or self._is_first
+        reason = "" if is_harmless else "the partition had no leader"
+        return Outage(max(log.last_timestamp, closed_until, stream.creation_ns), reason)
+
+    def _report(self, outage: Outage, end: int) -> None:
+        standby = self._standbys.activate(self._partition)
+        if outage.reason:
+            is_alone = len(self._partition.model.replicas) == 1
+            cause = "it has only one replica" if is_alone else "no other replica was listening"
+            end += GAP_MARGIN  # for NATS to learn of the subscriptions
+            standby.report_gap(outage.since, end, f"{outage.reason}, and {cause}")
+
+
+def _ends_with_unawaited(log: Log) -> bool:
+    """Return whether a log's newest messages include one without an ack, if the page cache can tell."""
+    if log.start_offset == log.next_offset:
+        return False
+    try:
+        first = max(log.start_offset, log.next_offset - EXAMINED_MESSAGES)
+        payload, batches = log.reader.read_batches(first, 0, nowait=True)
+        return bool(log.writer.fingerprints(ReceivedBatches(payload, 0), len(batches)))
+    except (OSError, LogError, ValueError):  # the next such message activates the standby
+        return False

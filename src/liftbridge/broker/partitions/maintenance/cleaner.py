@@ -1,0 +1,432 @@
+"""Retention and compaction of all partitions of this server.
+
+One cleaner serves all partitions. They wait in a heap, ordered by when they are due, so an idle partition
+costs one entry and a short check per interval. The first check happens after a random fraction of the
+interval. Otherwise all partitions of a server that has just started would be due together.
+
+Only the partition leader applies the retention rules, so the clocks of followers do not matter. Followers
+remove the segments before the leader's start offset. Each replica is compacted separately, but removes
+tombstones and expired records only as all have agreed (`deletion_agreement.py`).
+
+A partition is due at once when its settings have changed, or its first messages were purged. With a retention
+limit in bytes or messages, it is also due whenever a segment is full, because a disk can fill long before the
+interval ends. A log can still exceed that limit after cleaning, because only committed messages are removed
+and a follower waits for its leader. Such a log is checked again with a backoff. Very small logs are cleaned
+only at the regular interval.
+
+A keyed partition is due whenever a segment is full, and its index is updated after each job.
+
+When a partition is due, its old segments are removed first, which is fast. If its stream is compacted, the
+partition then joins a queue for compaction, which may take minutes. Removal and compaction have separate
+threads, so long compactions do not delay the removal. All compactions share a limit of bytes per second.
+
+A compaction pass processes as many keys as fit into its memory limit. If keys remain, the partition is due
+again at once, after the partitions that are already waiting.
+
+Invariants:
+- A job that may remove messages begins only with current metadata, because the settings may have changed.
+- At most one job at a time works on a partition, and none starts after `discard`.
+- At most `workers` threads remove segments, and at most `min(workers, compactions)` threads compact.
+- The number of partitions of a stream that are compacted at the same time is limited by its settings.
+- An error affects one partition. A failed log takes the partition offline. Other errors are logged, and the
+  job is repeated when the partition is due again.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import random
+import time
+import uuid
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from math import ceil, inf
+from types import MethodType
+
+import trio
+
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
+from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, LogClosedError, LogError
+from liftbridge.log.compaction import CompactionResult, DeletionRemoval
+from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
+
+_CLEANED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
+STEPS_PER_INTERVAL = 100
+"""The cleaning interval is divided into this many steps. Due times are rounded up to the next step, so that
+one wakeup checks many partitions."""
+FIRST_RETRY_DELAY = 0.25
+LOG_INTERVAL = 60.0
+"""The minimum interval between log lines about removed segments, which can be very frequent."""
+
+logger = logging.getLogger("liftbridge.cleaner")
+
+
+@dataclass(eq=False, slots=True)
+class _PartitionCleaningState:
+    """A partition that is registered with the cleaner."""
+
+    partition: PartitionReplica
+    discarded: bool = False
+    idle: trio.Event | None = None  # set when the running job ends; None if no job is running
+    unfinished: bool = False  # the last compaction could not process all keys
+    required: int = 0  # the leader waits until the offsets below this one are compacted
+    due: _ScheduledJob | None = None  # the next job; None while one runs or is queued for compaction
+    hastened: bool = False  # run the next job as soon as the current one ends
+    retry_delay: float = FIRST_RETRY_DELAY  # the backoff while the log exceeds its retention limit
+    quiet_until: float = -inf  # removals are not logged before this time
+
+
+@dataclass(order=True, slots=True)
+class _ScheduledJob:
+    """The time at which the next job of a partition may start, by Trio's clock."""
+
+    time: float
+    entry: _PartitionCleaningState = field(compare=False)
+
+    @property
+    def valid(self) -> bool:
+        """Whether the job has been neither rescheduled nor cancelled."""
+        return self.entry.due is self and not self.entry.discarded
+
+
+class LogCleaner:
+    """The scheduler of retention and compaction for all partitions on a server. `run` is its task.
+
+    Arguments:
+        workers: the maximum number of retention threads, and also of compaction threads.
+        compactions: an additional limit on the number of compaction threads.
+        throttle: limits the bytes per second of all compactions.
+        wait_current: waits until the metadata is current.
+        clock: returns ns since the epoch.
+        clock_lead: returns how many ns that clock is ahead of the slowest one in the cluster.
+        compacted: is awaited after each compaction on a leader, with its `CompactionResult.deletions_end`.
+    """
+
+    def __init__(
+        self,
+        *,
+        workers: int,
+        compactions: int,
+        throttle: DiskBandwidthThrottle,
+        wait_current: Callable[[], Awaitable[None]],
+        clock: Callable[[], int] = time.time_ns,
+        clock_lead: Callable[[], int] = lambda: 0,
+        compacted: Callable[[PartitionReplica, int], Awaitable[None]] | None = None,
+    ) -> None:
+        self._clock, self._clock_lead = clock, clock_lead
+        self._throttle = throttle
+        self._compacted = compacted
+        self._wait_current = wait_current
+        self._removers = trio.CapacityLimiter(workers)
+        self._compactors = trio.CapacityLimiter(min(workers, compactions))
+        self._entries: dict[PartitionReplica, _PartitionCleaningState] = {}
+        self._heap: list[_ScheduledJob] = []
+        self._wake = trio.Event()
+        self._queue: list[_PartitionCleaningState] = []  # partitions to compact, in order of arrival
+        self._queue_changed = trio.Event()
+        self._compacting: Counter[uuid.UUID] = Counter()  # running compactions by stream
+        self._scope = trio.CancelScope()
+
+    def add(self, partition: PartitionReplica) -> None:
+        """Register a partition, which is then cleaned once per `cleaner_interval` of its settings."""
+        if partition not in self._entries:
+            entry = self._entries[partition] = _PartitionCleaningState(partition)
+            # A bound method needs half the memory of `functools.partial`, and every replica has one.
+            partition.data.on_segment_full = MethodType(self._on_segment_full, partition)
+            self._schedule(entry, random.random() * _interval(partition))  # noqa: S311 # jitter
+        if partition.data.is_open and (keys := partition.data.log.keys) is not None and not keys.is_complete:
+            self.hasten(partition)  # the job reports any damage, which is then repaired
+
+    def _on_segment_full(self, partition: PartitionReplica) -> None:
+        if _has_urgent_size_limit(partition) or partition.settings.log.keyed:
+            self.hasten(partition)
+
+    def hasten(self, partition: PartitionReplica) -> None:
+        """Clean a registered partition as soon as possible."""
+        entry = self._entries.get(partition)
+        if entry is None or entry.discarded:
+            return
+        entry.retry_delay = FIRST_RETRY_DELAY
+        if entry.due is None:
+            entry.hastened = True
+        else:
+            self._push(entry, trio.current_time())
+            self._forget_outdated()
+
+    def compact_below(self, partition: PartitionReplica, offset: int) -> None:
+        """Compact a registered partition up to an offset as soon as possible, even if little is dirty."""
+        if (entry := self._entries.get(partition)) is not None and entry.required != offset:
+            entry.required = offset
+            self.hasten(partition)
+
+    def discard(self, partition: PartitionReplica) -> None:
+        """Start no more jobs for a partition. A running job continues."""
+        entry = self._entries.get(partition)
+        if entry is not None:
+            entry.discarded = True
+            partition.data.on_segment_full = None
+            if entry.idle is None:
+                self._forget(entry)
+
+    def _forget(self, entry: _PartitionCleaningState) -> None:
+        del self._entries[entry.partition]
+        self._forget_outdated()
+
+    def _forget_outdated(self) -> None:
+        # Drop the heap items of rescheduled and cancelled jobs, which could otherwise keep closed partitions
+        # in memory for hours.
+        if len(self._heap) > 2 * len(self._entries) + 64:
+            self._heap = [due for due in self._heap if due.valid]
+            heapq.heapify(self._heap)
+
+    async def wait_idle(self, partition: PartitionReplica) -> None:
+        """Wait for the end of the running job of a partition, if there is one."""
+        entry = self._entries.get(partition)
+        if entry is not None and entry.idle is not None:
+            await entry.idle.wait()
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Clean until cancelled or stopped. Then wait for running jobs; compactions stop early."""
+        with self._scope:
+            async with trio.open_nursery() as nursery:
+                for _ in range(int(self._removers.total_tokens)):
+                    nursery.start_soon(self._remove_due)
+                for _ in range(int(self._compactors.total_tokens)):
+                    nursery.start_soon(self._compact_queued, nursery)
+                task_status.started()
+                try:
+                    await trio.sleep_forever()
+                finally:
+                    self._throttle.stop()
+
+    def stop(self) -> None:
+        """Start no more jobs for any partition."""
+        self._throttle.stop()
+        self._scope.cancel()
+
+    def _schedule(self, entry: _PartitionCleaningState, delay: float) -> None:
+        partition = entry.partition
+        if entry.hastened:
+            entry.hastened = False
+            self._push(entry, trio.current_time())
+            return
+        if (
+            entry.retry_delay < delay
+            and _has_urgent_size_limit(partition)
+            and partition.data.log.maintenance.exceeds_limits()
+        ):
+            self._push(entry, trio.current_time() + entry.retry_delay)
+            entry.retry_delay *= 2
+            return
+        step = _interval(partition) / STEPS_PER_INTERVAL
+        self._push(entry, ceil((trio.current_time() + delay) / step) * step)
+
+    def _push(self, entry: _PartitionCleaningState, time: float) -> None:
+        due = entry.due = _ScheduledJob(time, entry)
+        heapq.heappush(self._heap, due)
+        if self._heap[0] is due:
+            self._wake.set()
+            self._wake = trio.Event()
+
+    @contextmanager
+    def _running_job(self, entry: _PartitionCleaningState) -> Iterator[None]:
+        entry.idle = trio.Event()
+        try:
+            yield
+        finally:
+            entry.idle.set()
+            entry.idle = None
+            if entry.discarded:
+                self._forget(entry)
+
+    # -- removal -----------------------------------------------------------------------------------------
+
+    async def _remove_due(self) -> None:
+        while True:
+            # Let other tasks run: thousands of partitions may be due at once, and most checks never block.
+            await trio.lowlevel.checkpoint()
+            entry = await self._next_due()
+            partition = entry.partition
+            if removes := self._removal(partition) is not None:
+                await self._wait_current()
+            if entry.discarded:
+                continue
+            with self._running_job(entry):
+                if removes:
+                    await self._retain(entry)
+                await self._index_keys(partition)
+                partition.data.shrink_buffers()
+            if entry.discarded:
+                continue
+            if partition.settings.log.compact and partition.state in _CLEANED:
+                self._queue.append(entry)
+                self._change_queue()
+            else:
+                self._schedule(entry, _interval(partition))
+
+    async def _next_due(self) -> _PartitionCleaningState:
+        """Wait until a partition is due, and return it."""
+        while True:
+            while self._heap and not self._heap[0].valid:
+                heapq.heappop(self._heap)
+            due = self._heap[0].time if self._heap else inf
+            if due <= trio.current_time():
+                entry = heapq.heappop(self._heap).entry
+                entry.due = None
+                return entry
+            with trio.CancelScope(deadline=due):
+                await self._wake.wait()
+
+    def _removal(self, partition: PartitionReplica) -> Callable[[], int] | None:
+        """Return a blocking function that removes old segments and counts them, or None if there are none."""
+        if partition.state not in _CLEANED:
+            return None
+        log, committed = partition.data.log.maintenance, partition.data.high_watermark + 1
+        # Purged messages are already unreadable. This removes the segments that contain nothing else.
+        start = min(partition.model.purged, committed)
+        now, lead = self._clock(), self._clock_lead()
+        retains = partition.state is ReplicaState.LEADING and log.needs_retention(now)
+        if partition.state is ReplicaState.FOLLOWING:
+            start = max(start, partition.leader_start)
+        if not retains and not log.ends_before(start) and not log.has_expired_copies(now, start):
+            return None
+
+        def remove() -> int:
+            log.drop_expired_copies(now, start)
+            removed = log.drop_before(start) if log.ends_before(start) else 0
+            return removed + (log.retain(now, committed, lead_ns=lead) if retains else 0)
+
+        return remove
+
+    async def _retain(self, entry: _PartitionCleaningState) -> None:
+        partition = entry.partition
+        if (remove := self._removal(partition)) is None:
+            return
+        try:
+            removed = await trio.to_thread.run_sync(remove, limiter=self._removers)
+        except LogClosedError:
+            return  # the partition was closed
+        except LogError as error:
+            partition.data.fail(f"the log failed: {error}")
+        except OSError as error:
+            logger.error("%s: retention failed and will be repeated: %s", partition, error)  # noqa: TRY400
+        else:
+            if removed and trio.current_time() >= entry.quiet_until:
+                entry.quiet_until = trio.current_time() + min(_interval(partition), LOG_INTERVAL)
+                logger.info("%s: retention removed %d segments", partition, removed)
+            if partition.leader_role is not None and partition.leader_role.followers is not None:
+                partition.leader_role.followers.offer()  # send the new start offset even if the log is idle
+
+    async def _index_keys(self, partition: PartitionReplica) -> None:
+        if partition.state not in _CLEANED or not partition.data.log.maintenance.has_outdated_keys():
+            return
+        try:
+            index = partition.data.log.maintenance.index_keys
+            damaged = await trio.to_thread.run_sync(index, limiter=self._removers)
+        except LogClosedError:
+            return
+        except (OSError, LogError) as error:
+            partition.data.fail(f"the index of keys cannot be built: {error}")
+        else:
+            for offset in damaged:
+                partition.report_damage(offset, "cleaner")
+
+    # -- compaction --------------------------------------------------------------------------------------
+
+    async def _compact_queued(self, nursery: trio.Nursery) -> None:
+        while True:
+            entry = await self._next_queued()
+            partition = entry.partition
+            stream, done = partition.stream.stream_id, None
+            self._compacting[stream] += 1
+            try:
+                await self._wait_current()
+                if not entry.discarded:
+                    with self._running_job(entry):
+                        done = await self._compact(entry)
+                        entry.unfinished = done is not None and done.unfinished
+                        await self._index_keys(partition)
+            finally:
+                self._compacting[stream] -= 1
+                self._change_queue()
+            if done is not None and self._compacted and partition.state is ReplicaState.LEADING:
+                nursery.start_soon(
+                    self._report, entry, partial(self._compacted, partition, done.deletions_end)
+                )
+            else:
+                self._schedule_next(entry)
+
+    async def _report(self, entry: _PartitionCleaningState, report: Callable[[], Awaitable[None]]) -> None:
+        """Report a compaction. That may wait for other servers, so it does not occupy a worker."""
+        await report()
+        self._schedule_next(entry)
+
+    def _schedule_next(self, entry: _PartitionCleaningState) -> None:
+        if not entry.discarded:
+            self._schedule(entry, 0 if entry.unfinished else _interval(entry.partition))
+
+    async def _next_queued(self) -> _PartitionCleaningState:
+        """Wait for the next partition that may be compacted, and return it."""
+        while True:
+            self._queue = [entry for entry in self._queue if not entry.discarded]
+            for position, entry in enumerate(self._queue):
+                partition = entry.partition
+                if self._compacting[partition.stream.stream_id] < partition.settings.compact_partitions:
+                    return self._queue.pop(position)
+            await self._queue_changed.wait()
+
+    def _change_queue(self) -> None:
+        self._queue_changed.set()
+        self._queue_changed = trio.Event()
+
+    async def _compact(self, entry: _PartitionCleaningState) -> CompactionResult | None:
+        """Run one compaction pass, and return its result if it has succeeded."""
+        partition, agreed = entry.partition, entry.partition.model.deletions
+        if partition.state not in _CLEANED or not partition.settings.log.compact:
+            return None
+        log = partition.data.log
+        compact = partial(
+            log.maintenance.compact,
+            self._clock(),
+            partition.data.high_watermark + 1,
+            self._throttle,
+            removal=DeletionRemoval(agreed.removed, agreed.expired_ns),
+            required=log.segments.active.base_offset
+            if entry.unfinished
+            else max(entry.required, agreed.clean),
+        )
+        try:
+            done = await trio.to_thread.run_sync(compact, limiter=self._compactors)
+        except (LogClosedError, CleaningStoppedError):
+            return None  # the partition was closed, or the server stops
+        except LogError as error:
+            partition.data.fail(f"the log failed: {error}")
+        except OSError as error:
+            logger.error("%s: compaction failed and will be repeated: %s", partition, error)  # noqa: TRY400
+        else:
+            for offset in done.damaged:
+                partition.report_damage(offset, "cleaner")
+            if done.records_removed:
+                partition.data.messages_changed()
+                text = "%s: compaction removed %d messages; %d segments became %d"
+                if done.unfinished:
+                    text += "; it continues, because the keys exceed streams.compact.memory"
+                logger.info(text, partition, done.records_removed, done.segments_before, done.segments_after)
+            return done
+        return None
+
+
+def _has_urgent_size_limit(partition: PartitionReplica) -> bool:
+    """Return whether a log should be cleaned ahead of schedule: its retention is limited by bytes or
+    messages, and it is larger than SMALL_SEGMENT_BYTES."""
+    options = partition.settings.log
+    limited = bool(options.retention_max_bytes or options.retention_max_messages)
+    return limited and partition.state in _CLEANED and partition.data.log.size_bytes > SMALL_SEGMENT_BYTES
+
+
+def _interval(partition: PartitionReplica) -> float:
+    return partition.settings.cleaner_interval / 1e9

@@ -1,0 +1,123 @@
+"""Asks the replicas of a compacted partition whether its deletions may be removed, and records the answer.
+
+`core/metadata/deletions.py` has the rules. The cleaner calls `advance` after each compaction on a leader.
+
+Invariant: nothing is agreed until the upgrade to this version is finished.
+
+Tests: tests/virtual/test_virtual_deletions.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+import trio
+
+from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.maintenance.key_expiry import announced_until
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.broker.requests import PeerRequest, RequestRouter, answered
+from liftbridge.broker.services import ServerProblem
+from liftbridge.core.metadata.deletions import CompactionReport, next_agreement
+from liftbridge.core.metadata.features import DELETIONS_LEVEL
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.operation_format import decode_key, encode_key
+from liftbridge.core.metadata.stream_operations import AgreeOnDeletionsOperation
+from liftbridge.proto import internal_pb2
+from liftbridge.protocol.metadata_errors import MetadataError
+
+COMPACTION = PeerRequest(
+    "replicas.compaction", internal_pb2.CompactionQuestion, internal_pb2.CompactionAnswer
+)
+STEP_TIMEOUT = 5.0
+
+
+class DeletionCoordinator:
+    """Both sides of the agreement, for all partitions of a server.
+
+    Arguments:
+        find: returns the local replica of a partition, or None.
+        compact_below: has the offsets of a replica below a limit compacted soon.
+        clock: returns ns since the epoch.
+    """
+
+    def __init__(
+        self,
+        controller: MetadataController,
+        requests: RequestRouter,
+        find: Callable[[PartitionKey], PartitionReplica | None],
+        compact_below: Callable[[PartitionReplica, int], None],
+        clock: Callable[[], int],
+        clocks: ClockSkewMonitor,
+    ) -> None:
+        self._controller, self._requests, self._clocks = controller, requests, clocks
+        self._find, self._compact_below, self._clock = find, compact_below, clock
+        self._held_back: set[PartitionKey] = set()
+        requests.serve(COMPACTION, self._answer)
+
+    async def advance(self, partition: PartitionReplica, deletions_end: int) -> None:
+        """Take the next step if all replicas allow it. Otherwise the next cleaning tries again."""
+        stream, model, now = partition.stream, partition.model, self._clock()
+        key, before = (stream.stream_id, model.id), model.deletions
+        self._held_back.discard(key)
+        # A jump of this machine's clock does not count as time that has passed.
+        history = partition.data.services.log_resources.clock.history
+        retention = now - history.smallest_since(now - partition.settings.log.tombstone_retention_ns)
+        own = CompactionReport(partition.data.high_watermark + 1, now)
+        wanted = next_agreement(before, deletions_end, [own], retention)
+        if wanted is None or not self._controller.state.in_effect(DELETIONS_LEVEL):
+            return
+        if len(model.isr) < len(model.replicas):
+            self._held_back.add(key)
+            return
+        question = internal_pb2.CompactionQuestion(partition=encode_key(key), wanted=wanted.clean)
+        with trio.move_on_after(STEP_TIMEOUT), suppress(MetadataError):
+            responses = await self._requests.ask_all(model.replicas, COMPACTION, question)
+            reports = [CompactionReport(each.clean, each.now_ns) for each in answered(responses).values()]
+            if len(reports) < len(model.replicas):
+                return
+            if len(reports) == 1:  # the other servers check the clock in place of followers
+                await self._clocks.wait_checked()
+                reports.append(own._replace(now_ns=now - self._clocks.lead_ns))
+            if step := next_agreement(before, deletions_end, reports, retention):
+                limit = max(before.expired_ns, announced_until(partition))
+                step = step._replace(expired_ns=min(step.expired_ns, limit))
+                await self._controller.propose(
+                    AgreeOnDeletionsOperation(stream.name, *key, model.leader_epoch, step)
+                )
+
+    async def _answer(self, question: internal_pb2.CompactionQuestion) -> internal_pb2.CompactionAnswer:
+        partition, clean = self._find(decode_key(question.partition)), 0
+        if partition is not None and partition.readable:
+            log, committed = partition.data.log, partition.data.high_watermark + 1
+            if not log.options.compact:
+                clean = committed  # this server is configured to keep the deletions
+            else:
+                with suppress(OSError):  # compaction reports that
+                    clean = await trio.to_thread.run_sync(log.maintenance.clean_offset)
+            if clean < question.wanted:
+                self._compact_below(partition, question.wanted)
+            clean = min(clean, committed, *(first for first, _ in log.holes))
+        return internal_pb2.CompactionAnswer(clean=clean, now_ns=self._clock())
+
+    def problem(self) -> ServerProblem | None:
+        """Return the problem that replicas are away and hold back a step, or None."""
+        waiting, away = [], set[str]()
+        self._held_back = set(filter(self._find, self._held_back))
+        for partition in filter(None, map(self._find, self._held_back)):
+            model = partition.model
+            absent = {*model.replicas} - {*model.isr, *model.adding}
+            if absent and partition.leader_role is not None:
+                waiting.append(str(partition))
+                away |= absent
+        if not waiting:
+            return None
+        more = f" and {len(waiting) - 1} more partitions" if len(waiting) > 1 else ""
+        return ServerProblem(
+            "deletions_kept",
+            f"the tombstones and expired messages of {min(waiting)}{more} stay on disk until the replicas on "
+            f"{', '.join(sorted(away))} are in sync",
+            "start those servers, or remove them from the cluster",
+        )

@@ -1,0 +1,158 @@
+"""Subscriptions that start with LATEST_PER_KEY: the newest message of each key, and then every change.
+
+The key table gives the offsets of the current values, so the time to send them does not depend on how many
+older messages the log has. Writers continue meanwhile, and a key that changes may be missing from that part.
+A reader holds these offsets as a bitmap, for one window of the log at a time.
+
+Invariant: the report that the reader has caught up follows all messages that the log had when the last
+current value was sent. By then the reader has a value of every key that is not deleted.
+
+Tests: tests/system/server/test_server_keys.py.
+"""
+
+from __future__ import annotations
+
+import time
+from array import array
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Collection, Iterable
+from dataclasses import replace
+from functools import partial
+
+import trio
+
+from liftbridge._log import KeyTable, NewestOffsets
+from liftbridge.broker.partitions.reading.key_reads import check_keyed
+from liftbridge.broker.partitions.reading.read_limits import read_limits
+from liftbridge.broker.partitions.reading.scans import FilteredScan, scan_of
+from liftbridge.broker.partitions.reading.subscriptions import (
+    Delivery,
+    SubscriptionRange,
+    check_running,
+    forward,
+    read_batch,
+    wait_committed,
+)
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.log.reader import Framing
+from liftbridge.net.rpc import EncodedGrpcMessages, rpc_error
+from liftbridge.proto import api_pb2
+from liftbridge.protocol.filters import SubscriptionFilter
+from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
+from liftbridge.protocol.reasons import Reason
+
+# One read covers at most this many offsets, so that it scans little between values that are far apart.
+_OFFSETS_PER_READ = 2048
+# A window takes one pass over the key table, and at most 512 KiB.
+_OFFSETS_PER_WINDOW = 1 << 22
+
+
+def resolve_current(
+    partition: PartitionReplica, request: api_pb2.SubscribeRequest, *, report_gaps: bool
+) -> SubscriptionRange:
+    """Return the range for a request. Raises RpcFailedError."""
+    check_keyed(partition.stream)
+    has_plain_stop = request.stopPosition in (api_pb2.STOP_ON_CANCEL, api_pb2.STOP_LATEST)
+    if request.reverse or request.readISRReplica or request.consumer.groupId or not has_plain_stop:
+        raise rpc_error(
+            Reason.INVALID_ARGUMENT,
+            "LATEST_PER_KEY cannot be combined with reverse, readISRReplica, a consumer group, or a stop "
+            "position other than STOP_LATEST",
+        )
+    _key_table(partition)
+    start = max(request.startOffset, 0)
+    scan = scan_of(request, partition.settings.log, partition.stream)
+    return SubscriptionRange(start, None, reverse=False, due=start if report_gaps else None, scan=scan)
+
+
+async def current_values(
+    partition: PartitionReplica,
+    request: api_pb2.SubscribeRequest,
+    wanted: SubscriptionRange,
+    delivery: Delivery,
+) -> AsyncIterator[EncodedGrpcMessages]:
+    """Yield the current values, the report that the reader has caught up, and later messages."""
+
+    def changes(start: int, stop: int | None) -> AsyncIterator[EncodedGrpcMessages]:
+        due = None if wanted.due is None else start
+        return forward(partition, replace(wanted, start=start, stop=stop, due=due), delivery)
+
+    log = partition.data.log
+    end = log.next_offset
+    async for frames in _values_below(end, partition, request.keys, wanted, delivery.framing):
+        yield frames
+    caught_up = log.next_offset
+    async for frames in changes(max(end, wanted.start), caught_up - 1):
+        yield frames
+    skipped = b"" if wanted.scan is None else wanted.scan.report()
+    report = api_pb2.Message(offset=caught_up, caughtUp=True).SerializeToString()
+    yield EncodedGrpcMessages(skipped + EMPTY_MESSAGE + message_frame(report))
+    if request.stopPosition == api_pb2.STOP_ON_CANCEL:
+        async for frames in changes(caught_up, None):
+            yield frames
+
+
+async def _values_below(
+    end: int,
+    partition: PartitionReplica,
+    keys: Collection[bytes],
+    wanted: SubscriptionRange,
+    framing: Framing,
+) -> AsyncIterator[EncodedGrpcMessages]:
+    scan, offset = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False), wanted.start
+    while offset < end:
+        check_running(partition, wanted)
+        log = partition.data.log
+        # A reader that continues after an interruption may have a value of a key that was deleted since.
+        tombstones = wanted.start > 0 or not (log.options.compact and log.options.tombstones)
+        window = await _newest_offsets(_key_table(partition), keys, range(offset, end), tombstones=tombstones)
+        # A value is left out in favor of a newer one only if no later leader can lack the newer one.
+        await wait_committed(partition, log.next_offset - 1, replica=False)
+        check_running(partition, wanted)
+        while part := window.part(max(offset, partition.data.start_offset), _OFFSETS_PER_READ):
+            wanted.sent.noted = part[0]
+            scan.only.keep_offsets(part)
+            frames, offset = await read_batch(
+                partition, part[0], part[-1] + 1, scan, reverse=False, framing=framing
+            )
+            scan.only.keep_offsets(None)
+            if frames:
+                partition.data.sent.add(scan.only.passed, len(frames), time.monotonic())
+                yield EncodedGrpcMessages(frames)
+            check_running(partition, wanted)
+        offset = window.next_offset
+
+
+class _ListedOffsets:
+    """A few offsets, with the interface of `NewestOffsets`."""
+
+    def __init__(self, offsets: Iterable[int], next_offset: int) -> None:
+        self._offsets = memoryview(array("q", sorted(offsets)))
+        self.next_offset = next_offset
+
+    def part(self, offset: int, span: int) -> memoryview:
+        rest = self._offsets[bisect_left(self._offsets, offset) :]
+        return rest[: bisect_left(rest, rest[0] + span)] if rest else rest
+
+
+async def _newest_offsets(
+    table: KeyTable, keys: Collection[bytes], offsets: range, *, tombstones: bool
+) -> NewestOffsets | _ListedOffsets:
+    """Return the offsets in the first window of a range that are the newest of these keys, or of any key."""
+    if keys:
+        found = {table.newest(key, tombstones) for key in keys}
+        return _ListedOffsets((each for each in found if each in offsets), offsets.stop)
+    window = offsets[:_OFFSETS_PER_WINDOW]
+    find = partial(NewestOffsets, table, window.start, window.stop, tombstones=tombstones)
+    return await trio.to_thread.run_sync(find, limiter=read_limits().key_tables)
+
+
+def _key_table(partition: PartitionReplica) -> KeyTable:
+    """Return the key table of a partition. Raises RpcFailedError unless it knows every key."""
+    if (table := partition.data.log.keys) is None or not table.is_complete:
+        raise rpc_error(
+            Reason.UNAVAILABLE,
+            f"the newest messages of {partition} are not known, because its index is being built or its log "
+            "is damaged; try again, or see `liftbridge cluster status`",
+        )
+    return table

@@ -1,0 +1,47 @@
+"""Limits how much of the event loop and how many threads the readers of all partitions take.
+
+Invariant: these threads do not count towards Trio's default limit, so they cannot keep the metadata journal
+waiting for a thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import trio
+
+from liftbridge.broker.partitions.reading.frame_cache import Read
+
+_FILTER_THREADS = 8
+_PLAIN_THREADS = 32
+
+
+class ReadLimits:
+    """The limits that all readers share."""
+
+    def __init__(self) -> None:
+        self.event_loop = trio.Lock()
+        self.slow_filters = trio.CapacityLimiter(1)
+        self.key_tables = trio.CapacityLimiter(1)
+        self.filtered_reads = trio.CapacityLimiter(_FILTER_THREADS)
+        self.plain_reads = trio.CapacityLimiter(_PLAIN_THREADS)
+
+
+_limits: trio.lowlevel.RunVar[ReadLimits] = trio.lowlevel.RunVar("limits of readers")
+
+
+def read_limits() -> ReadLimits:
+    try:
+        return _limits.get()
+    except LookupError:
+        _limits.set(ReadLimits())
+        return _limits.get()
+
+
+async def read_soon(read: Callable[..., Read]) -> Read:
+    """Call a read of the log, in a worker thread if its data is not in memory."""
+    try:
+        return read(nowait=True)
+    except BlockingIOError:
+        return await trio.to_thread.run_sync(partial(read, nowait=False), limiter=read_limits().plain_reads)

@@ -1,0 +1,132 @@
+"""The role of a follower of a partition. It copies the log of the leader (`broker/replication`).
+
+Invariants:
+- The replica stops fetching from the old leader before it starts fetching from the new one.
+- It fetches only while this process is registered, because the metadata before that may name a deposed
+  leader.
+
+Tests: tests/system/clustering/test_deposed_leader.py.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from liftbridge.broker.partition_health import (
+    PartitionHealthProblem,
+    PartitionProblemCategory,
+    PartitionProblemCause,
+)
+from liftbridge.broker.partitions.handover.standby import Standby
+from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
+from liftbridge.broker.partitions.replica.role import ReplicaRole
+from liftbridge.broker.replication.fetcher import ReplicaFetcher
+from liftbridge.log import ReceivedBatches
+
+logger = logging.getLogger("liftbridge.partition")
+
+
+class FollowerRole(ReplicaRole):
+    """The role of a replica that copies the log of the partition leader. `fetcher` is None
+    without a leader."""
+
+    __slots__ = ("_replica", "fetcher", "standby")
+
+    def __init__(self, replica: ReplicaLog) -> None:
+        super().__init__()
+        self._replica = replica
+        self.fetcher: ReplicaFetcher | None = None
+        self.standby: Standby | None = None
+
+    def follow(self) -> None:
+        """Start fetching from the leader in the current metadata, unless the replica already does."""
+        model, fetcher, replicator = self._replica.model, self.fetcher, self._replica.services.replicator
+        if self.nursery is None:
+            return
+        if fetcher is not None:
+            if fetcher.follows(model):
+                return
+            fetcher.end()
+            if not fetcher.is_idle:
+                self.spawn(partial(self._follow_later, fetcher))
+                return
+            self.fetcher = None
+        if model.leader in ("", replicator.broker) or not replicator.broker_epoch:
+            return
+        if (newest := self._replica.log.last_epoch) > model.leader_epoch:
+            self._replica.fail(
+                f"its log has leader epoch {newest}, but the cluster's metadata is older and has epoch "
+                f"{model.leader_epoch}. The log is kept. Stop this server, move {self._replica.directory} "
+                "elsewhere, and recover its messages with `liftbridge log restore`",
+                PartitionProblemCause.REPLICAS_DIFFER,
+            )
+            return
+        if self._replica.log.start_offset == self._replica.log.next_offset:
+            self._replica.clean_before = model.deletions.clean
+        if self._replica.may_have_missed_deletions:
+            self._replica.replace_log("its log ends before deletions that compaction has removed since")
+            return
+        self.fetcher = replicator.follow(self._replica)
+        self._replica.services.role_changes.info("%s follows %s", self._replica, model.leader)
+
+    async def _follow_later(self, fetcher: ReplicaFetcher) -> None:
+        await fetcher.idle()
+        if self.fetcher is fetcher:
+            self.follow()
+
+    def end(self) -> None:
+        """Stop fetching, so that the leader no longer counts this replica as a follower."""
+        super().end()
+        if self.fetcher is not None:
+            self.fetcher.end()
+        self.conflicts(None)
+
+    def conflicts(self, offset: int | None) -> None:
+        """Report that this replica cannot follow without discarding committed messages, and leave the ISR."""
+        replica, problem = self._replica, None
+        if offset is not None:
+            replicator = replica.services.replicator
+            own, last, directory = replicator.broker, replica.high_watermark, replica.directory
+            problem = PartitionHealthProblem(
+                PartitionProblemCause.REPLICAS_DIFFER,
+                f"{own} cannot follow, because it keeps the committed offsets {offset} to {last}, which the "
+                "leader has lost",
+                f"if that lasts, stop {own}, save them with `liftbridge log restore {directory} STREAM "
+                f"--offset {offset}`, delete that directory, and start it again",
+                stores=True,
+            )
+            if replica.problems.get(PartitionProblemCategory.CONFLICT) is None:
+                logger.error("%s: %s", replica, problem)
+            if replicator.broker in replica.model.isr:
+                replicator.withdraw(replica, lost=False)
+        replica.problems.set(PartitionProblemCategory.CONFLICT, problem)
+
+    def synced(self, offset: int) -> None:
+        """Report the synced offset to the leader."""
+        if self.fetcher is not None:
+            self.fetcher.progressed()
+
+    def appended(self, received: ReceivedBatches, count: int) -> None:
+        if self.standby is not None:
+            self.standby.appended(received, count)
+
+    def truncated(self) -> None:
+        if self.standby is not None:
+            self.standby.buffer.truncate(self._replica.log.next_offset)
+
+    def written(self) -> None:
+        """Request a sync of newly appended batches, and report them to the leader now unless the sync
+        policy is `always`."""
+        replica = self._replica
+        assert self.fetcher is not None, f"{replica} was sent batches and does not follow"
+        if replica.settings.sync_policy != "always":
+            self.fetcher.progressed()
+        replica.request_sync(replica.log)
+
+    def advanced(self) -> None:
+        """Let subscribers read what the leader has committed."""
+        if self.fetcher is not None:
+            self._replica.advance(self.fetcher.machine.high_watermark)
+            if self.standby is not None:
+                self.standby.committed()

@@ -1,0 +1,694 @@
+"""A replica of a partition on this server: its state, its role, and its problems.
+
+The metadata decides whether a replica leads or follows (`apply_metadata`). Its role (`role.py`) does the
+work: a leader stores messages from NATS and sends acks, a follower copies the leader's log. `state.py` lists
+the states and the transitions between them.
+
+This module does what must happen synchronously: it ends a role when the metadata changes or the log fails.
+The task of the replica (`lifecycle.py`) does the rest, and begins the next role.
+
+A paused partition releases its log, its NATS subscription and its task. The object is never used again: a
+resume creates a new one for the same directory. A partition that is being paused still takes messages until
+`stop`, because messages that were published earlier may still arrive.
+
+If a paused partition has other replicas, a new object with `replicates_only` opens the log again. It keeps
+replicating, so that a replica that has lost messages is detected and cannot become the leader. It receives no
+messages, and appears paused to the rest of the server.
+
+A failure affects one partition, and `problem` has the reason. If the log is unusable, the partition is
+offline: another in-sync replica leads, and subscribers get an error.
+
+Invariants:
+- When `apply_metadata` returns, a deposed leader stores nothing and acks nothing. It refuses the messages
+  that wait for an ack, and holds new ones for the next leader (`held_messages.py`).
+- Only `transition` changes the state and the role. It wakes the tasks that wait for the partition.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+import trio
+
+from liftbridge.broker.config.partition_settings import PartitionSettings
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
+from liftbridge.broker.partition_health import (
+    PartitionHealthProblem,
+    PartitionProblemCategory,
+    PartitionProblemCause,
+    doubtful_log_problem,
+    log_problem,
+    metadata_problem,
+)
+from liftbridge.broker.partitions.handover.standby import Standby
+from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
+from liftbridge.broker.partitions.replica.follower_role import FollowerRole
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.offline_role import OfflineRole
+from liftbridge.broker.partitions.replica.problems import PartitionProblems
+from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies, ReplicaLog
+from liftbridge.broker.partitions.replica.role import ReplicaRole
+from liftbridge.broker.partitions.replica.state import ENDED, ReplicaEvent, ReplicaState, after
+from liftbridge.broker.replication.fetcher import ReplicaFetcher
+from liftbridge.broker.replication.replica import key_of
+from liftbridge.core.metadata.comparison import LogEndPosition
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.log import LogError
+from liftbridge.native._wire import ReceiveCounters, message_prefix
+from liftbridge.protocol.reasons import Reason
+
+__all__ = ["LOST", "PartitionReplica", "ReplicaState"]
+
+# The position of a replica that may have lost messages.
+LOST = LogEndPosition(0, 0, 0, lost=True)
+NOT_LEADER = "another server leads the partition, or nobody does"
+
+# All ready replicas share this event, to save memory.
+_READY = trio.Event()
+_READY.set()
+
+logger = logging.getLogger("liftbridge.partition")
+
+
+class PartitionReplica:
+    """This server's replica of one partition.
+
+    Arguments:
+        is_named_leader: whether the metadata names this replica as the leader. The role changes later.
+        replicates_only: whether the partition is paused, and its log is open only for replication.
+        space: the disk space monitor. Messages are refused while space is low. None disables the check.
+        changed: called when `problem` changes or `ready` is set.
+        counts: counters of received messages. They carry over when a paused partition is resumed.
+
+    Attributes:
+        data: the log and the current role.
+        waiters: the tasks that wait until messages are committed, or the state changes.
+        ready: set when the role has started, or when it is clear that it will not start.
+        prefix: the encoded stream name and partition id, which are part of each message to subscribers.
+        predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
+        standby: holds plain NATS messages in case the leader fails. None while the partition gets none.
+        checked: whether the log has been opened once, and so has been verified after any power loss.
+        cut_off: why clients must use another server, as the rest of a sentence about the partition. Empty
+            while they may stay.
+        closing, closed: whether `stop` was called, and whether the task has closed the log since.
+    """
+
+    __slots__ = (
+        "_changed",
+        "_problems",
+        "_services",
+        "_sleeping",
+        "_state",
+        "checked",
+        "closed",
+        "closing",
+        "cut_off",
+        "data",
+        "is_named_leader",
+        "model",
+        "predecessor",
+        "prefix",
+        "ready",
+        "replicates_only",
+        "standby",
+        "stream",
+        "subscribers",
+        "waiters",
+    )
+
+    def __init__(
+        self,
+        stream: StreamRecord,
+        model: PartitionRecord,
+        directory: Path,
+        settings: PartitionSettings,
+        services: ReplicaDependencies,
+        *,
+        is_named_leader: bool,
+        replicates_only: bool,
+        space: DiskSpaceMonitor | None,
+        changed: Callable[[PartitionReplica], None],
+        counts: ReceiveCounters,
+    ) -> None:
+        self.stream = stream
+        self.model = model
+        self.waiters = CommitWaiters()
+        self._problems = PartitionProblems(
+            services.ingest, space, metadata_problem(stream, model), self._problem_changed
+        )
+        self.data = ReplicaLog(
+            self.take_offline,
+            self._problems,
+            stream,
+            model,
+            directory,
+            settings,
+            services,
+            space=space,
+            counts=counts,
+            waiters=self.waiters,
+            repaired=self.repaired,
+        )
+        self.prefix = message_prefix(stream.name.encode(), model.id)
+        self.replicates_only = replicates_only
+        self._state = ReplicaState.PAUSED if model.paused and not replicates_only else ReplicaState.OPENING
+        self.subscribers = 0
+        self.ready = _READY if model.paused else trio.Event()
+        # A paused replica has no task and no log.
+        self.closing = self.closed = self._state is ReplicaState.PAUSED
+        self.checked = False
+        self.cut_off = ""
+        self.is_named_leader = is_named_leader
+        self.predecessor = ""
+        self.standby: Standby | None = None
+        self._sleeping: trio.lowlevel.Task | None = None
+        self._changed = changed
+        self._services = services
+
+    def __str__(self) -> str:
+        return f"{self.stream.name}/{self.model.id}"
+
+    # -- properties --------------------------------------------------------------------------------------
+
+    @property
+    def state(self) -> ReplicaState:
+        """The externally visible state. A replica that is open only for replication appears as paused."""
+        if self.replicates_only and self._state not in (ReplicaState.DELETED, ReplicaState.MOVED):
+            return ReplicaState.PAUSED
+        return self._state
+
+    @property
+    def _broker(self) -> str:
+        return self._services.replicator.broker
+
+    @property
+    def settings(self) -> PartitionSettings:
+        """The effective settings, which combine those of the stream and the server."""
+        return self.data.settings
+
+    @property
+    def counts(self) -> ReceiveCounters:
+        return self.data.counts
+
+    @property
+    def leader_role(self) -> LeaderRole | None:
+        """The current role if this replica is the leader, and otherwise None."""
+        role = self.data.role
+        return role if isinstance(role, LeaderRole) else None
+
+    @property
+    def offline(self) -> OfflineRole | None:
+        """The current role if the log is unusable, and otherwise None."""
+        role = self.data.role
+        return role if isinstance(role, OfflineRole) else None
+
+    @property
+    def _fetcher(self) -> ReplicaFetcher | None:
+        role = self.data.role
+        return role.fetcher if isinstance(role, FollowerRole) else None
+
+    @property
+    def position(self) -> LogEndPosition | None:
+        """The end of the log, which the controller compares in a leader election.
+
+        It is None while the log is being opened or is unreadable, and the election then waits for this
+        replica. It is LOST if the log may have lost messages, and the election then goes ahead without it.
+        """
+        if self.offline is not None:
+            return LOST if self.offline.is_lost else None
+        return self.data.position
+
+    @property
+    def proven(self) -> bool:
+        """Whether this replica is safe to elect.
+
+        A follower in the ISR is safe only after its leader has confirmed that it has all committed messages.
+        """
+        own, model = self._broker, self.model
+        if own not in model.isr or model.leader in ("", own):
+            return True
+        if self._state not in (ReplicaState.OPENING, ReplicaState.FOLLOWING):
+            return True  # paused, or offline and about to leave the ISR
+        return self._fetcher is not None and self._fetcher.machine.complete
+
+    @property
+    def matches_leader(self) -> bool:
+        """Whether this replica leads, or its log is confirmed to be a prefix of the leader's."""
+        return self.leader_role is not None or (self._fetcher is not None and self._fetcher.machine.accepted)
+
+    @property
+    def fill_progress(self) -> tuple[int, int] | None:
+        """The numbers of committed messages that this follower has and lacks. None if the follower is in the
+        ISR or is not fetching."""
+        fetcher = self._fetcher
+        if self._broker in self.model.isr or fetcher is None:
+            return None
+        start, following = self.data.bounds or (0, 0)
+        end = fetcher.machine.committed + 1
+        return max(0, following - start), max(0, end - max(following, fetcher.machine.leader_start))
+
+    @property
+    def leader_start(self) -> int:
+        """The start offset of the leader's log, as far as this follower knows."""
+        return 0 if self._fetcher is None else self._fetcher.machine.leader_start
+
+    @property
+    def readable(self) -> bool:
+        """Whether this replica can serve clients that allow reading from a follower."""
+        if self.replicates_only:
+            return False
+        if self._state is not ReplicaState.FOLLOWING:
+            return self._state is ReplicaState.LEADING
+        if self._broker not in self.model.isr:
+            return False
+        if not isinstance(self.data.role, FollowerRole):
+            return True  # a leader that was just deposed keeps serving its subscribers
+        return self._fetcher is not None and self._fetcher.machine.readable
+
+    @property
+    def serves_as_leader(self) -> bool:
+        """Whether this replica leads with an open log. That includes a paused partition whose log is open."""
+        return self._state is ReplicaState.LEADING
+
+    @property
+    def is_opening(self) -> bool:
+        """Whether the log is being opened. `state` does not show that for a paused partition."""
+        return self._state is ReplicaState.OPENING
+
+    @property
+    def may_be_led_elsewhere(self) -> bool:
+        """Whether another server leads the partition, or may do so without this one knowing."""
+        return bool(self.cut_off) or self.model.leader not in ("", self._broker)
+
+    @property
+    def is_starting_as_leader(self) -> bool:
+        """Whether this replica is not ready yet, but may serve calls as the leader once it is.
+
+        Calls wait for no other replica, because one whose disk hangs never becomes ready.
+        """
+        return not (self.ready.is_set() or self.may_be_led_elsewhere or self._state in ENDED)
+
+    @property
+    def established(self) -> bool:
+        """Whether the high watermark is at least as high as any that an earlier leader has exposed to
+        clients. A new leader must first confirm this with its followers."""
+        followers = None if self.leader_role is None else self.leader_role.followers
+        return followers is None or followers.machine.established
+
+    @property
+    def problem(self) -> PartitionHealthProblem | None:
+        """The most severe known problem that affects storing or reading messages, or None."""
+        if self._state in ENDED:
+            return None
+        if self.offline is not None:
+            return self.offline.problem
+        worst = self._problems.worst(leads=self.is_named_leader)
+        if worst is None or self.model.leader or not self.data.is_open or self._broker not in self.model.elr:
+            return worst
+        if awaits := self.data.verdict.awaits:
+            return doubtful_log_problem(worst, self.stream, self.model, self._broker, awaits)
+        return worst
+
+    @property
+    def broken(self) -> PartitionHealthProblem | None:
+        """The log or write failure for which recovery is being retried, or None."""
+        if self.closing or self._state in ENDED:
+            return None
+        return (
+            self._problems.get(PartitionProblemCategory.WRITES)
+            if self.offline is None
+            else self.offline.problem
+        )
+
+    @property
+    def subscription_refused(self) -> bool:
+        """Whether NATS refuses the subscription to the main subject, so that publishers would
+        never get an ack."""
+        return self._problems.get(PartitionProblemCategory.SUBSCRIPTION) is not None
+
+    @property
+    def reason(self) -> str:
+        """Why the partition is offline. Empty if it is not."""
+        return "" if self.offline is None else str(self.offline.problem)
+
+    @property
+    def refusal(self) -> str:
+        """Why messages are refused. Empty if they are not."""
+        problem = self.problem
+        return "" if problem is None or problem.stores else str(problem)
+
+    @property
+    def sealed(self) -> bool:
+        """Whether the log will not grow any more. A mirror is read-only for publishers, but still grows."""
+        return self.replicates_only or (self.model.readonly and self.stream.mirror is None)
+
+    @property
+    def records(self) -> bool:
+        """Whether the leader of this partition subscribes to NATS."""
+        return not self.replicates_only and self.stream.mirror is None
+
+    @property
+    def queue_group(self) -> str:
+        """The default NATS queue group of the leader. After a leadership transfer, the new leader uses the
+        previous leader's group instead."""
+        own = f"{self.stream.stream_id}.{self.model.id}.{self.model.leader_epoch}"
+        return self.stream.group or f"{own}.{self._services.ingest.abandoned_links}"
+
+    @property
+    def successors(self) -> set[str]:
+        """The brokers that could lead instead of this one, according to the metadata."""
+        return {*self.model.isr, *self.model.elr} - {self._broker}
+
+    @property
+    def is_candidate(self) -> bool:
+        """Whether an automatic election may prefer this replica's log to another one."""
+        return len(self.model.replicas) > 1 and self.model.is_candidate(self._broker)
+
+    def has_contact_since(self, since: float) -> bool:
+        """Return whether this replica has had contact with all that could lead, at or after the time
+        `since`. It then needs no controller to know the leader."""
+        if (fetcher := self._fetcher) is not None:
+            return fetcher.is_served and self.data.rivals <= {fetcher.leader}
+        return self.data.followed_at >= since
+
+    def stalled_for(self, now: float) -> float:
+        """Return for how many seconds this replica has followed a leader that does not serve it."""
+        return 0.0 if self._fetcher is None else self._fetcher.stalled_for(now)
+
+    # -- problems ----------------------------------------------------------------------------------------
+
+    def damage_changed(self, text: str, advice: str = "") -> None:
+        """Set the problem that describes known damage to the log, or clear it if `text` is empty."""
+        problem = PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, text, advice, stores=True)
+        self._problems.set(PartitionProblemCategory.DAMAGE, problem if text else None)
+        self.data.recorded = None
+
+    def differences_changed(self, texts: Sequence[str]) -> None:
+        """Set the problem that describes differences between the replicas, or clear it if there are none."""
+        more = f"; {len(texts) - 1} more" if len(texts) > 1 else ""
+        advice = "compare the replicas with `liftbridge log dump`, and remove the log of the wrong one"
+        problem = (
+            PartitionHealthProblem(
+                PartitionProblemCause.REPLICAS_DIFFER, texts[0] + more, advice, stores=True
+            )
+            if texts
+            else None
+        )
+        self._problems.set(PartitionProblemCategory.DIFFERENCE, problem)
+
+    def report_damage(self, offset: int, finder: str) -> None:
+        """Request the repair of damage at an offset. `finder` names the component that detected it."""
+        self._services.repairer.report(self, offset, finder)
+
+    async def repaired(self, offset: int, finder: str) -> bool:
+        """Wait for the repair of a damaged offset, and return whether it succeeded."""
+        return await self._services.repairer.repaired(self, offset, finder)
+
+    def take_offline(self, problem: PartitionHealthProblem) -> None:
+        """Mark the log as unusable: give up any leadership, and reject messages until the log is reopened."""
+        if self.closing and self._state in ENDED and self.leader_role is None:
+            return  # the replica is shutting down and no longer needs its log
+        offline = self.offline
+        if offline is None or offline.problem.reason != problem.reason:
+            logger.error("%s is offline: %s", self, problem)
+        if offline is not None:
+            offline.explain(problem)
+        else:
+            if self.leader_role is not None:
+                self.leader_role.stop(str(problem), Reason.UNKNOWN)
+            # In a load-balance group, unsubscribe instead of rejecting, so that NATS picks another stream.
+            refusals = None if self.stream.group else self.data.role.take_refusals()
+            offline = OfflineRole(self.data, problem, refusals)
+            self.transition(ReplicaEvent.FAILED, offline)
+            self.withdraw(lost=offline.is_lost)
+        self._problem_changed()
+
+    def _fail_to_lead(self, error: Exception) -> None:
+        self.take_offline(
+            log_problem(f"the leader epoch cannot begin: {error}", error, PartitionProblemCause.WRITE_FAILED)
+        )
+
+    def withdraw(self, *, lost: bool) -> None:
+        """Ask the controller to remove this replica from the ISR. `lost` means that it may have lost
+        messages, so that it must not stay eligible either.
+
+        Without a loss, this does nothing if no other replica could lead, because the controller would only
+        elect this one again. A loss is always reported: a replica that is out of sync may have the messages.
+        """
+        if self.is_candidate if lost else (self.successors and self._broker in self.model.isr):
+            self._services.replicator.withdraw(self.data, lost=lost)
+
+    def _problem_changed(self) -> None:
+        self._wake_task()
+        self._changed(self)
+
+    # -- for the task of the replica ---------------------------------------------------------------------
+
+    def transition(self, event: ReplicaEvent, role: ReplicaRole | None = None) -> None:
+        """Change the state according to `state.py`. A new role replaces the current one, which ends."""
+        before, self._state = self._state, after(self._state, event)
+        if before is not self._state and self._state is ReplicaState.OPENING:
+            self.clear_ready()
+        self._wake_task()
+        if role is not None:
+            previous, self.data.role = self.data.role, role
+            previous.end()
+        self.update_standby()
+        self.waiters.wake()
+
+    def update_standby(self) -> None:
+        """Give `standby` to the current role, and let it listen if this replica may lead next."""
+        role, standby = self.data.role, self.standby
+        if isinstance(role, LeaderRole | FollowerRole):
+            role.standby = standby
+        if standby is not None:
+            standby.update(follows=isinstance(role, FollowerRole) and self._state is ReplicaState.FOLLOWING)
+            if standby.subscriptions is not None and (self._state in ENDED or self.offline is not None):
+                standby.reset()
+
+    def record_commit(self) -> None:
+        """Update the log's entry in the manifest."""
+        fetcher = self._fetcher
+        is_complete = self.leader_role is not None or (fetcher is not None and fetcher.machine.complete)
+        self.data.record_commit(is_complete=is_complete)
+
+    def begin_role(self) -> LeaderRole | FollowerRole | None:
+        """Create the role that the metadata assigns. Returns None if the replica is closing or offline."""
+        if self.closing or self.offline is not None:
+            return None
+        if not self.is_named_leader:
+            follower = FollowerRole(self.data)
+            self.transition(ReplicaEvent.FOLLOWS, follower)
+            return follower
+        try:
+            leader = LeaderRole(self.data)
+        except (OSError, LogError, ValueError) as error:
+            self._fail_to_lead(error)
+            return None
+        leader.refusals = self.data.role.take_refusals()
+        self.transition(ReplicaEvent.BEGINS, leader)
+        return leader
+
+    def reopened(self) -> None:
+        """Leave the offline state. Messages are still rejected until the next role subscribes."""
+        if self._state is ReplicaState.OFFLINE:  # otherwise it was paused, moved or deleted meanwhile
+            self.transition(ReplicaEvent.REOPENED, ReplicaRole(self.data.role.take_refusals()))
+            self._problem_changed()
+
+    def set_ready(self) -> None:
+        """Wake the tasks that are waiting for the role to begin."""
+        self.ready.set()
+        self.ready = _READY
+        self.waiters.wake()
+        self._changed(self)
+
+    def clear_ready(self) -> None:
+        """Make tasks wait for the next role."""
+        if self.ready.is_set():
+            self.ready = trio.Event()
+
+    def sleep(self) -> Awaitable[None]:
+        """Wait until the state, the settings or a health problem changes. A replica that neither leads
+        nor follows also wakes up when its metadata changes.
+
+        The result must be awaited immediately. This uses Trio's low-level API, because a `trio.Event` and a
+        coroutine would add 1 KiB to each idle replica.
+        """
+        self._sleeping = trio.lowlevel.current_task()
+        return trio.lowlevel.wait_task_rescheduled(self._abort_sleep)  # noqa: ASYNC105
+
+    def _abort_sleep(self, _: object) -> trio.lowlevel.Abort:
+        self._sleeping = None
+        return trio.lowlevel.Abort.SUCCEEDED
+
+    def _wake_task(self) -> None:
+        task, self._sleeping = self._sleeping, None
+        if task is not None:
+            trio.lowlevel.reschedule(task)
+
+    def stop(self) -> None:
+        """Ask the replica's task to close the log. A leader keeps storing messages until then."""
+        self.closing = True
+        self._wake_task()
+        self.data.role.cancel()
+
+    async def wait_if_starting_as_leader(self) -> None:
+        """Wait until this replica is ready, has ended, or may be led elsewhere."""
+        while self.is_starting_as_leader:
+            await self.waiters.wait()
+
+    async def wait_closed(self) -> None:
+        while not self.closed:
+            await self.waiters.wait()
+
+    # -- changes of the metadata -------------------------------------------------------------------------
+
+    def apply_metadata(self, stream: StreamRecord, model: PartitionRecord, is_named_leader: bool) -> None:
+        """Apply a change of the metadata. `is_named_leader` says whether it names this replica.
+
+        If the partition was paused, the caller must call `stop` later. A change to read-only affects only
+        messages that arrive afterwards.
+        """
+        affected = model is not self.model or is_named_leader != self.is_named_leader
+        if model.leader != self.model.leader:
+            self.predecessor = self.model.leader if self._hands_over(self.model.leader, model) else ""
+        self._set_metadata(stream, model)
+        if affected:
+            self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(stream, model))
+            if model.paused and not self.replicates_only and self._state not in ENDED:
+                self.transition(ReplicaEvent.PAUSED)
+                self.ready.set()
+            if self.is_named_leader and not (is_named_leader and self._is_epoch_of(model)):
+                self.step_down()
+            if is_named_leader and not self.is_named_leader:
+                self._step_up()
+            elif self.leader_role is not None:
+                try:
+                    self.leader_role.apply_metadata(model)
+                except (OSError, LogError, ValueError) as error:
+                    self._fail_to_lead(error)
+            self.waiters.wake()
+        self.update_standby()
+        # Do this even if the partition is unchanged, because this server's broker epoch may have changed.
+        if isinstance(self.data.role, FollowerRole):
+            self.data.role.follow()
+        elif self.leader_role is None:
+            self._wake_task()
+
+    def _set_metadata(self, stream: StreamRecord, model: PartitionRecord) -> None:
+        self.stream = self.data.stream = stream
+        before, self.model, self.data.model = self.model, model, model
+        if (model.erasures, model.purged) != (before.erasures, before.purged):
+            if self.standby is not None:
+                self.standby.prepare_removal()
+            self.data.hide_removed()
+        if model is not before:
+            self._services.repairer.retry(self)
+
+    def apply_settings(self, settings: PartitionSettings) -> None:
+        """Apply the stream's changed settings or subjects. Call this after `apply_metadata`."""
+        self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(self.stream, self.model))
+        if self.leader_role is not None:
+            self.leader_role.complete_batch()  # its messages were accepted under the old settings
+        self.data.apply_settings(settings)
+        if self.leader_role is not None:
+            self.leader_role.apply_settings()
+        if self.data.role.refusals is not None:
+            self.data.adjust(self.data.role.refusals)
+        self.update_standby()
+        self._wake_task()
+        self.waiters.wake()
+
+    def mark_deleted(self) -> None:
+        """Stop the replica, because its stream was deleted."""
+        self.stop()
+        if self.leader_role is not None:
+            self.leader_role.stop("the stream was deleted", Reason.UNKNOWN)
+        self.transition(ReplicaEvent.DELETED, ReplicaRole(self.data.role.take_refusals()))
+
+    def mark_moved(self, stream: StreamRecord, model: PartitionRecord) -> None:
+        """Stop the replica, because it was moved to another server. If it leads, it buffers new messages for
+        the next leader."""
+        self.stop()
+        self._set_metadata(stream, model)
+        self.is_named_leader = False
+        if self.leader_role is not None:
+            self._stop_leading(self.leader_role)
+        self.transition(ReplicaEvent.MOVED, ReplicaRole())
+
+    def leads_alone(self, model: PartitionRecord) -> bool:
+        """Return whether this is the partition's only replica, and may keep leading after the metadata has
+        dropped it as the leader.
+
+        This is safe because no other replica can be elected. It lets a server keep storing incoming messages
+        while it shuts down.
+        """
+        own = self._broker
+        alone = model.replicas == (own,) and own in model.elr
+        return self.is_named_leader and alone and not model.leader and not model.paused
+
+    def _is_epoch_of(self, model: PartitionRecord) -> bool:
+        """Return whether the current leader role is still valid under the metadata `model`. A new leader
+        epoch invalidates it only if the partition has followers."""
+        if (
+            self.leader_role is not None
+            and self.leader_role.mirror is not None
+            and self.stream.mirror is None
+        ):
+            return False  # the mirror was promoted
+        followers = None if self.leader_role is None else self.leader_role.followers
+        return followers is None or followers.machine.epoch == model.leader_epoch
+
+    def _step_up(self) -> None:
+        """Stop following after being elected, so that the old leader no longer counts this replica
+        as a follower."""
+        self.is_named_leader = True
+        if self._state is ReplicaState.FOLLOWING or isinstance(self.data.role, FollowerRole):
+            self.transition(ReplicaEvent.ELECTED, ReplicaRole())
+        elif self.offline is not None and self.broken is not None:
+            self.clear_ready()  # not ready until it has subscribed to send negative acks
+            if len(self.model.isr) > 1:  # the last ISR member asks to leave only at its next retry
+                self.withdraw(lost=self.offline.is_lost)
+
+    def step_down(self) -> None:
+        """Stop leading. Messages that arrive from here on are neither stored nor acked here."""
+        self.is_named_leader = False
+        if self.leader_role is None:
+            self.data.role.end()  # the role may have a subscription that rejects messages
+            return
+        self._stop_leading(self.leader_role)
+        if self.serves_as_leader:
+            self._services.role_changes.info(
+                "%s stopped leading at offset %d", self, self.data.log.next_offset
+            )
+        self.transition(ReplicaEvent.DEPOSED, ReplicaRole())
+
+    def _stop_leading(self, leader_role: LeaderRole) -> None:
+        """Stop storing messages, and hold new ones for the successor if there is one."""
+        own, model = self._broker, self.model
+        has_successor = self._state is not ReplicaState.PAUSED and model.leader not in ("", own)
+        if leader_role.receives and has_successor and self._hands_over(own, model):
+            refused = leader_role.refused_before_holding
+            held = leader_role.hand_over(NOT_LEADER)
+            self._services.held_messages.hold(
+                key_of(self),
+                str(self),
+                held.sink,
+                held.detach(),
+                held.joinable_group,
+                self.data.log.last_epoch,
+                held.release,
+                refused,
+            )
+        else:
+            leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
+
+    def _hands_over(self, broker: str, model: PartitionRecord) -> bool:
+        """Return whether the previous leader `broker` is alive and can hand over the messages that it holds.
+
+        A leader that has dropped out of the ISR was deposed, and may be unresponsive.
+        """
+        moved = broker in model.isr or broker not in model.replicas
+        return moved and self._services.held_messages.is_alive(broker)

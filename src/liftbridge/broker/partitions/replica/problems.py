@@ -1,0 +1,97 @@
+"""The problems of one partition, and which of them matters most.
+
+Several components can keep a partition from storing messages or from being read. Each
+`PartitionProblemCategory` has at most one problem at a time. A lost NATS connection and a full disk affect
+all partitions, so these problems are looked up and not stored here. The problem of an unusable log belongs to
+the role `OfflineRole` (`offline_role.py`).
+
+Invariant: a problem keeps the time at which it began, even if its description changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
+from liftbridge.broker.partitions.nats.ingest import IngestConnection
+
+
+class PartitionProblems:
+    """The current health problems of one partition, at most one per `PartitionProblemCategory`.
+
+    Arguments:
+        space: the disk space monitor, or None if the partition ignores low disk space.
+        metadata: the initial problem that follows from the metadata, such as a missing leader.
+        changed: is called when a problem has begun, changed or ended.
+    """
+
+    __slots__ = ("_found", "_ingest", "_space", "changed")
+
+    def __init__(
+        self,
+        ingest: IngestConnection,
+        space: DiskSpaceMonitor | None,
+        metadata: PartitionHealthProblem | None,
+        changed: Callable[[], None],
+    ) -> None:
+        self._ingest = ingest
+        self._space = space
+        self.changed = changed
+        self._found = {} if metadata is None else {PartitionProblemCategory.METADATA: metadata}
+
+    def get(self, source: PartitionProblemCategory) -> PartitionHealthProblem | None:
+        return self._found.get(source)
+
+    def set(self, source: PartitionProblemCategory, problem: PartitionHealthProblem | None) -> None:
+        """Set the health problem of the category `source`, or clear it if `problem` is None."""
+        before = self._found.get(source)
+        if problem is None:
+            if before is None:
+                return
+            del self._found[source]
+        else:
+            if before is not None and before.cause is problem.cause:
+                if before.reason == problem.reason:
+                    return
+                problem = replace(problem, since_ns=before.since_ns)
+            self._found[source] = problem
+        self.changed()
+
+    @property
+    def nats_refusal(self) -> str:
+        """Which subjects NATS refuses to deliver to this leader, and why. Empty if there are none."""
+        sources = PartitionProblemCategory.SUBSCRIPTION, PartitionProblemCategory.MORE_SUBJECTS
+        return "; ".join(self._found[each].reason for each in sources if each in self._found)
+
+    @property
+    def _flaw(self) -> PartitionHealthProblem | None:
+        """The most severe of the problems that affect only some messages."""
+        found = self._found
+        return (
+            found.get(PartitionProblemCategory.MORE_SUBJECTS)
+            or found.get(PartitionProblemCategory.DAMAGE)
+            or found.get(PartitionProblemCategory.DIFFERENCE)
+            or found.get(PartitionProblemCategory.VALUES)
+            or found.get(PartitionProblemCategory.IDS)
+        )
+
+    def worst(self, *, leads: bool) -> PartitionHealthProblem | None:
+        """Return the most severe problem. A lost NATS connection and low disk space count only
+        for a leader."""
+        own = self._found
+        if not leads:
+            conflict = own.get(PartitionProblemCategory.CONFLICT)
+            return conflict or own.get(PartitionProblemCategory.METADATA) or self._flaw
+        space = None if self._space is None else self._space.problem
+        return (
+            own.get(PartitionProblemCategory.SUBSCRIPTION)
+            or self._ingest.problem
+            or own.get(PartitionProblemCategory.WRITES)
+            or space
+            or own.get(PartitionProblemCategory.METADATA)
+            or own.get(PartitionProblemCategory.MIRROR)
+            or self._flaw
+            or own.get(PartitionProblemCategory.MIRROR_STATE)
+        )

@@ -1,0 +1,526 @@
+"""The log of a replica: its offsets, its high watermark, and its syncs.
+
+The task of the replica (`lifecycle.py`) opens and closes the log. The current role (`role.py`) determines
+what is appended: messages from NATS on a leader, and the leader's batches on a follower. Callbacks from the
+flusher and the replicator arrive here and are forwarded to the role.
+
+Invariant: `high_watermark` < `log.next_offset`. Under the sync policy `always`, also `high_watermark` <
+`log.synced_offset`.
+
+Tests: tests/system/server/test_server_publish.py.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import trio
+
+from liftbridge.broker.config.partition_settings import PartitionSettings
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
+from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
+from liftbridge.broker.partitions.nats.ingest import IngestConnection
+from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLookup
+from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
+from liftbridge.broker.partitions.nats.plain_subjects import plain_route, private_prefix, private_subject
+from liftbridge.broker.partitions.nats.writable_subjects import WritableSubjects
+from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
+from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
+from liftbridge.broker.partitions.replica.problems import PartitionProblems
+from liftbridge.broker.partitions.replica.role import ReplicaRole
+from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
+from liftbridge.broker.replication.repairer import DamagedLogRepairer
+from liftbridge.broker.replication.replicator import PartitionReplicator
+from liftbridge.broker.time_slices import BurstLogger
+from liftbridge.core.metadata.comparison import LogEndPosition
+from liftbridge.core.metadata.deletions import may_have_missed
+from liftbridge.core.metadata.erasures import ERASED_ID, ERASED_KEY
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.core.replication.verdict import (
+    LogCondition,
+    Verdict,
+    condition_of,
+    election_position,
+    verdict_on,
+)
+from liftbridge.log import (
+    BatchBuilder,
+    GroupCommitFlusher,
+    Log,
+    LogClosedError,
+    LogError,
+    MasterKeyring,
+    SharedLogResources,
+)
+from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaProgress, copy_mark
+from liftbridge.net.nats.connection import NatsConnection
+
+
+class ReplicaDependencies(NamedTuple):
+    """The server-wide components that every replica uses.
+
+    Attributes:
+        ingest: the connection that delivers messages.
+        acks: the connection that sends acks.
+        router: receives the acks for this server's own gRPC calls.
+        paths: lets those calls store messages without a round trip through NATS.
+        spawn: starts a task that may outlive the partition.
+        writable_subjects: the subjects of writable streams. Read-only partitions send no negative acks
+            on these subjects.
+        answering: determines whether the stream that a publisher expects will ack instead of this one.
+        clock: returns ns since the epoch.
+    """
+
+    ingest: IngestConnection
+    acks: NatsConnection
+    router: AckRouter
+    paths: DirectPublishRegistry
+    flusher: GroupCommitFlusher
+    spawn: Callable[[Callable[[], Awaitable[None]]], None]
+    replicator: PartitionReplicator
+    repairer: DamagedLogRepairer
+    held_messages: LeaderHandoverBuffer
+    writable_subjects: WritableSubjects
+    answering: NatsAckSubjectLookup
+    confirmer: LeaderConfirmer
+    log_resources: SharedLogResources
+    role_changes: BurstLogger
+    clock: Callable[[], int] = time.time_ns
+
+
+class ReplicaLog(ReplicaProgress):
+    """The log and the current role of one replica.
+
+    The state that changes with every batch is in the base class (`native/wire/progress.pxi`).
+
+    Arguments:
+        take_offline: is called when the log is unusable.
+
+    Attributes:
+        stream, model, settings: the current metadata, which `PartitionReplica` keeps up to date.
+        space: the disk space monitor. Messages are refused while space is low. None disables the check.
+        repaired: waits until a damaged offset is repaired, as `PartitionReplica.repaired` does.
+        role: the current role, which only `PartitionReplica` replaces.
+        active_at: the monotonic time of the last message or of the start of the leadership, in seconds.
+        received: the times of the first and the latest message that this replica stored as the leader.
+        sent: the traffic delivered to subscribers of this replica.
+        stored: the traffic stored here as the leader.
+        log_version: identifies the content of the log for `frame_cache.py`. It is replaced when existing
+            messages are removed or changed.
+        sync_times, commit_times: when offsets were synced here, and committed here as the leader.
+        erasures_before: how many erasures were complete on all replicas when this log was last empty.
+        clean_before: `DeletionAgreement.clean` when this log was last empty.
+        recorded: the high watermark that the manifest has, or None if the log's entry is due anyway.
+        on_segment_full: called when an append begins a new segment. The cleaner sets it.
+        outdated: whether the log is an old copy that may have erased or deleted messages (`replace_log`).
+    """
+
+    # Slots save memory: instances with more than 30 attributes cannot use key-sharing dicts.
+    __slots__ = (
+        "_is_torn",
+        "_last_bounds",
+        "_log",
+        "_refusals",
+        "clean_before",
+        "counts",
+        "directory",
+        "erasures_before",
+        "log_version",
+        "on_segment_full",
+        "outdated",
+        "problems",
+        "recorded",
+        "repaired",
+        "services",
+        "space",
+        "take_offline",
+    )
+
+    stream: StreamRecord
+    model: PartitionRecord
+    settings: PartitionSettings
+    role: ReplicaRole
+    waiters: CommitWaiters
+
+    def __init__(
+        self,
+        take_offline: Callable[[PartitionHealthProblem], None],
+        problems: PartitionProblems,
+        stream: StreamRecord,
+        model: PartitionRecord,
+        directory: Path,
+        settings: PartitionSettings,
+        services: ReplicaDependencies,
+        *,
+        space: DiskSpaceMonitor | None,
+        counts: ReceiveCounters,
+        waiters: CommitWaiters,
+        repaired: Callable[[int, str], Awaitable[bool]],
+    ) -> None:
+        super().__init__(services.flusher, waiters)
+        self.take_offline = take_offline
+        self.problems = problems
+        self.stream = stream
+        self.model = model
+        self.directory = directory
+        self.settings = settings
+        self.services = services
+        self.space = space
+        self.counts = counts
+        self.repaired = repaired
+        self.role = ReplicaRole()
+        self.log_version = object()
+        self.erasures_before = self.clean_before = 0
+        self.outdated = False
+        self.on_segment_full: Callable[[], None] | None = None
+        self.recorded: int | None = self.high_watermark
+        self._is_torn = False
+        self._log: Log | None = None
+        self._last_bounds: tuple[int, int] | None = None
+        self._refusals: list[tuple[int, bytes]] | None = (
+            None  # unsent negative acks, with their leader epochs
+        )
+
+    def __str__(self) -> str:
+        return f"{self.stream.name}/{self.model.id}"
+
+    @property
+    def log(self) -> Log:
+        """The open log. Raises LogClosedError if there is none."""
+        if self._log is None:
+            raise LogClosedError(f"{self} has no open log")
+        return self._log
+
+    @property
+    def is_open(self) -> bool:
+        return self._log is not None
+
+    @property
+    def start_offset(self) -> int:
+        """The first offset that may be read. The log may still have purged messages before it, because it
+        removes whole segments only."""
+        log = self.log
+        return min(max(log.start_offset, self.model.purged), log.next_offset)
+
+    @property
+    def bounds(self) -> tuple[int, int] | None:
+        """The first readable offset and the end offset. A paused partition keeps the values that it had at
+        the pause. None if the log has not been opened since the server started."""
+        if self._log is not None:
+            return self.start_offset, self._log.next_offset
+        if self._last_bounds is None:
+            return None
+        start, following = self._last_bounds
+        return min(max(start, self.model.purged), following), following
+
+    @property
+    def newest_offset(self) -> int:
+        """The offset of the last message in the log, -1 if it is empty."""
+        start, following = self.bounds or (0, 0)
+        return -1 if start == following else following - 1
+
+    @property
+    def oldest_offset(self) -> int:
+        """The offset of the first message in the log, -1 if it is empty."""
+        start, following = self.bounds or (0, 0)
+        return -1 if start == following else start
+
+    @property
+    def written_offset(self) -> int:
+        """The offset of the last message that was written, at least to the page cache. -1 for none."""
+        return (self.bounds or (0, 0))[1] - 1
+
+    @property
+    def synced_offset(self) -> int:
+        """The offset of the last message that survives a power failure. -1 before the first."""
+        return -1 if self._log is None else self._log.synced_offset - 1
+
+    @property
+    def unsynced_bytes(self) -> int:
+        """The number of bytes written since the last sync began."""
+        return 0 if self._log is None else self._log.writer.unsynced_bytes
+
+    @property
+    def position(self) -> LogEndPosition | None:
+        """The end of the log, for the election of a leader. None without an open log."""
+        if self._log is None:
+            return None
+        return election_position(self._log, self.high_watermark + 1, self.verdict)
+
+    @property
+    def verdict(self) -> Verdict:
+        """What follows from the condition of the log. One that is not open counts as unusable."""
+        log, broker = self._log, self.services.replicator.broker
+        if log is None:
+            return verdict_on(LogCondition.UNUSABLE, self.model, broker, 0)
+        entry = log.promised
+        condition = condition_of(log, trusted=entry.trusted, torn=self._is_torn, accepted=entry.accepted)
+        return verdict_on(condition, self.model, broker, log.last_epoch)
+
+    @property
+    def rivals(self) -> set[str]:
+        """The other replicas that could be elected, including by an unclean election."""
+        model = self.model
+        eligible = model.replicas if self.stream.guarantees.unclean_election else (*model.isr, *model.elr)
+        return {*eligible} - {self.services.replicator.broker}
+
+    @property
+    def followed_at(self) -> float:
+        """The latest time at which all rivals are known to have followed this replica; infinite if it has
+        none."""
+        return self.role.followed_at(self.rivals)
+
+    async def open_log(self, keyring: MasterKeyring | None, *, create: bool, power_lost: bool) -> None:
+        """Open the log, in a thread. Raises the errors of `Log.open`."""
+        self._log = await trio.to_thread.run_sync(
+            partial(
+                Log.open,
+                self.directory,
+                stream_id=self.stream.stream_id,
+                partition=self.model.id,
+                options=self.settings.log,
+                keyring=keyring,
+                replicated=len(self.model.replicas) > 1,
+                create=create,
+                power_lost=power_lost,
+                shared=self.services.log_resources,
+            )
+        )
+        self._log.configure(self.settings.log)  # the settings may have changed in the meantime
+        self._log.writer.on_segment_full = self._segment_full
+        self.sync_times.continue_at(self._log.next_offset)
+        known = max(self.high_watermark + 1, self._log.promised.committed)
+        self.high_watermark, self.recorded = min(known, self._log.next_offset) - 1, None
+        if self._last_bounds is None:  # otherwise this process knows how far the log was committed
+            self._is_torn = self._log.truncated_bytes > 0 and not power_lost
+        self.hide_removed()
+
+    def record_commit(self, *, is_complete: bool) -> None:
+        """Update the log's entry in the manifest. `is_complete` means that it has every committed message."""
+        if self._log is None:
+            self.recorded = self.high_watermark
+            return
+        trusted = is_complete or self._log.promised.trusted
+        self._is_torn = self._is_torn and not is_complete
+        again = self._log.record_commit(self.high_watermark + 1, trusted=trusted)
+        self.recorded = None if again or self._is_torn or not trusted else self.high_watermark
+
+    def _segment_full(self) -> None:
+        if self.on_segment_full is not None:
+            self.on_segment_full()
+
+    def hide_removed(self) -> None:
+        """Hide the messages that the metadata lists as erased or purged, and keep the erased ids known.
+
+        `eraser.py` and `cleaner.py` remove their bytes.
+        """
+        log, erasures = self._log, self.model.erasures
+        if log is None:
+            return
+        log.hide(tuple(sorted(erasures.offsets)), self.model.purged, [*map(ERASED_KEY.unpack, erasures.keys)])
+        if erasures.offsets:
+            ids = sorted(map(ERASED_ID.unpack, erasures.ids))
+            log.known.set_erased(each for each in ids if each[0] >= self.model.purged)
+            self.messages_changed()
+            if log.start_offset == log.next_offset:
+                self.erasures_before = erasures.forgotten
+
+    @property
+    def may_have_missed_deletions(self) -> bool:
+        """Whether the log is an old copy that ends before deletions which the others may have removed."""
+        log = self.log
+        end = max(self.high_watermark + 1, log.compacted_end, log.start_offset)
+        return may_have_missed(self.model.deletions, end, self.clean_before)
+
+    def replace_log(self, reason: str) -> None:
+        """Go offline, and copy the leader's log anew as soon as another replica is complete."""
+        self.outdated = True
+        self.take_offline(PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False))
+
+    def apply_settings(self, settings: PartitionSettings) -> None:
+        self.settings = settings
+        if self._log is not None:
+            self._log.configure(settings.log)
+            self.hide_removed()  # from a new key table
+
+    async def discard_log(self, idle: Callable[[], Awaitable[None]]) -> None:
+        """Close a failed log, so that it can be reopened. `idle` must wait until no thread uses the log."""
+        if self._log is None:
+            return
+        await self._flushed(self._log)
+        with suppress(OSError, LogError):  # the failure has already been reported
+            await trio.to_thread.run_sync(self._log.close)
+        await idle()
+        self.record_commit(is_complete=False)
+        self._last_bounds = self.bounds
+        self._log = None
+
+    async def close_log(self) -> None:
+        """Sync and close the log, if it is open. Raises OSError and LogError."""
+        if self._log is not None:
+            await trio.to_thread.run_sync(self._log.close)
+
+    def continue_after(self, before: ReplicaLog) -> None:
+        """Carry over the offsets and message times from the `ReplicaLog` that this one replaces."""
+        self.received = before.received
+        self._last_bounds = before.bounds
+
+    def release(self) -> None:
+        """Release the log of a paused partition. Its offsets stay available."""
+        self._last_bounds = self.bounds
+        self._log = None
+
+    def messages_changed(self) -> None:
+        """Invalidate cached frames, after existing messages were removed or replaced."""
+        self.log_version = object()
+
+    def truncated(self) -> None:
+        """Invalidate cached frames and timings, after a truncation has freed offsets for reuse."""
+        self.messages_changed()
+        for times in (self.sync_times, self.commit_times):
+            times.continue_at(self.log.next_offset)
+
+    def fail(self, reason: str, cause: PartitionProblemCause = PartitionProblemCause.WRITE_FAILED) -> None:
+        """Take the partition offline until its log is open again."""
+        failed = None if self._log is None else self._log.failed
+        self.take_offline(log_problem(reason, failed or LogError(reason), cause))
+
+    def skip_purged(self) -> None:
+        """Advance the log past all purged, erased and compacted offsets, so that they are not reused.
+
+        This matters only if the log has lost messages. Raises OSError and LogError.
+        """
+        log, end = self.log, max(self.model.purged, self.model.erasures.end, self.model.deletions.clean)
+        if log.next_offset < end:
+            log.writer.append_gap(end)
+            self.request_sync(log)
+
+    def begin_epoch(self) -> None:
+        """Record the leader epoch in the log. Raises OSError, LogError; ValueError if it has a newer one."""
+        log, epoch = self.log, self.model.leader_epoch
+        if log.last_epoch != epoch:
+            log.writer.begin_epoch(epoch)
+            self.request_sync(log)
+
+    # -- receiving messages ------------------------------------------------------------------------------
+
+    def make_sink(self, owner: object) -> PartitionSink:
+        """Return a sink that calls `on_messages` of its owner."""
+        log, settings, services = self._log, self.settings, self.services
+        if log is not None:
+            log.known.truncate(log.next_offset)  # forget ids of messages that were never appended
+            log.known.purge(self.model.purged)
+        sink = PartitionSink(
+            owner,
+            stream=self.stream.name.encode(),
+            base_subject=self.stream.subject.encode(),
+            builder=BatchBuilder(),
+            next_offset=0 if log is None else log.next_offset,
+            last_timestamp=0 if log is None else log.last_timestamp,
+            max_message_bytes=settings.max_message_bytes,
+            batch_max_messages=settings.batch_max_messages,
+            check_offsets=settings.check_offsets,
+            router=services.router,
+            counts=self.counts,
+            max_ack_bytes=services.acks.max_payload,
+            internal=settings.excluded_subjects.encode(),
+            known=None if log is None else log.known,
+            mark=copy_mark(self.stream.stream_id.bytes, self.model.id),
+        )
+        self.configure_sink(sink)
+        return sink
+
+    def configure_sink(self, sink: PartitionSink) -> None:
+        """Apply the settings that can change while a sink is in use."""
+        stream, options = self.stream, self.settings.log
+        sink.check_offsets = self.settings.check_offsets
+        sink.json_name = json.dumps(stream.name).encode() if self.settings.nats_acks else b""
+        sink.set_keyed(
+            None if self._log is None else self._log.keys,
+            partition=self.model.id,
+            partitions=len(stream.partitions) if stream.refuses_misplaced_keys else 0,
+            keyed=options.keyed,
+            subjects=[each.encode() for each in stream.subjects],
+            key_tokens=stream.settings.key_from_subject or 0,
+            tombstones=options.compact and options.tombstones,
+        )
+
+    def reception(self, sink: PartitionSink, group: str) -> NatsSubscriptions:
+        """Create the NATS subscriptions for the partition's subjects, without starting them."""
+        connection, spawn = self.services.ingest.connection, self.services.spawn
+        reception = NatsSubscriptions(connection, spawn, group, sink, is_balanced=bool(self.stream.group))
+        self.adjust(reception)
+        return reception
+
+    def adjust(self, reception: NatsSubscriptions) -> None:
+        """Update subscriptions and their sink to the stream's current subjects and settings."""
+        sink, subjects = reception.sink, self.stream.partition_subjects(self.model.id)
+        self.configure_sink(sink)
+        if sink.json_name:
+            sink.is_answered_by = partial(self.services.answering.is_answered_by, self.stream.group)
+        if (route := plain_route(self.settings.namespace, self.stream)) is not None:
+            sink.receive_privately(private_prefix(route, self.model.id), route.mark)
+            subjects += (private_subject(route, self.model.id),)
+        # The sink's exclusion is never removed, because messages for an old subject may still be in flight.
+        if self.settings.excluded_subjects:
+            sink.skip_subjects(self.settings.excluded_subjects.encode())
+        reception.set_subjects(subjects)
+
+    def send_refusals(self, sink: PartitionSink) -> None:
+        """Send a sink's negative acks, unless another stream or a new leader may store the messages.
+
+        A leader that may have been deposed stays silent, so that publishers get the ack of its successor.
+        """
+        refusals = sink.refusals()
+        if not refusals or (self.model.readonly and self._is_stored_by_another_stream()):
+            return
+        if self.followed_at == math.inf:
+            self.services.acks.enqueue(refusals)
+            return
+        if self._refusals is None:
+            self._refusals = []
+            self.services.spawn(self._send_confirmed_refusals)
+        self._refusals.append((self.model.leader_epoch, refusals))
+
+    def _is_stored_by_another_stream(self) -> bool:
+        subjects = self.stream.partition_subjects(self.model.id)
+        return any(each in self.services.writable_subjects for each in subjects)
+
+    async def _send_confirmed_refusals(self) -> None:
+        while waiting := self._refusals:
+            self._refusals = []
+            if await self.services.confirmer.confirm([self]):
+                for epoch, refusals in waiting:
+                    if epoch == self.model.leader_epoch:
+                        self.services.acks.enqueue(refusals)
+        self._refusals = None
+
+    def shrink_buffers(self) -> None:
+        """Free buffers if no message has arrived since the last call. The cleaner calls this regularly."""
+        self.role.shrink_buffers()
+
+    # -- syncing -----------------------------------------------------------------------------------------
+
+    def _on_sync_failed(self, error: Exception) -> None:
+        """Take the partition offline after a failed fsync. The log is unusable until it is reopened."""
+        reason = f"fsync failed, nothing written since can be trusted: {error}"
+        self.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
+
+    async def _flushed(self, log: Log) -> None:
+        """Wait until the flusher has completed all requests for a log, after which it makes no
+        more callbacks."""
+        served = trio.Event()
+
+        def serve(_: object) -> None:
+            served.set()
+
+        self.services.flusher.request(log.writer, serve, serve)
+        await served.wait()

@@ -1,0 +1,99 @@
+"""The role of a replica: what it does with messages. There are four.
+
+| role | what it owns |
+|---|---|
+| `LeaderRole` (`leader_role.py`) | the NATS subscription, the current batch, pending acks and the followers |
+| `FollowerRole` (`follower_role.py`) | the fetches from the leader |
+| `OfflineRole` (`offline_role.py`) | the problem of the log, and the subscription that refuses messages |
+| `ReplicaRole` itself | at most a subscription that rejects messages, until the next role begins |
+
+A replica stores messages only while its role is `LeaderRole`, which `PartitionReplica.leader_role` returns.
+The leader of a paused partition with several replicas has no NATS subscription, and so receives no messages.
+
+Invariants:
+- A partition has one role at a time, and only `PartitionReplica.transition` replaces it. The previous role's
+  resources are released, and its tasks are cancelled.
+- A role that has ended stores nothing. The next role uses the log only after the previous role's
+  tasks have finished.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Set
+
+import trio
+
+from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
+from liftbridge.log import ReceivedBatches
+
+
+class ReplicaRole:
+    """The base class of replica roles, and the role of a replica that is opening, closing or between roles.
+
+    Attributes:
+        refusals: NATS subscriptions whose messages get negative acks until another role subscribes, so that
+            publishers do not have to wait for a timeout.
+        nursery: the nursery for the tasks of a leader or follower. None once it has been cancelled.
+    """
+
+    __slots__ = ("nursery", "refusals")
+
+    def __init__(self, refusals: NatsSubscriptions | None = None) -> None:
+        self.refusals = refusals
+        self.nursery: trio.Nursery | None = None
+
+    def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Start a task that is cancelled when the role ends. Do nothing if the role is already cancelled."""
+        if self.nursery is not None:
+            self.nursery.start_soon(task)
+
+    def cancel(self) -> None:
+        """Cancel the tasks of the role."""
+        if self.nursery is not None:
+            self.nursery.cancel_scope.cancel()
+            self.nursery = None
+
+    def take_refusals(self) -> NatsSubscriptions | None:
+        """Detach and return the NATS subscriptions whose messages get negative acks, for the next role."""
+        refusals, self.refusals = self.refusals, None
+        return refusals
+
+    def end(self) -> None:
+        """Cancel the role's tasks and release its resources immediately."""
+        self.cancel()
+        if self.refusals is not None:
+            self.refusals.end()
+            self.refusals = None
+
+    async def wait_subscribed(self) -> None:
+        """Wait until NATS has processed the role's subscriptions. Only a leader has to wait."""
+
+    def followed_at(self, rivals: Set[str]) -> float:
+        """Return the latest time at which all of `rivals` are known to have followed this replica."""
+        return -math.inf if rivals else math.inf
+
+    @property
+    def acks_wait(self) -> bool:
+        return False
+
+    def synced(self, offset: int) -> None:
+        """Handle a completed sync of all offsets below `offset`."""
+
+    def conflicts(self, offset: int | None) -> None:
+        """Handle that the leader lacks the committed messages from `offset` on, or no longer does (None)."""
+
+    def appended(self, received: ReceivedBatches, count: int) -> None:
+        """Handle an attempt to append the last `count` of the leader's batches."""
+
+    def truncated(self) -> None:
+        """Handle a truncation of the log."""
+
+    def written(self) -> None:
+        """Handle newly appended batches from the leader."""
+
+    def advanced(self) -> None:
+        """Handle progress of replication, which may advance the high watermark."""
+
+    def shrink_buffers(self) -> None:
+        """Release the memory of buffers that were not used since the last call."""
