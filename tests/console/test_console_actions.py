@@ -9,10 +9,10 @@ from calls import create, publish
 from console_support import opened
 from servers import described, metadata, values
 
+from liftbridge.admin.command_line import CommandLine, quoted
 from liftbridge.cli.main import _parser
 from liftbridge.console.actions import ACTIONS
 from liftbridge.console.arguments import OFFERED_SETTINGS, ActionArguments, choices_of, setting, setting_flag
-from liftbridge.console.command_line import CommandLine, quoted
 from liftbridge.console.responses import ApiError
 
 parser_of = functools.cache(_parser)

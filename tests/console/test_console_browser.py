@@ -13,10 +13,10 @@ from calls import TIMEOUT, create, nullable, publish, read_all, until
 from console_support import PASSWORD, started, wait_for_cluster
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
+from liftbridge.admin.command_line import CommandLine
+from liftbridge.admin.health import HealthFinding
 from liftbridge.client import sync
-from liftbridge.console.command_line import CommandLine
-from liftbridge.console.findings import HealthFinding
-from liftbridge.console.overview import finding_document
+from liftbridge.console.findings import finding_document
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import token_file as tokens
 

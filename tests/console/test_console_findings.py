@@ -15,7 +15,7 @@ from liftbridge.client import (
     Problem,
 )
 from liftbridge.client._cluster.upgrades import UpgradeStatus
-from liftbridge.console.findings import findings_of, level_of
+from liftbridge.console.findings import level_of, shown_findings
 from liftbridge.console.snapshot import ClusterSnapshot
 
 
@@ -34,7 +34,7 @@ def found(*troubled, servers=("a", "b", "c"), away=(), **counts):
     )
     zero = {"offline": 0, "under_min_isr": 0, "under_replicated": 0, "moving": 0}
     status = ClusterStatus("id", "a", brokers, 1, 9, **{**zero, **counts}, troubled=troubled, feature_level=1)
-    return findings_of(ClusterSnapshot(1.0, 0.0, status, Metadata({}, {}), {}, {}, {}))
+    return shown_findings(ClusterSnapshot(1.0, 0.0, status, Metadata({}, {}), {}, {}, {}))
 
 
 def test_nothing_is_wrong():
@@ -91,7 +91,12 @@ def test_one_cause_is_one_finding_with_the_earliest_time():
 
 @pytest.mark.parametrize(
     ("cause", "words"),
-    [("log_damaged", "damaged"), ("replicas_differ", "different"), ("ids_forgotten", "forgotten")],
+    [
+        ("log_damaged", "damaged"),
+        ("replicas_differ", "replicas that differ"),
+        ("nats_refused", "NATS refuses"),
+        ("ids_forgotten", "forgotten"),
+    ],
 )
 def test_problem_with_some_messages_is_a_warning(cause, words):
     flaw = Problem(cause, "bad bytes at offset 5", stores=True, reads=True, broker="b")

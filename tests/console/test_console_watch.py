@@ -10,11 +10,11 @@ from calls import TIMEOUT, create, publish, until
 from console_support import server_status as server
 
 from liftbridge.admin.connection import ConnectionTarget
+from liftbridge.admin.health import HealthFinding
 from liftbridge.client import ClusterStatus, Metadata, PartitionInfo, Problem, StreamInfo
 from liftbridge.client.values import EventTimestamps
 from liftbridge.console import poller as watching
 from liftbridge.console.changes import ClusterChangeLog
-from liftbridge.console.findings import HealthFinding
 from liftbridge.console.history import POINTS, KeyedTimeSeries, TimeSeries
 from liftbridge.console.overview import health_document, overview_document, servers_of
 from liftbridge.console.poller import INTERVAL, MAX_INTERVAL, SLOW_POLL_MARGIN, ClusterPoller

@@ -1,98 +1,411 @@
-"""Decides from a `ClusterStatus` whether a cluster is healthy, and summarises its problems."""
+"""Derives the findings of a cluster from its status. `liftbridge cluster status` and the console render them.
+
+Partitions or servers that share a cause are merged into one finding.
+
+Invariants:
+- A cluster is healthy if no finding has a `summary`, and `--wait` ends when none has anything `pending`.
+- A state that an operator requested, such as a drained server, has no summary.
+- A status lists only some of the troubled partitions, so its counts decide wherever it has them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from liftbridge.admin.command_line import CommandLine, switch
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.formatting import listed
+from liftbridge.admin.formatting import listed, plain
+from liftbridge.admin.upgrade import describe_upgrade, describe_versions
 from liftbridge.util.formatting import counted
 
 if TYPE_CHECKING:
-    from liftbridge.client import BrokerStatus, ClusterStatus, PartitionStatus
+    from liftbridge.client import ClusterStatus, PartitionStatus, Problem
 
+    _Report = tuple[PartitionStatus, Problem]
+
+_MAX_PARTITIONS_PER_LINE = 10
 
 # Problems that affect only some messages of an otherwise working partition, by cause.
-MESSAGE_PROBLEMS = {
+_MESSAGE_PROBLEMS = {
     "log_damaged": "damaged messages",
     "replicas_differ": "replicas that differ",
     "ids_forgotten": "forgotten message ids",
     "nats_refused": "subjects that NATS refuses",
 }
-
+# These depend on another cluster, so `--wait` (as in a rolling restart) ignores them.
+_MIRROR_PROBLEMS = {
+    "mirror_unreachable": "a source that cannot be read",
+    "mirror_refused": "no login at the source",
+    "mirror_source_gone": "a source that was deleted",
+    "mirror_diverged": "messages that the source has lost or deleted",
+    "mirror_stopped": "stopped copying the source",
+    "mirror_state_stale": "consumer state that is not copied",
+}
 # `--wait` ignores these problems, because waiting does not resolve them. They report past events, or are
 # caused by high load or a wrong clock.
 _UNAWAITABLE_CAUSES = ("nats_gap", "ids_forgotten", "clock_skew")
 
 
-def count_problems(found: ClusterStatus) -> int:
-    fenced = sum(broker.state is lc.BrokerState.FENCED for broker in found.brokers)
-    sick = sum(_has_problems(broker, past=False) for broker in found.brokers)
-    return found.offline + found.failing + found.under_replicated + found.moving + fenced + sick
+@dataclass(frozen=True)
+class HealthFinding:
+    """A problem or noteworthy state of the cluster."""
+
+    key: str  # identifies the finding across polls
+    level: str  # bad, warn or note
+    title: str
+    detail: str = ""
+    advice: str = ""
+    command: CommandLine | None = None  # helps to resolve the finding
+    since: float = 0.0  # seconds since the epoch, or 0 if no server knows it
+    partitions: tuple[tuple[str, int], ...] = ()
+    server: str = ""
+    queues: tuple[tuple[str, str], ...] = ()  # pairs of stream and group
+    summary: str = ""  # why the cluster is unhealthy, in a phrase that findings of one kind share
+    lines: tuple[str, ...] = ()  # what a terminal shows besides the summary and the table of partitions
+    pending: int = 0  # how many servers, partitions or operations `--wait` waits for
+    is_consequence: bool = False  # the detail of another finding already mentions this one
 
 
-def is_finished(found: ClusterStatus) -> bool:
-    """Return whether the cluster is healthy and no operation is in progress."""
-    removing = any(broker.state is lc.BrokerState.REMOVING for broker in found.brokers)
-    return not (problems_of(found, past=False) or found.moving or found.rebalancing or removing)
+def findings_of(status: ClusterStatus) -> Iterator[HealthFinding]:
+    """Yield the problems of a cluster, and then its risks and the operations in progress."""
+    if not status.controller:
+        yield HealthFinding(
+            "no-controller",
+            "bad",
+            "No controller",
+            "Without a controller, no stream can be created or changed, and no failed leader can be "
+            "replaced.",
+            "Start servers until a majority of the voting servers is running.",
+            summary="there is no controller",
+            pending=1,
+        )
+    reports = [(partition, problem) for partition in status.troubled for problem in partition.problems]
+    yield from _away_servers(status)
+    yield from _server_problems(status)
+    if status.offline:
+        yield _without_leader(status)
+    yield from _failing_partitions(status.failing, reports)
+    yield from _replicas_out_of_sync(status)
+    yield from _message_problems(reports)
+    yield from _mirror_problems(reports)
+    yield from _notices(status)
+    yield from _risks(status)
+    yield from _operations_in_progress(status)
+    yield from _upgrade(status)
 
 
-def _has_problems(broker: BrokerStatus, *, past: bool) -> bool:
-    """Return whether a server reports problems. `_UNAWAITABLE_CAUSES` count only if `past` is true."""
-    return any(past or problem.cause not in _UNAWAITABLE_CAUSES for problem in broker.problems)
+def problems_of(status: ClusterStatus, *, past: bool = True) -> list[str]:
+    """Return the summaries of all problems. Those that waiting cannot resolve count only with `past`."""
+    problems = (each for each in findings_of(status) if each.summary and (past or each.pending))
+    return list(dict.fromkeys(each.summary for each in problems))
 
 
-def problems_of(found: ClusterStatus, *, past: bool = True) -> list[str]:
-    """Return a short phrase for each problem of the cluster; the list is empty if it is healthy.
-
-    If `past` is true, include problems that waiting cannot resolve, such as possibly missed messages.
-    """
-    words = []
-    if not found.controller:
-        words.append("there is no controller")
-    if fenced := [broker.id for broker in found.brokers if broker.state is lc.BrokerState.FENCED]:
-        verb = "takes" if len(fenced) == 1 else "take"
-        words.append(f"{listed(fenced)} {verb} no part")
-    if sick := [broker.id for broker in found.brokers if _has_problems(broker, past=past)]:
-        words.append(f"{listed(sick)} {'reports' if len(sick) == 1 else 'report'} problems")
-    for count, one, many in (
-        (found.offline, "has no leader", "have no leader"),
-        (
-            found.failing,
-            "does not store messages or cannot be read",
-            "do not store messages or cannot be read",
-        ),
-        (found.under_min_isr, "commits nothing", "commit nothing"),
-        (found.under_replicated, "lacks a replica in sync", "lack a replica in sync"),
-    ):
-        if count:
-            words.append(f"{counted(count, 'partition')} {one if count == 1 else many}")
-    for cause, what in MESSAGE_PROBLEMS.items():
-        if cause in _UNAWAITABLE_CAUSES and not past:
-            continue
-        if count := sum(has_message_problem(partition, cause) for partition in found.troubled):
-            words.append(f"{counted(count, 'partition')} {'has' if count == 1 else 'have'} {what}")
-    # Mirror problems depend on another cluster, so `--wait` (as in a rolling restart) ignores them.
-    stuck = {each.stream for each in found.troubled if any(map(_is_mirror_problem, each.problems))}
-    if stuck and past:
-        words.append(f"{counted(len(stuck), 'mirror')} {'does' if len(stuck) == 1 else 'do'} not copy")
-    # The other risks follow from the number of replicas, zones or machines, which may be intended.
-    if past:
-        words += [risk.reason for risk in found.risks if risk.cause == "zone_shared"]
-    return words
+# -- servers -------------------------------------------------------------------------------------------
 
 
-def _is_mirror_problem(problem: lc.Problem) -> bool:
-    return problem.cause.startswith("mirror_")
+def _away(status: ClusterStatus) -> list[str]:
+    return [broker.id for broker in status.brokers if broker.state is lc.BrokerState.FENCED]
 
 
-def has_message_problem(partition: PartitionStatus, cause: str) -> bool:
-    """Return whether a working replica of the partition reports a problem with this cause."""
-    return any(each.cause == cause and each.reads and each.stores for each in partition.problems)
+def _only_away_servers_lag(status: ClusterStatus) -> bool:
+    away = set(_away(status))
+    return bool(away) and all(_out_of_sync(each) <= away for each in status.troubled)
+
+
+def _away_servers(status: ClusterStatus) -> Iterator[HealthFinding]:
+    away = _away(status)
+    detail = "The other servers cannot reach it, or it has not caught up yet."
+    if status.under_replicated and _only_away_servers_lag(status):
+        detail += f" {_phrase(status.under_replicated, 'lacks', 'lack')} an in-sync replica until it is back."
+    for server in sorted(away):
+        yield HealthFinding(
+            f"away:{server}",
+            "bad" if status.offline or status.under_min_isr else "warn",
+            f"{server} is away",
+            detail,
+            "Restart it, or check its log. If it is gone for good, remove it:",
+            CommandLine("cluster remove", (server,)),
+            server=server,
+            summary=f"{listed(away)} {'takes' if len(away) == 1 else 'take'} no part",
+            pending=1,
+        )
+
+
+def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
+    affected = [broker.id for broker in status.brokers if broker.problems]
+    by_text: dict[tuple[str, str], dict[str, Problem]] = defaultdict(dict)
+    for broker in status.brokers:
+        for problem in broker.problems:
+            by_text[problem.cause, str(problem)][broker.id] = problem
+    for (cause, text), by_server in by_text.items():
+        servers, problems = list(by_server), list(by_server.values())
+        yield HealthFinding(
+            f"server:{cause}:{text}",
+            "warn" if all(map(_is_working, problems)) else "bad",
+            f"{listed(servers)}: {_sentence(problems[0].reason)}",
+            advice=_sentence(problems[0].advice),
+            since=_earliest(problems),
+            server=servers[0],
+            summary=f"{listed(affected)} {'reports' if len(affected) == 1 else 'report'} problems",
+            lines=(f"{listed(servers)}: {plain(text)}.",),
+            pending=0 if cause in _UNAWAITABLE_CAUSES else len(servers),
+        )
+
+
+def _notices(status: ClusterStatus) -> Iterator[HealthFinding]:
+    """Yield harmless mistakes in configuration files, and the clients and streams that exceed a quota."""
+    by_text: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for broker in status.brokers:
+        for notice in broker.notices:
+            by_text[notice, ""].append(broker.id)
+        for each in broker.quotas:
+            if each.from_nats:
+                advice = "Let these programs publish less, or through gRPC."
+            else:
+                advice = f"Its calls wait, and nothing is lost. If it needs more, raise {each.quota}."
+            by_text[str(each), advice].append(broker.id)
+    for (text, advice), servers in by_text.items():
+        title = f"{listed(servers)}: {plain(text)}"
+        yield HealthFinding(f"notice:{text}", "note", title, advice=advice, lines=(f"{title}.",))
+
+
+# -- partitions ----------------------------------------------------------------------------------------
+
+
+def states_of(partition: PartitionStatus) -> Iterator[str]:
+    """Yield a short phrase for each problem of a partition, the most severe first."""
+    if not partition.leader:
+        waits = f" until {' or '.join(partition.eligible)} is back" if partition.eligible else ""
+        yield f"no leader{waits}"
+    elif len(partition.isr) < partition.min_isr:
+        yield f"commits nothing, needs {partition.min_isr} in sync"
+    elif _out_of_sync(partition):
+        yield "lacks a replica in sync"
+    if any(not problem.stores for problem in partition.problems if problem.broker == partition.leader):
+        yield "stores nothing"
+    if any(not problem.reads for problem in partition.problems if problem.broker == partition.leader):
+        yield "cannot be read"
+    causes = {problem.cause for problem in partition.problems if _is_working(problem)}
+    yield from (what for cause, what in _MESSAGE_PROBLEMS.items() if cause in causes)
+    if partition.moving:
+        ends = {"from": partition.removing, "to": partition.adding}
+        yield "moving " + " ".join(f"{word} {','.join(ids)}" for word, ids in ends.items() if ids)
 
 
 def reasons(partition: PartitionStatus) -> Iterator[str]:
     """Yield the problems that the replicas of a partition report, starting with the leader's."""
     for problem in sorted(partition.problems, key=lambda problem: problem.broker != partition.leader):
         yield f"{problem.broker}: {problem}"
+
+
+def _out_of_sync(partition: PartitionStatus) -> set[str]:
+    return set(partition.replicas).difference(partition.isr, partition.adding)
+
+
+def _is_working(problem: Problem) -> bool:
+    return problem.stores and problem.reads
+
+
+def _is_failure(partition: PartitionStatus, problem: Problem) -> bool:
+    return problem.broker == partition.leader and not _is_working(problem)
+
+
+def _without_leader(status: ClusterStatus) -> HealthFinding:
+    partitions = [each for each in status.troubled if not each.leader]
+    waited = sorted({server for each in partitions for server in (*each.isr, *each.eligible)})
+    detail = "They cannot store messages or be read."
+    if waited:
+        detail += f" All their messages are on {listed(waited[:5])}."
+    stream = partitions[0].stream if partitions else "STREAM"
+    return HealthFinding(
+        "offline",
+        "bad",
+        f"{counted(status.offline, 'partition')} without a leader",
+        detail,
+        f"Start {listed(waited[:5]) if waited else 'their servers'} again. Only if that is impossible, elect "
+        "another leader. Acked messages that the new leader lacks are then lost:",
+        CommandLine("cluster elect", (stream,), switch("--unclean")),
+        partitions=_named(partitions),
+        summary=_phrase(status.offline, "has", "have", "no leader"),
+        pending=status.offline,
+    )
+
+
+def _failing_partitions(count: int, reports: Sequence[_Report]) -> Iterator[HealthFinding]:
+    summary = _phrase(count, "does", "do", "not store messages or cannot be read")
+    failures = _by_cause(each for each in reports if _is_failure(*each))
+    for cause, group in failures.items():
+        stores, reads = all(each.stores for _, each in group), all(each.reads for _, each in group)
+        what = "cannot be read" if stores else "cannot store messages" if reads else "cannot store or be read"
+        finding = _merged(f"failing:{cause}", "bad", group, what, what)
+        yield replace(finding, summary=summary, pending=count)
+    if count and not failures:
+        yield HealthFinding("failing", "bad", summary, summary=summary, pending=count)
+
+
+def _replicas_out_of_sync(status: ClusterStatus) -> Iterator[HealthFinding]:
+    if count := status.under_min_isr:
+        yield HealthFinding(
+            "under-min-isr",
+            "bad",
+            f"{counted(count, 'partition')} cannot commit messages",
+            "Fewer replicas are in sync than the streams require. Publishers with the ack policy ALL wait.",
+            "Restart the servers that have the other replicas. This command lists them:",
+            CommandLine("cluster status"),
+            partitions=_named(
+                each for each in status.troubled if each.leader and len(each.isr) < each.min_isr
+            ),
+            summary=_phrase(count, "commits nothing", "commit nothing"),
+            pending=count,
+        )
+    if count := status.under_replicated:
+        yield HealthFinding(
+            "under-replicated",
+            "warn",
+            f"{counted(count, 'partition')} with too few replicas in sync",
+            "Messages are stored. Another failure may make partitions unavailable.",
+            "This resolves itself once the replicas catch up. If it persists, this command shows the "
+            "affected servers:",
+            CommandLine("cluster status"),
+            partitions=_named(filter(_out_of_sync, status.troubled)),
+            summary=_phrase(count, "lacks", "lack", "a replica in sync"),
+            pending=count,
+            is_consequence=_only_away_servers_lag(status),
+        )
+
+
+def _message_problems(reports: Sequence[_Report]) -> Iterator[HealthFinding]:
+    groups = _by_cause(
+        (each, problem) for each, problem in reports if problem.reads and not _is_failure(each, problem)
+    )
+    for cause, what in _MESSAGE_PROBLEMS.items():
+        if group := groups.get(cause):
+            # A follower that stores nothing counts as a replica out of sync instead.
+            count = len(_named(partition for partition, problem in group if problem.stores))
+            yield replace(
+                _merged(f"flaw:{cause}", "warn", group, "has", "have", what),
+                summary=_phrase(count, "has", "have", what),
+                pending=0 if cause in _UNAWAITABLE_CAUSES else count,
+            )
+
+
+def _mirror_problems(reports: Sequence[_Report]) -> Iterator[HealthFinding]:
+    stuck = [(each, problem) for each, problem in reports if problem.cause.startswith("mirror_")]
+    count = len({partition.stream for partition, _ in stuck})
+    summary = f"{counted(count, 'mirror')} {'does' if count == 1 else 'do'} not copy"
+    for cause, group in _by_cause(stuck).items():
+        what = _MIRROR_PROBLEMS.get(cause, "a problem with the source")
+        yield replace(_merged(f"flaw:{cause}", "warn", group, "has", "have", what), summary=summary)
+
+
+def _by_cause(reports: Iterable[_Report]) -> dict[str, list[_Report]]:
+    groups: dict[str, list[_Report]] = {}
+    for partition, problem in reports:
+        groups.setdefault(problem.cause, []).append((partition, problem))
+    return groups
+
+
+def _merged(key: str, level: str, reports: Sequence[_Report], *words: str) -> HealthFinding:
+    """Return one finding for reports with the same cause. Its title is the `_phrase` of `words`."""
+    partitions, problems = _named(each for each, _ in reports), [each for _, each in reports]
+    title, detail = _phrase(len(partitions), *words), _sentence(problems[0].reason)
+    advice = _sentence(problems[0].advice) or "This resolves itself once the cause is removed."
+    return HealthFinding(key, level, title, detail, advice, since=_earliest(problems), partitions=partitions)
+
+
+def _phrase(count: int, singular: str, plural: str, *rest: str) -> str:
+    """Return a phrase such as `2 partitions have no leader`, or nothing if `count` is 0."""
+    return " ".join((counted(count, "partition"), singular if count == 1 else plural, *rest)) if count else ""
+
+
+def _named(partitions: Iterable[PartitionStatus]) -> tuple[tuple[str, int], ...]:
+    return tuple(dict.fromkeys((each.stream, each.partition) for each in partitions))
+
+
+def _earliest(problems: Iterable[Problem]) -> float:
+    return min((problem.since for problem in problems if problem.since), default=0) / 1e9
+
+
+def _sentence(text: str) -> str:
+    """Capitalise a server's message and end it with a full stop."""
+    text = text.strip()
+    return text if not text else text[0].upper() + text[1:] + ("" if text[-1] in ".!?" else ".")
+
+
+# -- risks and operations ------------------------------------------------------------------------------
+
+
+def _risks(status: ClusterStatus) -> Iterator[HealthFinding]:
+    """Yield what would not survive the loss of a zone or machine."""
+    for risk in status.risks:
+        # The other risks follow from the number of replicas, zones or machines, which may be intended.
+        is_problem = risk.cause == "zone_shared"
+        names = [f"{stream}/{partition}" for stream, partition in risk.partitions[:_MAX_PARTITIONS_PER_LINE]]
+        names += ["others"] if len(risk.partitions) > len(names) else []
+        named = f" ({listed(names)})" if names else ""
+        yield HealthFinding(
+            f"risk:{risk.cause}",
+            "warn" if is_problem else "note",
+            _sentence(risk.reason).rstrip("."),
+            advice=_sentence(risk.advice).replace("`", ""),
+            partitions=risk.partitions,
+            summary=risk.reason if is_problem else "",
+            lines=(f"At risk: {plain(risk.reason)}{named}; {plain(risk.advice)}.",),
+        )
+
+
+def _operations_in_progress(status: ClusterStatus) -> Iterator[HealthFinding]:
+    for broker in status.brokers:
+        name = plain(broker.id)
+        if broker.state is lc.BrokerState.DRAINING:
+            leads = counted(broker.leaders, "partition")
+            yield HealthFinding(
+                f"draining:{broker.id}",
+                "note",
+                f"{name} is drained",
+                f"It still leads {leads}." if broker.leaders else "It leads nothing and can be stopped.",
+                "End the drain when the maintenance is finished:",
+                CommandLine("cluster drain", (broker.id,), switch("--end")),
+                server=broker.id,
+                lines=(f"{name} is drained; `liftbridge cluster drain {name} --end` lets it lead again.",),
+            )
+        elif broker.state is lc.BrokerState.REMOVING:
+            left = f"{counted(broker.replicas, 'partition')} to move"
+            why = f": {plain(broker.hindrance)}" if broker.hindrance else ""
+            yield HealthFinding(
+                f"removing:{broker.id}",
+                "warn" if broker.hindrance else "note",
+                f"{name} is being removed",
+                _sentence(broker.hindrance or left),
+                command=CommandLine("cluster remove", (broker.id,), switch("--end")),
+                server=broker.id,
+                lines=(f"{name} is being removed, {left}{why}.",),
+                pending=1,
+            )
+    if status.moving or status.rebalancing:
+        title, detail, end = f"{counted(status.moving, 'partition')} moving", "", None
+        lines = [_phrase(status.moving, "is", "are", "moving.")] if status.moving else []
+        if status.rebalancing:
+            detail = "More moves may start until the cluster is balanced."
+            end = CommandLine("cluster rebalance", (), switch("--end"))
+            lines.append(f"A rebalance is in progress; `{end.line()}` stops it from starting more moves.")
+        pending = max(1, status.moving)
+        yield HealthFinding("moving", "note", title, detail, command=end, lines=tuple(lines), pending=pending)
+
+
+def _upgrade(status: ClusterStatus) -> Iterator[HealthFinding]:
+    upgrade = status.upgrade
+    if upgrade is None:  # the responding server is too old to report upgrades
+        behind = [each.id for each in status.brokers if each.feature_level == status.feature_level]
+        if len(behind) < len(status.brokers):
+            title = "An upgrade is under way"
+            detail = f"{listed(behind)} {'runs' if len(behind) == 1 else 'run'} an older version than others."
+            yield HealthFinding("upgrade", "note", title, detail, lines=(f"{title}: {detail}",))
+    elif not upgrade.finished:
+        title, detail = "The upgrade is not finished", " ".join(describe_upgrade(upgrade)).replace("`", "")
+        finish = None if upgrade.outdated else CommandLine("cluster upgrade finish")
+        lines = (f"{describe_versions(status.brokers)}.", *describe_upgrade(upgrade))
+        yield HealthFinding("upgrade", "note", title, detail, command=finish, lines=lines)

@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any
 
 from liftbridge import client as lc
+from liftbridge.admin.command_line import CommandLine, Flags, flag, switch
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.groups import delete_group
 from liftbridge.admin.publishing import republish
@@ -18,9 +19,8 @@ from liftbridge.admin.streams.key_erasure import erase_key
 from liftbridge.admin.values import after_offset, subject_list
 from liftbridge.console import queue_actions as queues
 from liftbridge.console.arguments import OFFERED_SETTINGS, ActionArguments, setting, setting_flag
-from liftbridge.console.command_line import CommandLine, Flags, flag, switch
-from liftbridge.console.findings import counted, sentence_start
 from liftbridge.console.responses import ApiError
+from liftbridge.console.wording import counted, sentence_start
 from liftbridge.util.quantities import INT64_MAX
 
 Document = dict[str, object]

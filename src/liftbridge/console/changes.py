@@ -12,9 +12,10 @@ from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
+from liftbridge.admin.health import HealthFinding
 from liftbridge.client import BrokerState, BrokerStatus, ClusterStatus
-from liftbridge.console.findings import HealthFinding, counted
 from liftbridge.console.snapshot import ClusterSnapshot
+from liftbridge.console.wording import counted
 
 MAX_CHANGES = 1000
 

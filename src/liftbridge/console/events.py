@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 from liftbridge import client as lc
 from liftbridge.client import Message
 from liftbridge.console.changes import ClusterChangeEvent
-from liftbridge.console.findings import counted, sentence_start
+from liftbridge.console.wording import counted, sentence_start
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, RESERVED_NAMES
 from liftbridge.proto import api_pb2
 from liftbridge.util.printable import printable

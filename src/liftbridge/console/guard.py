@@ -24,7 +24,7 @@ from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from liftbridge.console.command_line import quoted
+from liftbridge.admin.command_line import quoted
 from liftbridge.console.login import PasswordAuthenticator
 from liftbridge.console.responses import ApiError, json_response
 

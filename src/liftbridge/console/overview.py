@@ -5,8 +5,9 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 
+from liftbridge.admin.health import HealthFinding
 from liftbridge.client import BrokerState, BrokerStatus
-from liftbridge.console.findings import HealthFinding, level_of
+from liftbridge.console.findings import finding_document, level_of
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import milliseconds
 from liftbridge.console.snapshot import ClusterSnapshot
@@ -14,21 +15,6 @@ from liftbridge.console.streams import row_document
 from liftbridge.protocol.names import SILENT_CAUSE
 
 _BUSIEST_STREAMS = 6
-
-
-def finding_document(finding: HealthFinding, connection: Sequence[str]) -> dict[str, object]:
-    return {
-        "key": finding.key,
-        "level": finding.level,
-        "title": finding.title,
-        "detail": finding.detail,
-        "advice": finding.advice,
-        "command": None if finding.command is None else finding.command.line(connection),
-        "since": finding.since * 1000,
-        "partitions": [{"stream": stream, "partition": number} for stream, number in finding.partitions],
-        "server": finding.server or None,
-        "queues": [{"stream": stream, "group": group} for stream, group in finding.queues],
-    }
 
 
 def health_document(

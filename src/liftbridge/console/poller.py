@@ -23,8 +23,9 @@ import anyio
 
 from liftbridge import client as lc
 from liftbridge.admin.connection import ConnectionTarget
+from liftbridge.admin.health import HealthFinding
 from liftbridge.console.changes import ClusterChangeEvent, ClusterChangeLog
-from liftbridge.console.findings import HealthFinding, findings_of
+from liftbridge.console.findings import shown_findings
 from liftbridge.console.history import KeyedTimeSeries, TimeSeries
 from liftbridge.console.responses import ApiError, to_api_error
 from liftbridge.console.snapshot import ClusterSnapshot, take_partial_snapshot, take_snapshot
@@ -198,7 +199,7 @@ class ClusterPoller:
             self.changes.add(ClusterChangeEvent("cluster-back", "The cluster answers again", "good"))
             self.fault = None
         before, self.snapshot = self.snapshot, snapshot
-        found = findings_of(snapshot)
+        found = shown_findings(snapshot)
         keys = {each.key for each in found}
         self._since = {key: since for key, since in self._since.items() if key in keys}
         for key in keys:

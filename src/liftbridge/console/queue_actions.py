@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Literal
 
 from liftbridge import client as lc
+from liftbridge.admin.command_line import CommandLine, Flags, flag, switch
 from liftbridge.console.arguments import ActionArguments
-from liftbridge.console.command_line import CommandLine, Flags, flag, switch
-from liftbridge.console.findings import counted
 from liftbridge.console.responses import ApiError
+from liftbridge.console.wording import counted
 from liftbridge.util.quantities import INT64_MAX
 
 Document = dict[str, object]

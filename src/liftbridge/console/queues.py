@@ -8,15 +8,16 @@ from dataclasses import asdict
 
 import anyio
 
+from liftbridge.admin.command_line import CommandLine, flag
+from liftbridge.admin.health import HealthFinding
 from liftbridge.client import Client, LiftbridgeError, QueueDescription, QueuePartition
 from liftbridge.console.cache import CachedValue
-from liftbridge.console.command_line import CommandLine, flag
-from liftbridge.console.findings import HealthFinding, counted
 from liftbridge.console.history import KeyedTimeSeries
 from liftbridge.console.message_model import PREVIEW_BYTES, message_document
 from liftbridge.console.messages import READ_TIMEOUT
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import ApiError, milliseconds, to_api_error
+from liftbridge.console.wording import counted
 from liftbridge.protocol.names import DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
 _STATES = ("waiting", "in_progress", "delayed", "dead")

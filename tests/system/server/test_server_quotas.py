@@ -33,8 +33,8 @@ from queue_calls import Worker
 from record_batches import subscribe_batches
 from secured import MODEL, Files
 
+from liftbridge.admin.health import findings_of
 from liftbridge.client import AckPolicy, sync
-from liftbridge.console.findings import _quotas
 from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.proto.api_pb2 import PublishRequest
 
@@ -315,7 +315,7 @@ def test_messages_from_nats_are_stored_counted_and_reported(open_server):
         to_subject(api, stream, [b"x"])
         assert publish(api, stream, b"x").offset == 31
         open_server.wait_log(f"{stream!r} is above quotas.stream.publish.bytes by messages from NATS")
-        (finding,) = (each for each in _quotas(client.cluster.status()) if stream in each.title)
+        (finding,) = (each for each in findings_of(client.cluster.status()) if stream in each.title)
     assert "directly from NATS, which cannot be slowed down to 60,000 bytes per second" in finding.title
     found = metrics(open_server)
     assert found["from_nats_bytes_total"] == 3_000_000

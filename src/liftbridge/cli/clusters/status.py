@@ -15,30 +15,21 @@ from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import anyio, lc
 from liftbridge.admin.errors import CommandError, ExitStatus
-from liftbridge.admin.formatting import listed, plain
-from liftbridge.admin.health import (
-    MESSAGE_PROBLEMS,
-    count_problems,
-    has_message_problem,
-    is_finished,
-    problems_of,
-    reasons,
-)
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.health import findings_of, problems_of, reasons, states_of
 from liftbridge.admin.streams.contents import problem_document
-from liftbridge.admin.upgrade import describe_upgrade, describe_versions, upgrade_document
+from liftbridge.admin.upgrade import describe_versions, upgrade_document
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
 from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
 if TYPE_CHECKING:
-    from liftbridge.client import BrokerStatus, ClusterStatus, PartitionStatus
+    from liftbridge.client import BrokerStatus, ClusterStatus
 
 
 POLL_INTERVAL = 0.5
 """Seconds between two checks of an operation in progress."""
-MAX_NAMED_PARTITIONS = 10
-"""How many partitions the line about a risk names. `--json` has more."""
 
 
 @contextmanager
@@ -135,42 +126,10 @@ async def _wait_until_healthy(client: lc.Client) -> ClusterStatus:
     async def poll() -> int:
         nonlocal found
         found = await client.cluster.status()
-        return 0 if is_finished(found) else max(1, count_problems(found))
+        return sum(finding.pending for finding in findings_of(found))
 
     await wait_until_done("waiting until all is well", poll)
     return found
-
-
-def _operations_in_progress(found: ClusterStatus) -> Iterator[str]:
-    """Yield a sentence for each requested operation that is still in progress."""
-    for broker in found.brokers:
-        name = plain(broker.id)
-        if broker.state is lc.BrokerState.DRAINING:
-            yield f"{name} is drained; `liftbridge cluster drain {name} --end` lets it lead again."
-        elif broker.state is lc.BrokerState.REMOVING:
-            why = f": {plain(broker.hindrance)}" if broker.hindrance else ""
-            yield f"{name} is being removed, {counted(broker.replicas, 'partition')} to move{why}."
-    if found.moving:
-        verb = "is" if found.moving == 1 else "are"
-        yield f"{counted(found.moving, 'partition')} {verb} moving."
-    if found.rebalancing:
-        yield (
-            "A rebalance is in progress; `liftbridge cluster rebalance --end` stops it from starting more "
-            "moves."
-        )
-
-
-def _versions(found: ClusterStatus) -> Iterator[str]:
-    """Yield the versions of the servers, and the state of their upgrade."""
-    if found.upgrade is None:  # the responding server is too old to report upgrades
-        behind = [broker.id for broker in found.brokers if broker.feature_level == found.feature_level]
-        if len(behind) < len(found.brokers):
-            yield f"An upgrade is under way: {listed(behind)} run an older version than others."
-    elif found.upgrade.finished:
-        yield f"{describe_versions(found.brokers)}; all features are on, and a rollback is not possible."
-    else:
-        yield f"{describe_versions(found.brokers)}."
-        yield from describe_upgrade(found.upgrade)
 
 
 def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> None:
@@ -191,17 +150,19 @@ def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> 
     checked = sum(broker.checked_bytes for broker in found.brokers)
     if checked < stored:
         output.line(f"The check of the stored messages is at {100 * checked // stored}%.")
-    for text in _problems_of_servers(found):
-        output.line(text)
-    for text in (*_risks(found), *_operations_in_progress(found), *_versions(found)):
-        output.line(text)
+    for finding in findings_of(found):
+        for text in finding.lines:
+            output.line(text)
+    if found.upgrade is not None and found.upgrade.finished:
+        versions = describe_versions(found.brokers)
+        output.line(f"{versions}; all features are on, and a rollback is not possible.")
     if found.troubled:
         output.line("")
         rows = [
             (
                 partition.stream,
                 partition.partition,
-                ", ".join(_states(partition)),
+                ", ".join(states_of(partition)),
                 partition.leader or "-",
                 ",".join(partition.replicas),
                 ",".join(partition.isr) or "-",
@@ -211,56 +172,6 @@ def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> 
         ]
         headings = ("STREAM", "PARTITION", "STATE", "LEADER", "REPLICAS", "IN SYNC", "PROBLEM")
         output.table(headings, rows)
-
-
-def _problems_of_servers(found: ClusterStatus) -> Iterator[str]:
-    """Yield a line for each server-wide problem, merging identical reports from several servers."""
-    saying: dict[str, list[str]] = {}
-    for broker in found.brokers:
-        for problem in broker.problems:
-            saying.setdefault(str(problem), []).append(broker.id)
-        for notice in (*broker.notices, *map(str, broker.quotas)):
-            saying.setdefault(notice, []).append(broker.id)
-    for text, servers in saying.items():
-        yield f"{listed(servers)}: {plain(text)}."
-
-
-def _risks(found: ClusterStatus) -> Iterator[str]:
-    """Yield a line for each reason why the cluster would not survive the loss of a zone or machine."""
-    for risk in found.risks:
-        names = [f"{stream}/{partition}" for stream, partition in risk.partitions[:MAX_NAMED_PARTITIONS]]
-        names += ["others"] if len(risk.partitions) > len(names) else []
-        named = f" ({listed(names)})" if names else ""
-        yield f"At risk: {plain(risk.reason)}{named}; {plain(risk.advice)}."
-
-
-def _states(partition: PartitionStatus) -> Iterator[str]:
-    """Yield a short phrase for each problem of a partition, the most severe first."""
-    if not partition.leader:
-        waits = f" until {' or '.join(partition.eligible)} is back" if partition.eligible else ""
-        yield f"no leader{waits}"
-    elif len(partition.isr) < partition.min_isr:
-        yield f"commits nothing, needs {partition.min_isr} in sync"
-    elif set(partition.replicas) - set(partition.isr) - set(partition.adding):
-        yield "lacks a replica in sync"
-    if any(not problem.stores for problem in partition.problems if problem.broker == partition.leader):
-        yield "stores nothing"
-    if any(not problem.reads for problem in partition.problems if problem.broker == partition.leader):
-        yield "cannot be read"
-    for cause, what in MESSAGE_PROBLEMS.items():
-        if has_message_problem(partition, cause):
-            yield what
-    if partition.moving:
-        yield f"moving {_move_text(partition)}"
-
-
-def _move_text(partition: PartitionStatus) -> str:
-    words = []
-    if partition.removing:
-        words.append(f"from {','.join(partition.removing)}")
-    if partition.adding:
-        words.append(f"to {','.join(partition.adding)}")
-    return " ".join(words)
 
 
 def _status_document(found: ClusterStatus, *, healthy: bool) -> dict[str, object]:

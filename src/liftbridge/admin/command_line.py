@@ -1,4 +1,4 @@
-"""Builds the shell command lines that are equivalent to the console's actions.
+"""Builds the shell command lines that findings advise, or that equal the console's actions.
 
 The tests parse them with the parsers of `liftbridge.cli`, which ensures that they are valid commands.
 """

@@ -1,0 +1,60 @@
+"""Which findings make a cluster unhealthy, and which of them `cluster status --wait` waits for."""
+
+from dataclasses import replace
+
+import pytest
+
+from liftbridge.admin.health import findings_of, problems_of
+from liftbridge.client import (
+    BrokerState,
+    BrokerStatus,
+    ClusterStatus,
+    PartitionStatus,
+    PlacementRisk,
+    Problem,
+)
+
+SERVER = BrokerStatus("a", (), "", BrokerState.ACTIVE, 1, 1, 1, True, True, 1, "")
+HEALTHY = ClusterStatus("id", "a", (SERVER,), 1, 9, 0, 0, 0, 0, (), 1)
+
+
+def servers(**fields):
+    return {"brokers": (SERVER, *(replace(SERVER, id=name, **fields) for name in "bc"))}
+
+
+def replicas_report(cause):
+    problems = tuple(Problem(cause, "why", stores=True, reads=True, broker=name) for name in "ab")
+    return {"troubled": (PartitionStatus("orders", 0, "a", ("a", "b"), ("a", "b"), (), (), (), 1, problems),)}
+
+
+@pytest.mark.parametrize(
+    ("fields", "summary", "is_awaited"),
+    [
+        ({}, "", False),
+        ({"controller": ""}, "there is no controller", True),
+        (servers(state=BrokerState.FENCED), "b and c take no part", True),
+        (servers(state=BrokerState.DRAINING), "", False),
+        (servers(state=BrokerState.REMOVING), "", True),
+        (servers(problems=(Problem("disk_slow", "why"),)), "b and c report problems", True),
+        (servers(problems=(Problem("clock_skew", "why"),)), "b and c report problems", False),
+        (servers(notices=("a rule never applies",)), "", False),
+        ({"offline": 2}, "2 partitions have no leader", True),
+        ({"failing": 1}, "1 partition does not store messages or cannot be read", True),
+        ({"under_min_isr": 1}, "1 partition commits nothing", True),
+        ({"under_replicated": 2}, "2 partitions lack a replica in sync", True),
+        ({"moving": 1}, "", True),
+        ({"rebalancing": True}, "", True),
+        (replicas_report("log_damaged"), "1 partition has damaged messages", True),
+        (replicas_report("nats_refused"), "1 partition has subjects that NATS refuses", True),
+        (replicas_report("ids_forgotten"), "1 partition has forgotten message ids", False),
+        (replicas_report("mirror_of_a_later_version"), "1 mirror does not copy", False),
+        ({"risks": (PlacementRisk("zone_shared", "why", "", ()),)}, "why", False),
+        ({"risks": (PlacementRisk("few_replicas", "why", "", ()),)}, "", False),
+    ],
+)
+def test_summary_level_and_waiting_agree(fields, summary, is_awaited):
+    status = replace(HEALTHY, **fields)
+    findings = list(findings_of(status))
+    assert "; ".join(problems_of(status)) == summary
+    assert any(each.level != "note" for each in findings) == bool(summary)
+    assert any(each.pending for each in findings) == is_awaited
