@@ -1203,9 +1203,9 @@ cdef class LogSegment:
 
         Raises CorruptBatchError if `offset` is in a hole.
         """
-        for first, following, position, _, reason in self.holes:
-            if first <= offset < following:
-                raise CorruptBatchError(self.path, position, reason, first, following)
+        for first, hole_end, position, _, reason in self.holes:
+            if first <= offset < hole_end:
+                raise CorruptBatchError(self.path, position, reason, first, hole_end)
             if offset < first < limit:
                 limit = first
         return limit
@@ -1215,11 +1215,11 @@ cdef class LogSegment:
 
         Raises CorruptBatchError if `offset` is in a hole.
         """
-        for first, following, position, _, reason in self.holes:
-            if first <= offset < following:
-                raise CorruptBatchError(self.path, position, reason, first, following)
-            if floor < following <= offset:
-                floor = following
+        for first, hole_end, position, _, reason in self.holes:
+            if first <= offset < hole_end:
+                raise CorruptBatchError(self.path, position, reason, first, hole_end)
+            if floor < hole_end <= offset:
+                floor = hole_end
         return floor
 
     def read_frames(
@@ -1556,7 +1556,7 @@ cdef class LogSegment:
         finally:
             free(w.data)
 
-    def learn_known(self, DeduplicationState known not None, int64_t ids_since, int64_t numbers_since):
+    def load_deduplication(self, DeduplicationState known not None, int64_t ids_since, int64_t numbers_since):
         """Load this segment's recent message ids and producer sequence numbers into the deduplication state `known`.
 
         `ids_since` and `numbers_since` are the earliest timestamps (ns) to load for each.
@@ -1594,7 +1594,7 @@ cdef class LogSegment:
                             w.bad_at = position
                             _raise_for(&w, self.path)
                         try:
-                            learn_known(known, records, &info, kinds)
+                            load_deduplication(known, records, &info, kinds)
                         except ValueError as error:
                             raise CorruptBatchError(self.path, position, str(error)) from error
                         bodies.opened.clear()
@@ -1621,9 +1621,9 @@ cdef class LogSegment:
         self._open_window(&w, self.end, INDEX_INTERVAL, False, None)
         position = self._begin_at(&w, entry - 1 if entry else 0)
         try:
-            for _, following, start, stop, _ in self.holes:
-                if position <= start and following < offset:
-                    position, w.expected = stop, following
+            for _, hole_end, start, stop, _ in self.holes:
+                if position <= start and hole_end < offset:
+                    position, w.expected = stop, hole_end
             while position < self.end:
                 if window_batch(&w, position, &info) == NULL or not window_follows(&w, position, &info):
                     _raise_for(&w, self.path)

@@ -32,7 +32,7 @@ from small_disk import MIB, Disk
 from waiting import until_async
 
 from liftbridge.broker.app import LiftbridgeServer
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config import load
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partition_health import PartitionProblemCause
@@ -270,7 +270,7 @@ class Scene:
 
     async def pause(self) -> Path:
         """Pause the stream, which closes its log; returns the directory of that. A publish resumes it."""
-        directory = self.partition.data.directory
+        directory = self.partition.replica_log.directory
         await self.call("PauseStream", api_pb2.PauseStreamRequest(name=self.stream))
         await self.partition.wait_closed()
         return directory
@@ -454,7 +454,7 @@ async def _(scene: Scene) -> AsyncIterator[None]:
 
 @brings("too many open files for an idle log", "Too many open files")
 async def _(scene: Scene) -> AsyncIterator[None]:
-    await until_async(scene.partition.data.log.writer.release_descriptor)  # its descriptor is given back
+    await until_async(scene.partition.log.writer.release_descriptor)  # its descriptor is given back
     with _limited(resource.RLIMIT_NOFILE, STANDARD_STREAMS):
         await _publish_in_vain(scene)
         yield
@@ -513,11 +513,11 @@ async def _(scene: Scene) -> AsyncIterator[None]:
 
 @brings("nobody leads the partition", "nobody leads")
 async def _(scene: Scene) -> AsyncIterator[None]:
-    controller, stream_id = scene.services[MetadataService].controller, scene.partition.stream.stream_id
+    controller, stream_id = scene.services[ClusterService].controller, scene.partition.stream.stream_id
     broker = controller.state.brokers[controller.broker]
     await controller.propose(WithdrawReplicasOperation(broker.id, broker.epoch, ((stream_id, 0),), lost=True))
     yield
-    change = LeaderChange(stream_id, 0, scene.partition.model.epoch, broker.id, ElectionMode.FORCED)
+    change = LeaderChange(stream_id, 0, scene.partition.metadata.epoch, broker.id, ElectionMode.FORCED)
     await controller.propose(ChangeLeadersOperation((change,)))
 
 
@@ -529,7 +529,9 @@ async def _(scene: Scene) -> AsyncIterator[None]:
     scene.stream = "both"
     await until_async(lambda: scene.partition.problem is None)
     leader = (
-        scene if scene.partition.model.leader == scene.services[MetadataService].controller.broker else other
+        scene
+        if scene.partition.metadata.leader == scene.services[ClusterService].controller.broker
+        else other
     )
     leader.stream = "both"
     await leader.publish(b"before")

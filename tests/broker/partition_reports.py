@@ -50,7 +50,7 @@ async def reports(scene: Scene) -> dict[str, str]:
 
 
 def _stream(scene: Scene) -> StreamInfo:
-    model, never = scene.partition.model, EventTimestamps(0, 0)
+    model, never = scene.partition.metadata, EventTimestamps(0, 0)
     partition = PartitionInfo(
         0, model.leader, model.replicas, model.isr, -1, -1, model.paused, model.readonly, never, never, never
     )

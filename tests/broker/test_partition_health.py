@@ -102,7 +102,7 @@ async def two_replicas(scene):
     for each in both:
         each.stream = "both"
     leader = await until_async(lambda: leader_of(both))
-    await until_async(lambda: len(leader.partition.model.isr) == 2)
+    await until_async(lambda: len(leader.partition.metadata.isr) == 2)
     return sorted(both, key=lambda each: each is not leader)
 
 
@@ -121,10 +121,10 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
             await until_async(lambda: leader_of([second]))
             assert first.partition.problem.cause is PartitionProblemCause.WRITE_FAILED
             # Until it has heard that, and NATS that it has, the first one refuses a part of the messages.
-            await until_async(lambda: first.partition.data.role.refusals is None)
+            await until_async(lambda: first.partition.replica_log.role.refusals is None)
             await first.services[ConnectionService].streams.flush()
             await second.publish(b"meanwhile")
-        await until_async(lambda: len(second.partition.model.isr) == 2)
+        await until_async(lambda: len(second.partition.metadata.isr) == 2)
         assert first.partition.problem is None
         leader = await until_async(lambda: leader_of([first, second]))
         await leader.publish(b"after")
@@ -137,14 +137,16 @@ async def test_outdated_log_is_replaced_as_soon_as_the_replica_has_left_the_isr(
     async with scene_of(fault_of("an fdatasync fails"), tmp_path) as scene:
         leader, follower = await two_replicas(scene)
         assert await leader.publish(b"before") == 0
-        partition, log = follower.partition, follower.partition.data.log
-        partition.data.outdated = True
+        partition, log = follower.partition, follower.partition.log
+        partition.replica_log.outdated = True
         partition.take_offline(
             PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, "its log is an old copy", reads=False)
         )
-        await until_async(lambda: partition.state is ReplicaState.FOLLOWING and len(partition.model.isr) == 2)
-        assert partition.data.log is not log
-        assert partition.data.log.next_offset == 1
+        await until_async(
+            lambda: partition.state is ReplicaState.FOLLOWING and len(partition.metadata.isr) == 2
+        )
+        assert partition.log is not log
+        assert partition.log.next_offset == 1
 
 
 async def test_server_started_on_a_full_disk_reads_and_deletes(tmp_path):
@@ -192,7 +194,7 @@ async def test_replicas_lead_again_when_their_key_is_restored(tmp_path):
         )
         assert await leader.publish(b"after") == 1
         assert await leader.read() == [b"before", b"after"]
-        await until_async(lambda: len(leader.partition.model.isr) == 2)
+        await until_async(lambda: len(leader.partition.metadata.isr) == 2)
 
 
 async def restart(scenes, key):

@@ -335,7 +335,7 @@ def test_log_opens_although_the_ids_of_its_messages_cannot_be_read(tmp_path):
 
     rewritten(segments(tmp_path)[0], position, change)
     log = open_log(tmp_path, dedup_window_ns=10**18)
-    assert (log.next_offset, len(log.known)) == (3, 0)
+    assert (log.next_offset, len(log.deduplication)) == (3, 0)
     log.close()
 
 

@@ -14,7 +14,7 @@ PUB = re.compile(rb"PUB (\S+) (\d+)\r\n")
 
 @pytest.fixture
 def receiver(tmp_path):
-    return Receiver(tmp_path / "log", known=known(), json_name=b'"orders"')
+    return Receiver(tmp_path / "log", deduplication=known(), json_name=b'"orders"')
 
 
 def message(value, *headers, reply=b"in"):
@@ -80,7 +80,7 @@ def test_envelopes_get_acks_of_their_own(receiver):
 
 
 def test_nothing_is_answered_unless_the_stream_has_that_setting(tmp_path):
-    receiver = Receiver(tmp_path / "log", known=known())
+    receiver = Receiver(tmp_path / "log", deduplication=known())
     receiver.receive(message(b"a", b"Nats-Expected-Last-Sequence: 7"))
     assert receiver.sink.release(1, 1, NOW) + receiver.sink.refusals() == b""
     assert stored(receiver) == [b"a"]
@@ -143,7 +143,7 @@ def test_refusal_names_the_id_of_the_last_message(receiver, last, named):
 
 
 def test_last_id_cannot_be_expected_without_a_window(tmp_path):
-    receiver = Receiver(tmp_path / "log", known=known(0), json_name=b'"orders"')
+    receiver = Receiver(tmp_path / "log", deduplication=known(0), json_name=b'"orders"')
     publish(receiver, b"a", b"Nats-Msg-Id: 1")
     text = "the stream does not support the header Nats-Expected-Last-Msg-Id"
     assert publish(receiver, b"b", b"Nats-Expected-Last-Msg-Id: 1") == error(400, 10003, text)

@@ -25,7 +25,7 @@ def known(window=WINDOW, max_bytes=1 << 20):
 
 @pytest.fixture
 def receiver(tmp_path):
-    return Receiver(tmp_path / "log", known=known())
+    return Receiver(tmp_path / "log", deduplication=known())
 
 
 def hmsg(value, *headers):
@@ -94,7 +94,7 @@ def test_id_is_forgotten_after_its_window(receiver):
 
 
 def test_ids_do_not_matter_without_a_window(tmp_path):
-    receiver = Receiver(tmp_path / "log", known=known(0))
+    receiver = Receiver(tmp_path / "log", deduplication=known(0))
     assert [publish(receiver, b"a", b"1").duplicate for _ in range(2)] == [False, False]
     assert values(receiver) == [b"a", b"a"]
 
@@ -117,7 +117,7 @@ def test_id_of_a_message_that_could_not_be_appended_is_free(receiver):
 
 def test_ids_of_purged_messages_are_free(tmp_path):
     ids = known()
-    receiver = Receiver(tmp_path / "log", known=ids)
+    receiver = Receiver(tmp_path / "log", deduplication=ids)
     for message_id in (b"1", b"2", b"3"):
         publish(receiver, b"a", message_id)
     ids.purge(2)
@@ -127,7 +127,7 @@ def test_ids_of_purged_messages_are_free(tmp_path):
 
 
 def test_repetition_is_acked_whatever_offset_it_expects(tmp_path):
-    receiver = Receiver(tmp_path / "log", known=known(), check_offsets=True)
+    receiver = Receiver(tmp_path / "log", deduplication=known(), check_offsets=True)
     assert publish(receiver, b"a", b"1", offset=0).offset == 0
     assert publish(receiver, b"a", b"1", offset=0).duplicate
     assert publish(receiver, b"b", b"2", offset=0).ackError == api_pb2.Ack.INCORRECT_OFFSET
@@ -135,7 +135,7 @@ def test_repetition_is_acked_whatever_offset_it_expects(tmp_path):
 
 def test_full_table_forgets_the_oldest_ids_first(tmp_path):
     ids = known(max_bytes=200_000)
-    receiver = Receiver(tmp_path / "log", known=ids)
+    receiver = Receiver(tmp_path / "log", deduplication=ids)
     for number in range(10_000):
         receiver.receive(hmsg(b"a", b"Nats-Msg-Id: %d" % number))
     assert ids.size <= 250_000
@@ -181,7 +181,7 @@ def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, see
     options = {"options": LogOptions(dedup_window_ns=WINDOW, segment_max_bytes=20_000), "partition": 0}
     options["stream_id"] = uuid.uuid4()
     log = Log.open(tmp_path / "x", **options)
-    receiver = Receiver(tmp_path / "log", known=log.known)
+    receiver = Receiver(tmp_path / "log", deduplication=log.deduplication)
     receiver.log = log
     for _ in range(3_000):
         now += draw.choice((0, SECOND // 100, SECOND // 5))
@@ -197,16 +197,16 @@ def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, see
             end = log.maintenance.truncate(max(0, log.next_offset - draw.randrange(100)))
             model.messages = [each for each in model.messages if each[1] < end]
             receiver.sink.skip_to(end)
-    assert len(log.known) > 500
+    assert len(log.deduplication) > 500
     log.close()
     # The machine's clock decides what a start reads, so the window is as long as the log.
     options["options"] = LogOptions(dedup_window_ns=1 << 62)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("time.time_ns", lambda: now)
         again = Log.open(tmp_path / "x", **options)
-    again.known.configure(WINDOW, 1 << 20)
-    again.known.expire(now)
-    receiver = Receiver(tmp_path / "other", known=again.known, next_offset=again.next_offset)
+    again.deduplication.configure(WINDOW, 1 << 20)
+    again.deduplication.expire(now)
+    receiver = Receiver(tmp_path / "other", deduplication=again.deduplication, next_offset=again.next_offset)
     receiver.log = again
     for number in range(2_000):
         expected = model.offset(b"%d" % number, now)

@@ -25,7 +25,7 @@ IN_DOUBT = "its producer is not known any more; the message may have been stored
 
 @pytest.fixture
 def receiver(tmp_path):
-    return Receiver(tmp_path / "log", known=DeduplicationState())
+    return Receiver(tmp_path / "log", deduplication=DeduplicationState())
 
 
 def publish(receiver, producer, number, *, value=b"v", now=NOW, stream="orders", **fields):
@@ -93,7 +93,7 @@ def test_message_refused_for_good_does_not_stop_the_later_ones(receiver):
 def test_message_with_a_known_id_does_not_stop_the_later_ones(tmp_path):
     known = DeduplicationState()
     known.configure(HOUR, 1 << 20)
-    receiver = Receiver(tmp_path / "log", known=known)
+    receiver = Receiver(tmp_path / "log", deduplication=known)
     message = {"headers": {"Nats-Msg-Id": b"1"}}
     receiver.receive(msg(envelope(value=b"a", **message)))
     repeated = envelope(stream="orders", producer=1, number=0, ackInbox="in", **message)
@@ -159,7 +159,9 @@ class Restarts:
 
     def start(self):
         self.log = Log.open(self.directory / "log", shared=self.shared, **self._of_log)
-        self.receiver = Receiver(next(self._names), known=self.log.known, next_offset=self.log.next_offset)
+        self.receiver = Receiver(
+            next(self._names), deduplication=self.log.deduplication, next_offset=self.log.next_offset
+        )
         self.receiver.log = self.log
 
     def restart(self):
@@ -227,7 +229,7 @@ def test_offsets_of_acked_messages_are_forgotten(receiver):
 
 def test_memory_holds_many_producers_and_then_forgets_the_oldest(tmp_path):
     ids = DeduplicationState()
-    receiver = Receiver(tmp_path / "log", known=ids)
+    receiver = Receiver(tmp_path / "log", deduplication=ids)
     most = 1 << 17
     first = [msg(envelope(stream="orders", producer=each, number=0)) for each in range(1, most + 101)]
     for producer, message in enumerate(first[:200], 1):
@@ -241,7 +243,7 @@ def test_memory_holds_many_producers_and_then_forgets_the_oldest(tmp_path):
 
 def test_producers_of_refused_messages_do_not_fill_the_memory(tmp_path):
     known = DeduplicationState()
-    receiver = Receiver(tmp_path / "log", known=known, check_offsets=True)
+    receiver = Receiver(tmp_path / "log", deduplication=known, check_offsets=True)
     most = 1 << 17
     refused = b"".join(
         msg(envelope(stream="orders", producer=each, number=0, offset=9)) for each in range(1, most + 101)
@@ -259,7 +261,7 @@ def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, see
     options = LogOptions(segment_max_bytes=20_000, compression=compression)
     of_log = {"stream_id": uuid.uuid4(), "partition": 0, "options": options}
     log = Log.open(tmp_path / "x", **of_log)
-    receiver = Receiver(tmp_path / "log", known=log.known)
+    receiver = Receiver(tmp_path / "log", deduplication=log.deduplication)
     receiver.log = log
     stored = {}  # by producer: the offsets of its messages
     for step in range(3_000):
@@ -281,7 +283,9 @@ def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, see
         if draw.random() < 0.005:
             log.close()
             log = Log.open(tmp_path / "x", **of_log)
-            receiver = Receiver(tmp_path / f"log{step}", known=log.known, next_offset=log.next_offset)
+            receiver = Receiver(
+                tmp_path / f"log{step}", deduplication=log.deduplication, next_offset=log.next_offset
+            )
             receiver.log = log
     assert sum(map(len, stored.values())) == len(receiver.messages()) > 300
     log.close()

@@ -5,7 +5,7 @@ from planted_bug import Bug, Edit
 IDS = "tests/native/test_wire_message_ids.py"
 NUMBERS = "tests/native/test_wire_producer_numbers.py"
 RESENDING = "tests/virtual/test_virtual_producer_numbers.py"
-NEW_SINK = "            log.known.purge(self.model.purged)\n"
+NEW_SINK = "            log.deduplication.purge(self.metadata.purged)\n"
 
 REPEATED_MESSAGES = (
     Bug(
@@ -14,7 +14,7 @@ REPEATED_MESSAGES = (
             Edit(
                 "broker/partitions/replica/replica_log.py",
                 NEW_SINK,
-                "            log.known.purge(log.next_offset)\n",
+                "            log.deduplication.purge(log.next_offset)\n",
             )
         ],
         ["tests/virtual/test_virtual_replicas.py::test_new_leader_knows_the_ids_of_messages"],
@@ -25,8 +25,8 @@ REPEATED_MESSAGES = (
             Edit(
                 "broker/partitions/replica/replica_log.py",
                 NEW_SINK,
-                f"{NEW_SINK}            log.known.complete_since = 1 << 62  # drops all producers\n"
-                "            log.known.complete_since = 0\n",
+                f"{NEW_SINK}            log.deduplication.complete_since = 1 << 62  # drops all producers\n"
+                "            log.deduplication.complete_since = 0\n",
             )
         ],
         [f"{RESENDING}::test_new_leader_knows_the_numbers_of_messages"],
@@ -36,8 +36,8 @@ REPEATED_MESSAGES = (
         [
             Edit(
                 "broker/partitions/replica/replica_log.py",
-                "copy_mark(self.stream.stream_id.bytes, self.model.id)",
-                "copy_mark(self.stream.stream_id.bytes, self.model.id | self.model.leader_epoch << 16)",
+                "copy_mark(self.stream.stream_id.bytes, self.metadata.id)",
+                "copy_mark(self.stream.stream_id.bytes, self.metadata.id | self.metadata.leader_epoch << 16)",
             )
         ],
         [

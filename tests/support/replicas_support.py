@@ -26,7 +26,7 @@ class Replica:
     """The part of a partition that repairs need."""
 
     log: Log
-    model: PartitionRecord
+    metadata: PartitionRecord
     high_watermark: int = RECORDS - 1
     readable: bool = True
     matches_leader: bool = True
@@ -41,7 +41,7 @@ class Replica:
         self.ready.set()
 
     @property
-    def data(self) -> Replica:
+    def replica_log(self) -> Replica:
         """The data path."""
         return self
 
@@ -60,8 +60,8 @@ class Cluster:
         for first in range(0, RECORDS, 3):
             leader.writer.append(numbered(first, 3, size=size), epoch=1)
         logs = {"s0": leader, **{name: follow(leader, directory / name) for name in ("s1", "s2")}}
-        self.model = PartitionRecord(3, tuple(logs), tuple(logs), "s0", leader_epoch=1, epoch=1)
-        self.replicas = {name: Replica(log, self.model) for name, log in logs.items()}
+        self.metadata = PartitionRecord(3, tuple(logs), tuple(logs), "s0", leader_epoch=1, epoch=1)
+        self.replicas = {name: Replica(log, self.metadata) for name, log in logs.items()}
         self.routers = Routers(*logs)
         self.asked, self.down = self.routers.asked, self.routers.down
         controller = SimpleNamespace(state=ClusterState())

@@ -5,7 +5,7 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
 from virtual_cluster.steps import STREAM, prepare
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.core.metadata.operations import PauseStreamOperation, ResumeStreamOperation
@@ -18,7 +18,7 @@ async def test_leader_is_fenced_while_it_waits_for_the_messages_from_before_a_pa
     await prepare(cluster, "s2")
     cluster.lose_nats("s2", "silent")  # so the pause waits for NATS
     with cluster.inside("s2") as services:
-        controller, streams = services[MetadataService].controller, services[PartitionService].streams
+        controller, streams = services[ClusterService].controller, services[PartitionService].streams
         stream_id, role = controller.state.streams[STREAM].stream_id, streams.partition(STREAM, 0).leader_role
         await controller.propose(PauseStreamOperation(STREAM, stream_id, (0,), False, 1))
         await controller.propose(ResumeStreamOperation(STREAM, stream_id, (0,), 2))

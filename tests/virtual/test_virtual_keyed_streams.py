@@ -12,7 +12,7 @@ from virtual_cluster.side_streams import start_mirror
 from virtual_cluster.steps import KEY, STREAM, elect, prepare, until, wait_healthy
 
 from liftbridge.broker.api.keying import FENCE_INTERVAL
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.client import AckPolicy, ConflictError, LiftbridgeError, Move
 from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.protocol.keys import partition_of_key
@@ -62,7 +62,7 @@ async def test_repeating_an_interrupted_edit_finds_the_key_that_it_missed(cluste
         await client.create_stream(STREAM, partitions=2, replication_factor=3)
         await client.publish(STREAM, b"misplaced", key=KEY, partition=1 - partition_of_key(KEY, 2))
         with cluster.inside("s1") as services:  # as version 0.5 left it if it died before the second check
-            controller = services[MetadataService].controller
+            controller = services[ClusterService].controller
             await controller.refresh()
             stream_id = controller.state.stream(STREAM).stream_id
             await controller.propose(EditStreamOperation(STREAM, stream_id, StreamSettings(keyed=True), ()))
@@ -94,7 +94,7 @@ async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray,
 
     def stream():
         with cluster.inside(editor) as services:
-            return services[MetadataService].controller.state.stream(STREAM)
+            return services[ClusterService].controller.state.stream(STREAM)
 
     if upgrade == "open":
         create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=6)

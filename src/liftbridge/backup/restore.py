@@ -250,10 +250,10 @@ class StreamRestorer(RestoreDryRun):
         )
 
     async def _end_partition(self, stream: RestoredStream, number: int, next_offset: int) -> None:
-        following = await self._restore_messages(stream, number, next_offset=next_offset)
-        if following != next_offset:
+        end_offset = await self._restore_messages(stream, number, next_offset=next_offset)
+        if end_offset != next_offset:
             raise BackupError(
-                f"partition {number} of stream {stream.name!r} ends at offset {following}, not "
+                f"partition {number} of stream {stream.name!r} ends at offset {end_offset}, not "
                 f"{next_offset}: something else has written to it"
             )
         await super()._end_partition(stream, number, next_offset)

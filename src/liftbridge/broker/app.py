@@ -28,11 +28,11 @@ import trio
 
 from liftbridge.broker.api.service import ApiService
 from liftbridge.broker.authz.access import AccessControlService
-from liftbridge.broker.cluster.cluster import ClusterMembershipManager
+from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.cluster.failover import FailoverService
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.health import ClusterHealthService
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.connections.port import cannot_listen
 from liftbridge.broker.connections.service import ConnectionService, EmbeddedNatsService
@@ -49,7 +49,7 @@ from liftbridge.net.nats.asyncio_bridge import BRIDGE
 
 SERVICES = (
     ConnectionService,
-    MetadataService,
+    ClusterService,
     ClusterHealthService,
     StorageService,
     FitnessService,
@@ -149,8 +149,8 @@ class LiftbridgeServer:
                 self._starting = None  # from here on, a shutdown is graceful
                 services.serving = True
                 services[ConnectionService].health.notify()
-                metadata = services[MetadataService]
-                metadata.tasks.start_soon(self._end_when_removed, metadata.cluster)
+                cluster_service = services[ClusterService]
+                cluster_service.tasks.start_soon(self._end_when_removed, cluster_service.cluster)
                 host, port = services[ConnectionService].bound
                 logger.info("serving clients on %s:%d as server %s", host, port, data.server_id)
                 self._lifecycle.enter(ServerPhase.SERVING)
@@ -158,12 +158,12 @@ class LiftbridgeServer:
                     ServerAddresses(data.server_id, host, port, tuple(services[EmbeddedNatsService].urls))
                 )
                 await self._stop.wait()
-                await metadata.stop_wait.wait(self._config.clustering.stop_wait / 1e9)
+                await cluster_service.stop_wait.wait(self._config.clustering.stop_wait / 1e9)
                 logger.info("stopping")
                 services.stopping = True
         logger.info("stopped")
 
-    async def _end_when_removed(self, cluster: ClusterMembershipManager) -> None:
+    async def _end_when_removed(self, cluster: ClusterMember) -> None:
         logger.error("stopping permanently: %s", await cluster.wait_removed())
         self.stop()
 

@@ -150,10 +150,10 @@ def log_problem(
     )
 
 
-def leaderless_problem(stream: StreamRecord, model: PartitionRecord) -> PartitionHealthProblem:
+def leaderless_problem(stream: StreamRecord, metadata: PartitionRecord) -> PartitionHealthProblem:
     """Return the health problem for a partition that has no leader, because every replica that had all
     messages is down or has lost data."""
-    awaited = model.elr or model.last_known
+    awaited = metadata.elr or metadata.last_known
     if awaited:
         reason = "nobody leads the partition: no server that has all of its messages is running"
         advice = (
@@ -163,7 +163,7 @@ def leaderless_problem(stream: StreamRecord, model: PartitionRecord) -> Partitio
     else:
         reason = (
             "nobody leads the partition: the servers that had all of its messages have lost them; replicas "
-            f"are on {', '.join(model.replicas)}"
+            f"are on {', '.join(metadata.replicas)}"
         )
         advice = (
             "once these servers are running, with restored data directories if you have any, accept what is "
@@ -175,12 +175,12 @@ def leaderless_problem(stream: StreamRecord, model: PartitionRecord) -> Partitio
 def doubtful_log_problem(
     leaderless: PartitionHealthProblem,
     stream: StreamRecord,
-    model: PartitionRecord,
+    metadata: PartitionRecord,
     broker: str,
     awaits: AwaitedReplicas,
 ) -> PartitionHealthProblem:
     """Return the problem of a leaderless partition as seen by an eligible replica that `awaits` others."""
-    if not (others := [each for each in awaits.of(model) if each != broker]):
+    if not (others := [each for each in awaits.of(metadata) if each != broker]):
         return leaderless
     return replace(
         leaderless,
@@ -191,16 +191,16 @@ def doubtful_log_problem(
     )
 
 
-def metadata_problem(stream: StreamRecord, model: PartitionRecord) -> PartitionHealthProblem | None:
+def metadata_problem(stream: StreamRecord, metadata: PartitionRecord) -> PartitionHealthProblem | None:
     """Return the problem that the metadata shows: no leader, or too few replicas in sync."""
-    if not model.leader:
-        return leaderless_problem(stream, model)
-    needed = model.required_isr(stream.guarantees)
-    if len(model.isr) < needed:
+    if not metadata.leader:
+        return leaderless_problem(stream, metadata)
+    needed = metadata.required_isr(stream.guarantees)
+    if len(metadata.isr) < needed:
         return PartitionHealthProblem(
             PartitionProblemCause.TOO_FEW_IN_SYNC,
-            f"{len(model.isr)} of {len(model.replicas)} replicas are in sync, but {needed} are needed to "
-            "commit messages",
+            f"{len(metadata.isr)} of {len(metadata.replicas)} replicas are in sync, but {needed} are needed "
+            "to commit messages",
             stores=True,
         )
     return None

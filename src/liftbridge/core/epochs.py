@@ -64,7 +64,7 @@ def with_holes(stored: Epochs, hidden: Epochs, unrecorded: OffsetRanges, start_o
         hidden: the epochs that are known to have begun in holes.
         unrecorded: the holes about which nothing is known. Each is attributed to the first epoch after it.
     """
-    firsts = {following: first for first, following in unrecorded}
+    firsts = {next_offset: first for first, next_offset in unrecorded}
     starts = {epoch: firsts.pop(start, start) for epoch, start in stored}
     for epoch, start in hidden:  # an index also lists an epoch that began before its segment
         starts[epoch] = min(start, starts.get(epoch, start))

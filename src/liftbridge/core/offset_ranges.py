@@ -12,23 +12,23 @@ OffsetRanges = tuple[tuple[int, int], ...]
 def joined(ranges: Iterable[tuple[int, int]]) -> OffsetRanges:
     """Return the union of ranges, which may be empty, adjacent or in any order."""
     union: list[tuple[int, int]] = []
-    for first, following in sorted(each for each in ranges if each[0] < each[1]):
+    for first, next_offset in sorted(each for each in ranges if each[0] < each[1]):
         if union and first <= union[-1][1]:
-            union[-1] = union[-1][0], max(union[-1][1], following)
+            union[-1] = union[-1][0], max(union[-1][1], next_offset)
         else:
-            union.append((first, following))
+            union.append((first, next_offset))
     return tuple(union)
 
 
 def without(ranges: Iterable[tuple[int, int]], removed: Iterable[tuple[int, int]]) -> OffsetRanges:
     """Return the offsets of `ranges` that are not in `removed`."""
     cuts, left = joined(removed), []
-    for first, following in joined(ranges):
+    for first, next_offset in joined(ranges):
         place, at = first, bisect_right(cuts, first, key=lambda cut: cut[1])
-        while at < len(cuts) and cuts[at][0] < following:
+        while at < len(cuts) and cuts[at][0] < next_offset:
             left.append((place, cuts[at][0]))
             place, at = cuts[at][1], at + 1
-        left.append((place, following))
+        left.append((place, next_offset))
     return joined(left)
 
 

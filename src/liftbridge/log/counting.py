@@ -57,15 +57,15 @@ class _MessageCounter:
             if self._read_budget <= 0:
                 return count + expected * (end - offset) // (end - begin)
             try:
-                frames, following = self._log.reader.read_frames(offset, end, b"", READ_BYTES)
+                frames, next_offset = self._log.reader.read_frames(offset, end, b"", READ_BYTES)
             except CorruptBatchError as error:
                 if error.next_offset <= offset:
                     raise
                 offset = error.next_offset
                 continue
-            if following == offset:  # the log was truncated meanwhile
+            if next_offset == offset:  # the log was truncated meanwhile
                 break
-            offset = following
+            offset = next_offset
             self._read_budget -= len(frames)
             count += _frames_in(frames)
         return count

@@ -43,7 +43,7 @@ class LogHoles:
         state.promise.hidden_epochs = tuple(
             (epoch, start)
             for epoch, start in epochs_of([tuple(sorted(known))], 0)
-            if any(first <= max(start, state.segments.start) <= following for first, following in places)
+            if any(first <= max(start, state.segments.start) <= next_offset for first, next_offset in places)
         )
         # Between two batches of the same epoch, there can be no other epoch.
         boundaries = {active.next_offset, *(start for _, start in self._stored_epochs)}

@@ -107,12 +107,12 @@ def _decode_summary(
         return None
     if head[-_CHECKSUM.size :] != _CHECKSUM.pack(crc32c(head[: -_CHECKSUM.size])):
         return None
-    magic, stream, base, following, end, last_position, owner = fields[:7]
+    magic, stream, base, next_offset, end, last_position, owner = fields[:7]
     attributes, count, first, last, epoch, crc = fields[8:14]
     if (magic, stream, owner, base) != (_MAGIC, stream_id.bytes, partition, base_offset):
         return None
     epochs = tuple(_EPOCH.iter_unpack(head[_FIELDS.size : -_CHECKSUM.size]))
-    return SegmentSummary(following, end, last_position, count, first, last, epoch, crc, attributes, epochs)
+    return SegmentSummary(next_offset, end, last_position, count, first, last, epoch, crc, attributes, epochs)
 
 
 def ends_with(summary: SegmentSummary, segment: LogSegment) -> bool:

@@ -85,10 +85,10 @@ def _base_of(path: Path) -> int:
 
 def _is_within(finding: InspectionFinding, ranges: OffsetRanges) -> bool:
     """Whether a finding names the offsets that it has lost, and all of them are in `ranges`."""
-    first, following = finding.first_offset, finding.next_offset
-    if first is None or following is None:
+    first, next_offset = finding.first_offset, finding.next_offset
+    if first is None or next_offset is None:
         return False
-    return any(start <= first and following <= end for start, end in ranges)
+    return any(start <= first and next_offset <= end for start, end in ranges)
 
 
 def _ignore(count: int) -> None:
@@ -293,14 +293,14 @@ class LogInspector:
         assert header is not None
         # The range of lost offsets. It is set only if the file's name places it at the start or end of the
         # log.
-        first = following = None
+        first = next_offset = None
         if start is None or base < start or base == self.next_offset:
-            first, following = base, start if start is not None and base < start else None
+            first, next_offset = base, start if start is not None and base < start else None
         if (header.stream_id, header.partition) == (self.stream_id, self.partition):
             text = f"its header says that it begins at offset {header.base_offset}, but its name does not"
             advice = "rename it to match its header if that name is free, or else move it away"
             return InspectionFinding(
-                "misplaced", True, segment.path, text, advice, 0, HEADER_BLOCK, first, following
+                "misplaced", True, segment.path, text, advice, 0, HEADER_BLOCK, first, next_offset
             )
         text = (
             f"it belongs to stream {header.stream_id} partition {header.partition}, and the directory to "
@@ -308,7 +308,7 @@ class LogInspector:
         )
         advice = "move it out of the directory, or restore the right directory"
         return InspectionFinding(
-            "foreign", True, segment.path, text, advice, 0, HEADER_BLOCK, first, following
+            "foreign", True, segment.path, text, advice, 0, HEADER_BLOCK, first, next_offset
         )
 
     def _unreadable(self, path: Path, error: OSError) -> Iterator[InspectionFinding]:
@@ -354,18 +354,18 @@ class LogInspector:
             yield self._gap(segment, chain.next_offset or 0)
             chain.jump(None)
         chain.next_offset = segment.base_offset
-        following = after.base_offset if after else None
+        next_offset = after.base_offset if after else None
         if segment.problem is not None:
-            yield self._bad_header(segment, following)
+            yield self._bad_header(segment, next_offset)
         if segment.header is not None and segment.header.sparse:
             chain.last_crc = None
         try:
             if segment.unknown_version:
-                chain.jump(following)
+                chain.jump(next_offset)
                 return
             index = self._read_index(segment)
             with BufferedFile(segment.path, self._read) as file:
-                yield from SegmentScan(file, segment, following, index, chain, self.totals, self.live).run()
+                yield from SegmentScan(file, segment, next_offset, index, chain, self.totals, self.live).run()
         except OSError as error:
             yield from self._unreadable(segment.path, error)
             chain.jump(None)
@@ -380,12 +380,12 @@ class LogInspector:
         advice = "find out which of the two does not belong here, and move it out of the directory"
         return InspectionFinding("overlap", True, segment.path, text, advice, None, None, base, base)
 
-    def _bad_header(self, segment: InspectedSegment, following: int | None) -> InspectionFinding:
+    def _bad_header(self, segment: InspectedSegment, next_offset: int | None) -> InspectionFinding:
         base, problem = segment.base_offset, segment.problem or ""
         if segment.unknown_version:
             kind, advice = "unknown-version", "read it with the version of this program that wrote it"
             return InspectionFinding(
-                kind, True, segment.path, problem, advice, 0, HEADER_BLOCK, base, following
+                kind, True, segment.path, problem, advice, 0, HEADER_BLOCK, base, next_offset
             )
         problem += "; its messages can still be read, unless they are encrypted"
         return InspectionFinding(
@@ -451,7 +451,9 @@ class LogInspector:
             return InspectionFinding(
                 "leftover", False, path, "the index of a segment that is gone", ADVICE_NOTHING
             )
-        following = content.next_offset
-        text = f"it describes a segment with the offsets {base} to {following - 1}, and that file is missing"
+        next_offset = content.next_offset
+        text = (
+            f"it describes a segment with the offsets {base} to {next_offset - 1}, and that file is missing"
+        )
         advice = "restore the .log file from a copy or another replica before the server starts again"
-        return InspectionFinding("missing", True, path, text, advice, None, None, base, following)
+        return InspectionFinding("missing", True, path, text, advice, None, None, base, next_offset)

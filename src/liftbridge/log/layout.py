@@ -450,7 +450,7 @@ def parse_index(content: bytes) -> IndexFile:
     """Parse an index file. Raises LogFormatError if its summary is damaged."""
     if len(content) < _INDEX.size:
         raise LogFormatError("the index file ends inside its summary")
-    (magic, stream, base, following, end, last, partition, number, attributes, *rest) = _INDEX.unpack_from(
+    (magic, stream, base, next_offset, end, last, partition, number, attributes, *rest) = _INDEX.unpack_from(
         content
     )
     count, first_timestamp, last_timestamp, epoch, crc, size = rest
@@ -472,7 +472,7 @@ def parse_index(content: bytes) -> IndexFile:
         uuid.UUID(bytes=stream),
         partition,
         base,
-        following,
+        next_offset,
         end,
         last,
         count,

@@ -23,9 +23,9 @@ from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, Deduplicatio
 from liftbridge.core.epochs import Epochs
 from liftbridge.core.offset_ranges import OffsetRanges
 from liftbridge.log.compaction_state import STATE_NAME, read_state
+from liftbridge.log.deduplication import ids_of, load_deduplication
 from liftbridge.log.encryption_keys import MasterKeyring
 from liftbridge.log.holes import LogHoles
-from liftbridge.log.known import ids_of, learn_known
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.manifest import ManifestEntry
 from liftbridge.log.migration import OLD_NOTES
@@ -121,7 +121,7 @@ class Log:
         promise = LogPromise(shared.manifest, key, found.promised, old_notes_in)
         state = LogState(directory, stream_id, partition, options, codecs, segments, shared, promise)
         state.shared.clock.check()  # recovery may have created a segment
-        found.damage = sorted([*found.damage, *learn_known(state)], key=lambda each: each.first_offset)
+        found.damage = sorted([*found.damage, *load_deduplication(state)], key=lambda each: each.first_offset)
         if STATE_NAME in found.names:
             state.compacted_end = read_state(directory).compacted_end
         log = cls(state, found)
@@ -154,7 +154,7 @@ class Log:
         assert options.encryption == state.options.encryption, f"{self.directory}: encryption cannot change"
         state.options = options
         state.codecs.configure(options)
-        state.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
+        state.deduplication.configure(options.dedup_window_ns, options.dedup_max_bytes)
         self.maintenance.configure_keys()
 
     def record_commit(self, committed: int, *, trusted: bool) -> bool:
@@ -240,9 +240,9 @@ class Log:
         return self._state.promise.entry
 
     @property
-    def known(self) -> DeduplicationState:
+    def deduplication(self) -> DeduplicationState:
         """The ids and sequence numbers of recent messages, which a leader uses to detect duplicates."""
-        return self._state.known
+        return self._state.deduplication
 
     @property
     def keys(self) -> KeyTable | None:

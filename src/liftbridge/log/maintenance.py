@@ -507,15 +507,15 @@ class LogMaintenance:
                 done.gone = [each for each in done.gone if each < of_keys.damaged[0]]
             return ErasureResult(done.gone, of_keys.removed + done.removed, of_keys.damaged + done.damaged)
 
-    def give_up(self, first: int, following: int, throttle: DiskBandwidthThrottle) -> list[Path]:
+    def give_up(self, first: int, next_offset: int, throttle: DiskBandwidthThrottle) -> list[Path]:
         """Remove the records of a range that the cluster has given up, and return where they are set aside.
 
         Raises CorruptBatchError while one of their segments is damaged, and the errors of `erase`.
         """
         state, kept = self._state, list[Path]()
         with self._preempting_compaction():
-            while first < min(following, state.segments.active.next_offset):
-                offsets, first = self._reader.offsets_in(first, following)
+            while first < min(next_offset, state.segments.active.next_offset):
+                offsets, first = self._reader.offsets_in(first, next_offset)
                 if not offsets:
                     continue
                 self._seal(offsets[0])

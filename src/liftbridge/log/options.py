@@ -45,7 +45,7 @@ class LogOptions:
         compact_memory_bytes: the memory limit of compaction's key map, at 32 bytes per key. Keys that do not
             fit are left for the next run.
         keyed: whether the log has an index of its keys (`keys.py`).
-        dedup_window_ns: how long the log remembers message ids (`Log.known`).
+        dedup_window_ns: how long the log remembers message ids (`Log.deduplication`).
         dedup_max_bytes: the maximum memory for these ids, 36 bytes for each.
 
     Raises ValueError with the name of an option that is out of range.

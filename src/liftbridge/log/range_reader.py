@@ -31,25 +31,25 @@ class RepairDataChunk:
     damaged: bool = False
 
 
-def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[RepairDataChunk]:
-    """Return the pieces for the offsets in [`first`, `following`), or for a prefix of that range. Blocks.
+def read_range(log: Log, first: int, next_offset: int, max_bytes: int) -> list[RepairDataChunk]:
+    """Return the pieces for the offsets in [`first`, `next_offset`), or for a prefix of that range. Blocks.
 
-    Batches without records at `first` and at `following` are included. The batches total at most
+    Batches without records at `first` and at `next_offset` are included. The batches total at most
     `max_bytes`, except that the first may be larger. Raises OSError or LogError.
     """
     pieces: list[RepairDataChunk] = []
     place, epoch, size = first, 0, 0
-    while size < max_bytes and (place < following or not pieces):
+    while size < max_bytes and (place < next_offset or not pieces):
         try:
             payload, _ = log.reader.read_batches(place, epoch, max_bytes - size)
         except CorruptBatchError:
-            end = _end_of_damage(log, place, following)
+            end = _end_of_damage(log, place, next_offset)
             if end == place and epoch < _MAX_EPOCH:
                 epoch = _MAX_EPOCH  # only control batches are damaged at this offset, so skip them
                 continue
-            piece = RepairDataChunk(place, end if end > place else following, damaged=True)
+            piece = RepairDataChunk(place, end if end > place else next_offset, damaged=True)
         else:
-            piece, epoch = _within(payload, place, following, epoch)
+            piece, epoch = _within(payload, place, next_offset, epoch)
         size += len(piece.batches)
         if pieces and pieces[-1].first == place and not piece.damaged:
             # Compaction has left only control batches in the previous segment, and those cover no offsets.
@@ -59,32 +59,32 @@ def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[Rep
     return pieces
 
 
-def _end_of_damage(log: Log, offset: int, following: int) -> int:
+def _end_of_damage(log: Log, offset: int, next_offset: int) -> int:
     for damage in log.reader.damage_at(offset):
         if damage.first_offset <= offset <= damage.next_offset:
-            return min(damage.next_offset, following)
+            return min(damage.next_offset, next_offset)
     return offset  # it was repaired meanwhile
 
 
-def _within(payload: bytes, first: int, following: int, last: int) -> tuple[RepairDataChunk, int]:
+def _within(payload: bytes, first: int, end_offset: int, last: int) -> tuple[RepairDataChunk, int]:
     """Return the piece of `payload` that lies in a range, and the epoch of its last batch (or `last`)."""
     batches = ReceivedBatches(payload, first)
     start = end = 0
     place = first
     for number, (_, next_offset, epoch, size) in enumerate(batches):
         base = batches.base_offset(number)
-        if base > following or (base == following and next_offset > base):
-            return RepairDataChunk(first, following, payload[start:end]), last
-        if base < first or next_offset > following:
+        if base > end_offset or (base == end_offset and next_offset > base):
+            return RepairDataChunk(first, end_offset, payload[start:end]), last
+        if base < first or next_offset > end_offset:
             if batches.records(number):
                 # This batch crosses a boundary of the range and cannot be split, so this log cannot supply
                 # its offsets. Another replica may have batched the same records differently.
                 return RepairDataChunk(
-                    first, place if place > first else following, payload[start:end], place == first
+                    first, place if place > first else end_offset, payload[start:end], place == first
                 ), last
-            if next_offset > following:
-                return RepairDataChunk(first, following, payload[start:end]), last
+            if next_offset > end_offset:
+                return RepairDataChunk(first, end_offset, payload[start:end]), last
             start = end + size  # skip a gap marker that begins before the range
         end += size
         place, last = next_offset, epoch
-    return RepairDataChunk(first, place if batches.number else following, payload[start:end]), last
+    return RepairDataChunk(first, place if batches.number else end_offset, payload[start:end]), last

@@ -83,14 +83,14 @@ class EpochAndTimestampLimits:
     timestamp: int
 
 
-def given_up_range(first: int, following: int, epochs: Epochs) -> ReplicaBatchRange:
+def given_up_range(first: int, next_offset: int, epochs: Epochs) -> ReplicaBatchRange:
     """Return what fills a hole whose messages are given up: gaps that keep the log's leader `epochs`."""
-    starts = [(epoch, max(first, start)) for epoch, start in epochs if start < following] or [(0, first)]
-    ends = [*(start for _, start in starts[1:]), following]
+    starts = [(epoch, max(first, start)) for epoch, start in epochs if start < next_offset] or [(0, first)]
+    ends = [*(start for _, start in starts[1:]), next_offset]
     gaps = b"".join(
         gap_batches(start, end, epoch, 0) for (epoch, start), end in zip(starts, ends, strict=True)
     )
-    return ReplicaBatchRange(first, following, ReceivedBatches(gaps, first))
+    return ReplicaBatchRange(first, next_offset, ReceivedBatches(gaps, first))
 
 
 def examine(sealed: SealedSegment, last_crc: int = -1) -> tuple[LogSegment | None, list[DamagedLogRange]]:
@@ -120,8 +120,8 @@ def damage_of(segment: LogSegment) -> list[DamagedLogRange]:
         else [DamagedLogRange(segment.path, 0, base, base, "the header block is damaged")]
     )
     return header + [
-        DamagedLogRange(segment.path, position, first, following, reason)
-        for first, following, position, _, reason in segment.holes
+        DamagedLogRange(segment.path, position, first, next_offset, reason)
+        for first, next_offset, position, _, reason in segment.holes
     ]
 
 
@@ -337,12 +337,16 @@ class _SparseSegmentWriter:
             self._check()
 
     def fill(
-        self, first: int, following: int, copied: Iterable[ReplicaBatchRange], behind: EpochAndTimestampLimits
+        self,
+        first: int,
+        next_offset: int,
+        copied: Iterable[ReplicaBatchRange],
+        behind: EpochAndTimestampLimits,
     ) -> None:
-        """Fill the damaged range [`first`, `following`) from `copied`, and mark what is missing as lost."""
+        """Fill the damaged range [`first`, `next_offset`) from `copied`, and mark what is missing as lost."""
         place = first
         for each in copied:
-            if place <= each.first <= each.next_offset <= following:
+            if place <= each.first <= each.next_offset <= next_offset:
                 self._mark_lost(place, each.first)
                 # A lost range extends to the next batch, so end it here with a gap marker.
                 if self._lost_last:
@@ -352,38 +356,38 @@ class _SparseSegmentWriter:
                 if each.batches is not None:
                     self._receive(each, each.batches, behind)
                 place = each.next_offset
-        self._mark_lost(place, following)
+        self._mark_lost(place, next_offset)
 
-    def _write_gap(self, first: int, following: int) -> None:
+    def _write_gap(self, first: int, next_offset: int) -> None:
         segment = self._segment
-        if first < following:
-            self._put(gap_batches(first, following, segment.last_epoch, segment.last_timestamp))
+        if first < next_offset:
+            self._put(gap_batches(first, next_offset, segment.last_epoch, segment.last_timestamp))
             self._check()
 
-    def _mark_lost(self, first: int, following: int) -> None:
-        if first == following:
+    def _mark_lost(self, first: int, next_offset: int) -> None:
+        if first == next_offset:
             return
         if self._lost_last:
-            self._lost[-1] = (self._lost[-1][0], following)
+            self._lost[-1] = (self._lost[-1][0], next_offset)
             return
         # Write a gap marker, so that the removed offsets before `first` do not count as lost.
         if self._segment.next_offset < first:
             self._write_gap(self._segment.next_offset, first)
         self._put(LOST)
-        self._lost.append((first, following))
+        self._lost.append((first, next_offset))
         self._lost_last = True
 
     def _receive(
         self, copied: ReplicaBatchRange, batches: ReceivedBatches, behind: EpochAndTimestampLimits
     ) -> None:
         segment = self._segment
-        for number, (_, following, epoch, _) in enumerate(batches):
+        for number, (_, next_offset, epoch, _) in enumerate(batches):
             base = batches.base_offset(number)
-            if base == following and (epoch <= segment.last_epoch or epoch >= behind.epoch):
+            if base == next_offset and (epoch <= segment.last_epoch or epoch >= behind.epoch):
                 continue  # an epoch marker that the log already has next to the hole
-            if not copied.first <= base <= following <= copied.next_offset:
+            if not copied.first <= base <= next_offset <= copied.next_offset:
                 raise RangeMismatchError(
-                    f"{segment.path}: a batch with the offsets {base} to {following - 1} was received for "
+                    f"{segment.path}: a batch with the offsets {base} to {next_offset - 1} was received for "
                     f"the offsets {copied.first} to {copied.next_offset - 1}"
                 )
             if not segment.last_epoch <= epoch <= behind.epoch:
@@ -400,7 +404,7 @@ class _SparseSegmentWriter:
         """Sync the file. Raises OSError if it does not read back as it was written."""
         segment = self._segment
         scan_to(segment, self._end, segment.end_offset)
-        found = [(first, following) for first, following, *_ in segment.holes]
+        found = [(first, next_offset) for first, next_offset, *_ in segment.holes]
         if found != self._lost:
             problem = (
                 f"the repaired segment does not read back as it was written: its holes are {found} "

@@ -195,11 +195,11 @@ class LogReader:
                 clock,
                 self._state.erased_keys,
             )
-            frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
-            assert following > offset, "a read must make progress"
-            if frames or following < min(end, segment.next_offset) or only is not None:
-                return frames, following
-            offset = following
+            frames, next_offset = self._read_around_damage(segments, offset, segment, nowait, read)
+            assert next_offset > offset, "a read must make progress"
+            if frames or next_offset < min(end, segment.next_offset) or only is not None:
+                return frames, next_offset
+            offset = next_offset
 
     def read_frames_reverse(
         self,
@@ -242,13 +242,15 @@ class LogReader:
                 clock,
                 self._state.erased_keys,
             )
-            frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
-            assert following < offset, "a read must make progress"
+            frames, next_offset = self._read_around_damage(segments, offset, segment, nowait, read)
+            assert next_offset < offset, "a read must make progress"
             if lowest > floor:
-                following = max(following, lowest - 1)  # this read stopped at an erased offset; resume there
+                next_offset = max(
+                    next_offset, lowest - 1
+                )  # this read stopped at an erased offset; resume there
             if frames or only is not None:
-                return frames, following
-            offset = following
+                return frames, next_offset
+            offset = next_offset
 
     def forecast(
         self, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
@@ -393,8 +395,8 @@ class LogReader:
             segment = self._open_segment_at(segments, place, nowait=False)
             if segment is not None:
                 read = partial(message_digests, first=place, limit=limit, max_bytes=max_bytes)
-                digests, following = self._read_around_damage(segments, place, segment, False, read)
-                return digests, following, min(max_bytes, segment.end)
+                digests, next_offset = self._read_around_damage(segments, place, segment, False, read)
+                return digests, next_offset, min(max_bytes, segment.end)
 
     def has(self, offset: int) -> bool:
         """Return whether the files have a record at an offset, even an expired or hidden one. Blocks.
@@ -408,8 +410,8 @@ class LogReader:
 
         Also returns the offset at which to continue. Raises the errors of `digests`.
         """
-        digests, following, _ = self.digests(offset, limit, self._state.options.segment_bytes)
-        return memoryview(digests).cast("q")[::2].tolist(), following
+        digests, next_offset, _ = self.digests(offset, limit, self._state.options.segment_bytes)
+        return memoryview(digests).cast("q")[::2].tolist(), next_offset
 
     def batch_with(self, offset: int) -> tuple[Path, int, bytes] | None:
         """Return the file, position and header of the batch that contains `offset`, or None. Blocks.
@@ -424,8 +426,8 @@ class LogReader:
                 break
         position, _ = segment.boundary(offset)
         while position < segment.end:
-            first, following, _, _, size = segment.batch_at(position)
-            if following > offset:
+            first, next_offset, _, _, size = segment.batch_at(position)
+            if next_offset > offset:
                 return (
                     (segment.path, position, segment.read(position, BATCH_HEADER))
                     if first <= offset
@@ -515,10 +517,10 @@ class LogReader:
 def _trim_first_gap(payload: bytes, offset: int) -> bytes:
     """Cut off the offsets below `offset` from a leading control batch. Another log may end inside a gap."""
     batch = ReceivedBatches(payload[:BATCH_HEADER], 0)
-    _, following, epoch, _ = batch[0]
-    if not batch.base_offset(0) < offset < following:
+    _, next_offset, epoch, _ = batch[0]
+    if not batch.base_offset(0) < offset < next_offset:
         return payload
-    return gap_batches(offset, following, epoch, batch.base_timestamp(0)) + payload[BATCH_HEADER:]
+    return gap_batches(offset, next_offset, epoch, batch.base_timestamp(0)) + payload[BATCH_HEADER:]
 
 
 def _scan_incrementally(
@@ -551,9 +553,9 @@ def _find_time(timestamp_ns: int, strict: bool, segment: LogSegment) -> int:
     With `strict`, raise CorruptBatchError if the correct result may be an offset that was lost to damage.
     """
     found = segment.offset_at_or_after(timestamp_ns)
-    for first, following, position, _, reason in segment.holes if strict else ():
-        if first < following == (segment.next_offset if found < 0 else found):
-            raise CorruptBatchError(segment.path, position, reason, first, following)
+    for first, next_offset, position, _, reason in segment.holes if strict else ():
+        if first < next_offset == (segment.next_offset if found < 0 else found):
+            raise CorruptBatchError(segment.path, position, reason, first, next_offset)
     return found
 
 

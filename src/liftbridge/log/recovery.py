@@ -452,8 +452,8 @@ class _LogRecovery:
         return summary
 
     def _note_holes(self, segment: LogSegment) -> None:
-        for first, following, position, _, reason in segment.holes:
-            self.damage.append(DamagedLogRange(segment.path, position, first, following, reason))
+        for first, next_offset, position, _, reason in segment.holes:
+            self.damage.append(DamagedLogRange(segment.path, position, first, next_offset, reason))
 
     def _scan_through(self, segment: LogSegment, size: int) -> str:
         reason = scan_through(segment, size)
@@ -486,14 +486,14 @@ class _LogRecovery:
         self._remove(path)
         sync_directory(self.directory)
 
-    def _open_sealed(self, segment: LogSegment, size: int, good: bool, following: int) -> SealedSegment:
-        """Validate a sealed segment, given that the next segment begins at the offset `following`."""
+    def _open_sealed(self, segment: LogSegment, size: int, good: bool, next_offset: int) -> SealedSegment:
+        """Validate a sealed segment, given that the next segment begins at the offset `next_offset`."""
         path = segment.path
         summary = self._summary(path)
         if (
             good
             and summary is not None
-            and (summary.end, summary.next_offset) == (size, following)
+            and (summary.end, summary.next_offset) == (size, next_offset)
             and ends_with(summary, segment)
             and not self.deep
         ):
@@ -509,20 +509,22 @@ class _LogRecovery:
             size = mark_truncated(segment, size, summary.end)
         reason = self._scan_through(segment, size)
         good = good and self._check_data_key(segment)
-        beyond = segment.next_offset > following or (segment.next_offset == following and reason)
-        if beyond and self._truncation_was_interrupted(path, following):
-            segment = self._finish_truncation(segment, size, following)
+        beyond = segment.next_offset > next_offset or (segment.next_offset == next_offset and reason)
+        if beyond and self._truncation_was_interrupted(path, next_offset):
+            segment = self._finish_truncation(segment, size, next_offset)
             size, reason = segment.end, ""
-        elif segment.next_offset > following:
+        elif segment.next_offset > next_offset:
             # The file overlaps the next one, so it must be an outdated copy. Cut off the overlap.
             last = segment.next_offset - 1
-            segment = self._finish_truncation(segment, size, following)
+            segment = self._finish_truncation(segment, size, next_offset)
             size, reason = segment.end, ""
-            why = f"it is an earlier copy with offsets up to {last}, and the next file begins at {following}"
-            self.damage.append(DamagedLogRange(path, segment.end, following, following, why))
-        if segment.next_offset < following or reason:
+            why = (
+                f"it is an earlier copy with offsets up to {last}, and the next file begins at {next_offset}"
+            )
+            self.damage.append(DamagedLogRange(path, segment.end, next_offset, next_offset, why))
+        if segment.next_offset < next_offset or reason:
             segment.add_final_hole(
-                following, max(size, segment.end), reason or "the data before the next file is missing"
+                next_offset, max(size, segment.end), reason or "the data before the next file is missing"
             )
         sync_data(segment.fileno())
         self._note_holes(segment)
@@ -536,21 +538,21 @@ class _LogRecovery:
                 try_write_index(segment, self.stream_id, self.partition)
         return sealed
 
-    def _truncation_was_interrupted(self, path: Path, following: int) -> bool:
+    def _truncation_was_interrupted(self, path: Path, next_offset: int) -> bool:
         """Return whether a truncation to this offset was interrupted after it had created a segment there."""
-        later = segment_path(self.directory, following)
+        later = segment_path(self.directory, next_offset)
         names = [name for name in self._names() if _SEGMENT_NAME.fullmatch(name)]
         return names[-1] == later.name and later.stat().st_size == SEGMENT_HEADER_BYTES
 
-    def _finish_truncation(self, segment: LogSegment, size: int, following: int) -> LogSegment:
-        position, start, lost = truncation_point(segment, following)
+    def _finish_truncation(self, segment: LogSegment, size: int, next_offset: int) -> LogSegment:
+        position, start, lost = truncation_point(segment, next_offset)
         # Delete the index durably first. If it reappeared after a power failure, recovery would report the
         # truncated offsets as lost.
         index_path(segment.path).unlink(missing_ok=True)
         sync_directory(self.directory)
         self.truncated_bytes += size - position
-        # If `following` is inside a batch, the whole batch is cut off, so its earlier offsets are lost.
-        truncate_segment(segment.path, position, following, lost=lost or start < following)
+        # If `next_offset` is inside a batch, the whole batch is cut off, so its earlier offsets are lost.
+        truncate_segment(segment.path, position, next_offset, lost=lost or start < next_offset)
         cut, size, _ = self._open(segment.path, os.O_RDONLY)
         self._scan_through(cut, size)
         return cut

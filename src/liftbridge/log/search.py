@@ -75,12 +75,12 @@ class FilteredLogReader:
             offset = self._previous = newest
         if offset == self._previous:
             read = reader.read_frames_reverse
-            frames, following = read(offset, bound, framing, _LINKED_READ_BYTES, nowait, self._only)
+            frames, next_offset = read(offset, bound, framing, _LINKED_READ_BYTES, nowait, self._only)
         else:
-            frames, following = self._search(reader, offset, bound, framing, max_bytes, reverse, nowait)
+            frames, next_offset = self._search(reader, offset, bound, framing, max_bytes, reverse, nowait)
         if frames and self._only.previous != UNKNOWN_OFFSET:
-            following = self._previous = self._only.previous
-        return frames, following
+            next_offset = self._previous = self._only.previous
+        return frames, next_offset
 
     def _search(
         self,
@@ -101,15 +101,15 @@ class FilteredLogReader:
         is_known = offset in wanted and offset in self._forecast.known
         if reverse:
             start = max(bound, self._last_admitted(offset)) if is_known else offset
-            frames, following = reader.read_frames_reverse(start, bound, framing, max_bytes, nowait, only)
+            frames, next_offset = reader.read_frames_reverse(start, bound, framing, max_bytes, nowait, only)
         else:
             part = self._next_admitted(offset) if is_known else wanted
             start = min(part.start, bound - 1) if is_known else offset
-            frames, following = reader.read_frames(
+            frames, next_offset = reader.read_frames(
                 start, min(part.stop, bound), framing, max_bytes, nowait, only
             )
-        self._found_nothing = self._skips and not frames and following in wanted
-        return frames, following
+        self._found_nothing = self._skips and not frames and next_offset in wanted
+        return frames, next_offset
 
     def _next_admitted(self, offset: int) -> range:
         """Return the next offset range that may match. If there is none, skip to the last offset checked."""

@@ -197,7 +197,7 @@ class SegmentScan:
         self,
         file: BufferedFile,
         segment: InspectedSegment,
-        following: int | None,
+        next_offset: int | None,
         index: InspectedIndex,
         chain: BatchContinuityChecker,
         totals: InspectionTotals,
@@ -205,10 +205,10 @@ class SegmentScan:
     ) -> None:
         self.file = file
         self.segment = segment
-        self.following = following
+        self.following = next_offset
         self.chain = chain
         self.totals = totals
-        self.may_be_growing = live and following is None
+        self.may_be_growing = live and next_offset is None
         self.end_offset = segment.header.end_offset if segment.header else None
         self.sparse = chain.sparse = self.end_offset is not None
         self.position = FIRST_POSITION
@@ -358,9 +358,9 @@ class SegmentScan:
         elif sealed:
             self.damaged = True
             reason = "zeros in the middle of the log" if zeros else problem
-            following = self._after(expected)
-            yield self._hole("hole", reason, self.file.size, expected, following, start)
-            self.chain.jump(following)
+            next_offset = self._after(expected)
+            yield self._hole("hole", reason, self.file.size, expected, next_offset, start)
+            self.chain.jump(next_offset)
         elif index is not None and index.end > start:
             self.damaged = True
             reason = "zeros" if zeros else problem
@@ -392,8 +392,8 @@ class SegmentScan:
 
     def _lost(self, reason: str, start: int, expected: int, index: IndexFile) -> InspectionFinding:
         text = f"{reason}; the index file shows that the data was intact up to byte {index.end}"
-        following = max(expected, index.next_offset)
-        self.chain.jump(following)
+        next_offset = max(expected, index.next_offset)
+        self.chain.jump(next_offset)
         return InspectionFinding(
             "lost",
             True,
@@ -403,7 +403,7 @@ class SegmentScan:
             start,
             max(start, index.end),
             expected,
-            following,
+            next_offset,
         )
 
     # ---- the end ----
@@ -423,13 +423,13 @@ class SegmentScan:
             yield finding
 
     def _hole(
-        self, kind: str, text: str, end: int, first: int, following: int | None, start: int | None = None
+        self, kind: str, text: str, end: int, first: int, next_offset: int | None, start: int | None = None
     ) -> InspectionFinding:
-        if first == following:
+        if first == next_offset:
             text += "; no message is missing"
         start = self.position if start is None else start
         return InspectionFinding(
-            kind, True, self.segment.path, text, ADVICE_RESTORE, start, end, first, following
+            kind, True, self.segment.path, text, ADVICE_RESTORE, start, end, first, next_offset
         )
 
 

@@ -181,9 +181,9 @@ def open_segment(
 
 def rescan_active(active: LogSegment) -> LogSegment:
     """Rescan the active segment's file, and return a new `LogSegment` that lists its damaged ranges."""
-    end, following = active.end, active.next_offset
+    end, next_offset = active.end, active.next_offset
     scanned = LogSegment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)
-    scan_to(scanned, end, following)
+    scan_to(scanned, end, next_offset)
     return scanned
 
 
@@ -237,17 +237,17 @@ def truncation_point(segment: LogSegment, offset: int) -> tuple[int, int, bool]:
     The result is a position in the file, the offset there, and whether the offsets before it are lost. The
     offset is lower than the wanted one if that is inside a batch. Raises CorruptBatchError, OSError.
     """
-    for first, following, position, _, _ in segment.holes:
-        if first <= offset <= following:
+    for first, next_offset, position, _, _ in segment.holes:
+        if first <= offset <= next_offset:
             return position, offset, first < offset
     position, start = segment.boundary(offset)
     return position, start, False
 
 
-def truncate_segment(path: Path, position: int, following: int, *, lost: bool) -> None:
-    """Truncate a segment file at byte `position`, so that its next offset is `following`, and sync it.
+def truncate_segment(path: Path, position: int, next_offset: int, *, lost: bool) -> None:
+    """Truncate a segment file at byte `position`, so that its next offset is `next_offset`, and sync it.
 
-    `lost` is true if the offsets just before `following` are lost to damage. Raises OSError.
+    `lost` is true if the offsets just before `next_offset` are lost to damage. Raises OSError.
     """
     fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
@@ -255,7 +255,7 @@ def truncate_segment(path: Path, position: int, following: int, *, lost: bool) -
         if header is not None and header.end_offset >= 0:
             # A sparse segment stores its end offset in its header, so the whole file must be rewritten.
             content = os.pread(fd, position, 0)
-            block = replace(header, end_offset=following).encode(content[KEY_SLOTS:SEGMENT_HEADER_BYTES])
+            block = replace(header, end_offset=next_offset).encode(content[KEY_SLOTS:SEGMENT_HEADER_BYTES])
             replace_log_file(path, block + content[SEGMENT_HEADER_BYTES:] + (LOST if lost else b""))
         else:
             os.ftruncate(fd, position)
@@ -300,16 +300,16 @@ def scan_through(segment: LogSegment, size: int, *, last: bool = True) -> str:
 
 
 def scan_to(
-    segment: LogSegment, size: int, following: int, missing: str = "the segment ends too early"
+    segment: LogSegment, size: int, next_offset: int, missing: str = "the segment ends too early"
 ) -> None:
-    """Like `scan_through`, for a segment that once had all offsets below `following`.
+    """Like `scan_through`, for a segment that once had all offsets below `next_offset`.
 
     Missing offsets become a hole, with the reason `missing` if the scan finds no better one. Raises OSError.
     """
     size = min(size, segment.size)
     reason = scan_through(segment, size)
-    if segment.next_offset < following or reason:
-        segment.add_final_hole(following, max(size, segment.end), reason or missing)
+    if segment.next_offset < next_offset or reason:
+        segment.add_final_hole(next_offset, max(size, segment.end), reason or missing)
 
 
 def pieces(segment: LogSegment, start: int, stop: int) -> Iterator[bytes]:

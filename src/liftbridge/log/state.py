@@ -78,7 +78,7 @@ class LogState(LogAppendState):
 
     Attributes:
         attributes: the bitwise OR of the batch attributes in all sealed segments, including removed ones.
-        known: the ids and sequence numbers of recent messages, for deduplication.
+        deduplication: the ids and sequence numbers of recent messages, for deduplication.
         keys: the key table of a keyed log, otherwise None.
         erased: the offsets whose records no subscriber may get, ascending. The files may still have them.
         erased_keys: the same for whole keys.
@@ -93,10 +93,10 @@ class LogState(LogAppendState):
         "attributes",
         "codecs",
         "compacted_end",
+        "deduplication",
         "directory",
         "erased",
         "erased_keys",
-        "known",
         "partition",
         "promise",
         "replacements",
@@ -129,8 +129,8 @@ class LogState(LogAppendState):
         self.attributes = 0
         for each in segments.sealed:
             self.attributes |= each.summary.attributes
-        self.known = DeduplicationState()
-        self.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
+        self.deduplication = DeduplicationState()
+        self.deduplication.configure(options.dedup_window_ns, options.dedup_max_bytes)
         self.erased: tuple[int, ...] = ()
         self.erased_keys = _NO_KEYS
         self.compacted_end = 0

@@ -67,8 +67,8 @@ class CandidateOffsetRanges:
     @classmethod
     def of(cls, known: range, pairs: list[tuple[int, int]]) -> CandidateOffsetRanges:
         admitted: list[range] = []
-        for first, following in sorted(pairs):
-            part = range(max(first, known.start), min(following, known.stop))
+        for first, next_offset in sorted(pairs):
+            part = range(max(first, known.start), min(next_offset, known.stop))
             if part and admitted and admitted[-1].stop >= part.start:
                 admitted[-1] = range(admitted[-1].start, max(admitted[-1].stop, part.stop))
             elif part:

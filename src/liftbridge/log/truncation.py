@@ -142,19 +142,19 @@ class LogTruncationOperation:
         remove_derived(sealed.path)
 
     def _cut(
-        self, sealed: SealedSegment, before: PreviousBatchInfo, position: int, following: int, *, lost: bool
+        self, sealed: SealedSegment, before: PreviousBatchInfo, position: int, next_offset: int, *, lost: bool
     ) -> SealedSegment:
-        """Truncate a segment at byte `position`, so that it ends at the offset `following`.
+        """Truncate a segment at byte `position`, so that it ends at the offset `next_offset`.
 
         `before` is the last batch of the previous segment.
         """
         self.log.shared.open_segments.forget(sealed)
         index_path(sealed.path).unlink(missing_ok=True)
         sync_directory(self.log.directory)
-        truncate_segment(sealed.path, position, following, lost=lost)
+        truncate_segment(sealed.path, position, next_offset, lost=lost)
         remove_derived(sealed.path)
         segment, _ = open_segment(sealed.path, os.O_RDWR, self.log.codecs, before)
-        scan_to(segment, segment.size, following, MISSING)
+        scan_to(segment, segment.size, next_offset, MISSING)
         if not segment.holes:
             self.log.try_write_index(segment)
         return SealedSegment.of(segment, self.log.codecs)

@@ -188,7 +188,7 @@ class PartitionSink(SubscriptionSink):
         router: AckRouter | None = None,
         counts: ReceiveCounters | None = None,
         internal: bytes = b"",
-        known: DeduplicationState | None = None,
+        deduplication: DeduplicationState | None = None,
         json_name: bytes = b"",
         mark: bytes | None = None,
     ) -> None: ...
@@ -242,7 +242,7 @@ class DurationHistogram:
 
 class ReplicaProgress:
     stream: Any
-    model: Any
+    metadata: Any
     role: Any
     settings: Any
     waiters: Any

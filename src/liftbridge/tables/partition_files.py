@@ -66,13 +66,13 @@ class PartitionSegmentReader:
             if at < 0 and not span.done:
                 raise LogError(f"the segment with offset {span.next_offset} is missing")
             with suppress(_SegmentRemovedError):
-                for base, following in zip(bases[at:], [*bases[at + 1 :], None], strict=True):
+                for base, next_offset in zip(bases[at:], [*bases[at + 1 :], None], strict=True):
                     if span.done:
                         return
-                    segment = self._open(files[base], base, following)
+                    segment = self._open(files[base], base, next_offset)
                     if segment is not None:
                         yield from _read_segment(segment, span, now)
-                    if not span.done and (following is None or span.next_offset < following):
+                    if not span.done and (next_offset is None or span.next_offset < next_offset):
                         raise LogError(f"the messages from offset {span.next_offset} on are missing")
 
     def _listed(self) -> dict[int, Path]:
@@ -99,8 +99,8 @@ class PartitionSegmentReader:
         start = with_old_notes(promise_of(self.directory) or ManifestEntry(), self.directory, OLD_NOTES).start
         return min(files) if start == UNKNOWN_START else start
 
-    def _open(self, path: Path, base: int, following: int | None) -> LogSegment | None:
-        """Open a segment. `following` is the base offset of the next segment, or None for the last.
+    def _open(self, path: Path, base: int, next_offset: int | None) -> LogSegment | None:
+        """Open a segment. `next_offset` is the base offset of the next segment, or None for the last.
 
         Return None for a last file that is still empty.
         """
@@ -113,14 +113,14 @@ class PartitionSegmentReader:
         with file:
             block = file.read(SEGMENT_HEADER_BYTES)
             header = SegmentHeader.decode(block)
-            if header is None and following is None and not file.read(SEGMENT_HEADER_BYTES).strip(b"\0"):
+            if header is None and next_offset is None and not file.read(SEGMENT_HEADER_BYTES).strip(b"\0"):
                 return None  # the server was still creating this file
             ours = self._stream_id, self.number, base
             if header is None or (header.stream_id, header.partition, header.base_offset) != ours:
                 raise LogError(f"the header of {path.name} is damaged, or belongs to another segment")
             codec = self._codec(block, path)
             segment = LogSegment(os.dup(file.fileno()), path, base, end_offset=header.end_offset, codec=codec)
-        if following is None:
+        if next_offset is None:
             if reason := scan_through(segment, segment.size):
                 logger.warning(
                     "%s: the data after offset %d is left out (%s). A server is writing it, or has crashed; "
@@ -130,8 +130,8 @@ class PartitionSegmentReader:
             return segment
         # The index file of a compacted segment may still describe the file that it replaced.
         summary = None if header.end_offset >= 0 else read_summary(path.with_suffix(INDEX_SUFFIX), *ours)
-        if summary is None or summary.next_offset != following or not load_index(segment, summary):
-            scan_to(segment, segment.size, max(following, header.end_offset))
+        if summary is None or summary.next_offset != next_offset or not load_index(segment, summary):
+            scan_to(segment, segment.size, max(next_offset, header.end_offset))
         return segment
 
     def _codec(self, block: bytes, path: Path) -> BatchCodec:
@@ -154,9 +154,9 @@ def _read_segment(segment: LogSegment, span: PartitionScanCursor, now: int) -> I
         found = segment.offset_at_or_after(span.since)
         span.skip_to(segment.next_offset if found < 0 else found)
     while not span.done and span.next_offset < segment.next_offset:
-        frames, following = segment.read_frames(
+        frames, next_offset = segment.read_frames(
             span.next_offset, span.last + 1, b"", READ_CHUNK_BYTES, False, now
         )
         taken = span.take(frames)[0]
-        span.skip_to(following)
+        span.skip_to(next_offset)
         yield taken

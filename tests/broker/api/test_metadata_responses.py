@@ -59,7 +59,7 @@ class World:
             if name not in self.state.streams:
                 del self.replicas[name, number]
             else:
-                replica.model = self.state.partition(name, number)
+                replica.metadata = self.state.partition(name, number)
 
     def create(self, name: str, partitions: int) -> None:
         places = tuple(ReplicaPlacement((HERE, "there"), HERE) for _ in range(partitions))
@@ -67,7 +67,7 @@ class World:
 
     def hold(self, name: str, number: int) -> SimpleNamespace:
         replica = self.replicas[name, number] = SimpleNamespace(
-            model=self.state.partition(name, number), data=nothing()
+            metadata=self.state.partition(name, number), replica_log=nothing()
         )
         return replica
 
@@ -89,7 +89,9 @@ class World:
             entry.subject, entry.creationTimestamp = stream.subject, stream.creation_ns
             entry.ignoresExpectedOffset = True
             for model in stream.partitions:
-                replica = self.partition(name, model.id) or SimpleNamespace(model=model, data=nothing())
+                replica = self.partition(name, model.id) or SimpleNamespace(
+                    metadata=model, replica_log=nothing()
+                )
                 describe_partition(entry.partitions[model.id], replica)
         for group_id in groups:
             group = state.groups.get(group_id)
@@ -139,10 +141,10 @@ async def test_responses_match_the_cluster_state(seed):
                 del world.replicas[where]
             else:
                 replica = world.replicas[where]
-                replica.data.newest_offset += chosen.choice([1, 2**40])
-                replica.data.high_watermark = replica.data.newest_offset - chosen.randint(0, 1)
-                replica.data.received.first = replica.data.received.first or step
-                replica.data.received.latest = step * 10**15
+                replica.replica_log.newest_offset += chosen.choice([1, 2**40])
+                replica.replica_log.high_watermark = replica.replica_log.newest_offset - chosen.randint(0, 1)
+                replica.replica_log.received.first = replica.replica_log.received.first or step
+                replica.replica_log.received.latest = step * 10**15
         asked = chosen.choices([*world.state.streams, "nowhere"], k=chosen.randint(0, 3))
         groups = ["nobody"] * chosen.randint(0, 2)
         assert await world.fetch(asked, groups) == world.expected(asked, groups)
@@ -167,7 +169,7 @@ async def test_unchanged_streams_are_not_encoded_again():
     before = world.answers.encoded
     await world.fetch()
     assert world.answers.encoded == before
-    world.replicas["b", 7].data.high_watermark = 3
+    world.replicas["b", 7].replica_log.high_watermark = 3
     stream = world.state.streams["c"]
     world.apply(PauseStreamOperation("c", stream.stream_id, (5,), False, 1))
     assert await world.fetch() == world.expected()
@@ -202,7 +204,7 @@ async def test_response_includes_changes_before_the_request():
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ask)
         await trio.lowlevel.checkpoint()
-        world.replicas["orders", 0].data.high_watermark = 9  # the first has passed it
+        world.replicas["orders", 0].replica_log.high_watermark = 9  # the first has passed it
         nursery.start_soon(ask)
     assert found[1].streamMetadata[0].partitions[0].highWatermark == 9
 

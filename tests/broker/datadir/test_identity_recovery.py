@@ -40,7 +40,7 @@ def directory(path, *operations: RegisterBrokerOperation, snapshot_after: int = 
     data.close()
 
 
-def reopened(path, configured: str | None = None) -> tuple[str, uuid.UUID | None]:
+def on_reopened(path, configured: str | None = None) -> tuple[str, uuid.UUID | None]:
     data = DataDirectory.open(path, configured)
     data.close()
     return data.server_id, data.cluster_id
@@ -58,10 +58,10 @@ def test_lost_identity_is_recovered_from_metadata(tmp_path, caplog, loss, snapsh
         snapshot_after=snapshot_after,
     )
     LOSSES[loss](tmp_path / "liftbridge")
-    assert reopened(tmp_path, configured) == ("one", CLUSTER)
+    assert on_reopened(tmp_path, configured) == ("one", CLUSTER)
     assert "this server is 'one', according to other files in the directory" in caplog.text
     caplog.clear()
-    assert reopened(tmp_path) == ("one", CLUSTER)
+    assert on_reopened(tmp_path) == ("one", CLUSTER)
     assert not caplog.text, "the file is there again"
 
 
@@ -71,13 +71,13 @@ def test_last_of_several_ids_counts(tmp_path):
         path = tmp_path / str(snapshot_after)
         directory(path, registered("z", NODE, 1), registered("a", NODE, 2), snapshot_after=snapshot_after)
         (path / "liftbridge").unlink()
-        assert reopened(path) == ("a", CLUSTER)
+        assert on_reopened(path) == ("a", CLUSTER)
 
 
 def test_unregistered_server_has_the_configured_id(tmp_path):
     directory(tmp_path, registered("two", OTHER, 1))
     (tmp_path / "liftbridge").write_bytes(b"")
-    assert reopened(tmp_path, "three") == ("three", CLUSTER)
+    assert on_reopened(tmp_path, "three") == ("three", CLUSTER)
 
 
 def test_operations_of_later_versions_are_skipped(tmp_path):
@@ -86,7 +86,7 @@ def test_operations_of_later_versions_are_skipped(tmp_path):
     journal.save(None, [entry(2, b"\xff of a later version")])
     journal.close()
     (tmp_path / "liftbridge").unlink()
-    assert reopened(tmp_path) == ("one", CLUSTER)
+    assert on_reopened(tmp_path) == ("one", CLUSTER)
 
 
 @pytest.mark.parametrize("loss", LOSSES)
@@ -98,7 +98,7 @@ def test_damaged_metadata_does_not_create_a_new_identity(tmp_path, loss):
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
     for configured in (None, "one"):
         with pytest.raises(DataDirectoryError, match="cannot be recovered from its metadata") as caught:
-            reopened(tmp_path, configured)
+            on_reopened(tmp_path, configured)
         assert str(journal) in str(caught.value)
     after = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
     assert {path.name for path in before.keys() ^ after.keys()} <= {"lock"}
@@ -108,9 +108,9 @@ def test_damaged_metadata_does_not_create_a_new_identity(tmp_path, loss):
 def test_damaged_identity_without_metadata_requires_the_server_id(tmp_path):
     (tmp_path / "liftbridge").write_bytes(b"")
     with pytest.raises(DataDirectoryError, match="--server-id and the id that this server had"):
-        reopened(tmp_path)
-    assert reopened(tmp_path, "one") == ("one", None)
-    assert reopened(tmp_path) == ("one", None)
+        on_reopened(tmp_path)
+    assert on_reopened(tmp_path, "one") == ("one", None)
+    assert on_reopened(tmp_path) == ("one", None)
 
 
 def test_identity_is_recovered_from_the_revision_file(tmp_path):
@@ -119,4 +119,4 @@ def test_identity_is_recovered_from_the_revision_file(tmp_path):
     for journal in (tmp_path / "metadata").iterdir():
         journal.write_bytes(b"?" * 2000)
     (tmp_path / "revision").write_text("one 7\ntwo 9\n")
-    assert reopened(tmp_path, "configured") == ("one", None)
+    assert on_reopened(tmp_path, "configured") == ("one", None)

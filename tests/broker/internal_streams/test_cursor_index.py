@@ -42,9 +42,9 @@ class Partition:
     """The part of a partition that an index uses."""
 
     def __init__(self) -> None:
-        self.data = self
+        self.replica_log = self
         self.log = Log()
-        self.model = SimpleNamespace(id=0)
+        self.metadata = SimpleNamespace(id=0)
         self.prefix = b""
         self.state = ReplicaState.LEADING
 

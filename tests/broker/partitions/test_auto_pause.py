@@ -27,14 +27,14 @@ class Fake:
 
     def __init__(self, number=0, stream=None, *, limit_ms=1000, idle_seconds=0.0, unless_subscribed=False):
         self.stream = stream or SimpleNamespace(name="orders", stream_id=uuid.UUID(int=1), mirror=None)
-        self.model = SimpleNamespace(id=number, moving=False)
+        self.metadata = SimpleNamespace(id=number, moving=False)
         self.settings = SimpleNamespace(
             auto_pause_time=limit_ms * MILLISECOND, auto_pause_disable_if_subscribers=unless_subscribed
         )
         self.state = ReplicaState.LEADING
         self.closing = False
         self.subscribers = 0
-        self.data = SimpleNamespace(active_at=time.monotonic() - idle_seconds)
+        self.replica_log = SimpleNamespace(active_at=time.monotonic() - idle_seconds)
 
 
 def test_partition_is_idle_without_messages_and_subscribers():
@@ -55,16 +55,16 @@ def test_partition_is_idle_without_messages_and_subscribers():
 def test_message_postpones_the_pause():
     partition = Fake(limit_ms=3_600_000, idle_seconds=3000)
     assert 0 < seconds_until_idle(partition) <= 600
-    partition.data.active_at = time.monotonic()
+    partition.replica_log.active_at = time.monotonic()
     assert 600 < seconds_until_idle(partition) <= 3600
     assert seconds_until_idle(Fake(limit_ms=0, idle_seconds=5)) == math.inf
 
 
 def test_idle_partition_that_is_moving_is_paused_afterwards():
     partition = Fake(idle_seconds=5)
-    partition.model.moving = True
+    partition.metadata.moving = True
     assert seconds_until_idle(partition) == RETRY_DELAY
-    partition.model.moving = False
+    partition.metadata.moving = False
     assert is_idle(partition)
 
 

@@ -31,12 +31,12 @@ class Cleaned:
             compact_partitions=at_a_time,
         )
         self.stream = SimpleNamespace(stream_id=stream)
-        self.data = self
+        self.replica_log = self
         self.log, self.is_open = log, log is not None
         self.state = ReplicaState.OFFLINE if log is None else ReplicaState.LEADING
         self.leader_start = 0
         self.leader_role = None
-        self.model = SimpleNamespace(purged=0, deletions=NO_AGREEMENT)
+        self.metadata = SimpleNamespace(purged=0, deletions=NO_AGREEMENT)
         self.turns = 0
         self.failures = []
         self.changes = 0
@@ -48,7 +48,7 @@ class Cleaned:
     def shrink_buffers(self):
         self.turns += 1
 
-    def messages_changed(self):
+    def on_messages_changed(self):
         self.changes += 1
 
     def fail(self, reason):

@@ -21,19 +21,19 @@ class Failing:
     def __init__(self, backoff, works_from):
         self.backoff = backoff
         self.works_from = works_from
-        self.broken = None
+        self.retried_failure = None
         self.closing = False
         self.retries = []
 
     async def fail(self):
         """Fail, and retry as the task of a replica does. Returns the delay of the first retry."""
-        self.broken, began, first = (
+        self.retried_failure, began, first = (
             PartitionHealthProblem(PartitionProblemCause.DISK_FULL, "full"),
             trio.current_time(),
             len(self.retries),
         )
-        while self.broken is not None:
-            with self.backoff.delay(self, self.broken.cause):
+        while self.retried_failure is not None:
+            with self.backoff.delay(self, self.retried_failure.cause):
                 await trio.sleep_forever()
             await self.backoff.retry(self, self.attempt)
         return self.retries[first][0] - began
@@ -43,7 +43,7 @@ class Failing:
         await trio.sleep(0.001)
         self.retries.append((began, trio.current_time()))
         if trio.current_time() >= self.works_from:
-            self.broken = None
+            self.retried_failure = None
 
 
 async def test_delays_grow_up_to_a_limit(autojump_clock):

@@ -43,7 +43,7 @@ async def test_reader_waits_for_the_repair(cluster, name, caplog):
 @pytest.mark.parametrize("change", [{"isr": ("s0", "s1")}, {"leader_epoch": 2}, {"paused": True}])
 async def test_any_replica_with_the_same_messages_supplies_them(cluster, change):
     source = cluster.replicas["s2"]
-    source.model = cluster.model._replace(**change)
+    source.metadata = cluster.metadata._replace(**change)
     source.high_watermark, source.readable, source.matches_leader = -1, False, False
     cluster.down.add("s0")
     cluster.lose("s1", 3)
@@ -62,7 +62,7 @@ async def test_replica_with_other_messages_at_these_offsets_does_not_supply_them
 
 
 async def test_old_copy_with_erased_messages_supplies_nothing(cluster):
-    cluster.replicas["s2"].model = cluster.model._replace(erasures=ErasedOffsetList(forgotten=1))
+    cluster.replicas["s2"].metadata = cluster.metadata._replace(erasures=ErasedOffsetList(forgotten=1))
     with pytest.raises(RangeRequestRefusedError, match="may have messages that were erased"):
         await ask_range(cluster.routers["s1"], "s2", cluster.replicas["s1"], 3, 6)
 
@@ -117,7 +117,7 @@ async def test_damage_found_at_start_is_repaired(cluster):
         index.unlink()
     replica.log = open_log(replica.log.directory, **LIMITS)
     assert len(replica.log.damage) == 2
-    cluster.repairers["s2"].opened(replica, replica.log.damage)
+    cluster.repairers["s2"].on_opened(replica, replica.log.damage)
     assert "the offsets 3 to 8, 24 to 26 are damaged" in replica.text
     while replica.text:
         await trio.sleep(0.01)

@@ -34,7 +34,7 @@ class Led:
 
     def __init__(self, directory, number: int, *followers: str) -> None:
         replicas = ("s2", *followers)
-        self.model = PartitionRecord(
+        self.metadata = PartitionRecord(
             id=number, replicas=replicas, isr=replicas, leader="s2", leader_epoch=EPOCH, epoch=EPOCH
         )
         self.stream = SimpleNamespace(stream_id=STREAM, guarantees=DurabilitySettings())
@@ -163,7 +163,7 @@ async def test_followers_get_the_high_watermark_when_a_replica_leaves_the_isr(tm
         await answered(link, KEY)
         assert leading.high_watermark == -1, "s3 has said nothing"
 
-        leading.metadata(led.model._replace(isr=("s2", "s1"), epoch=EPOCH + 1))
+        leading.metadata(led.metadata._replace(isr=("s2", "s1"), epoch=EPOCH + 1))
         while True:
             for where, message, payload in await link.receive():
                 link.dealt_with(len(payload))

@@ -18,7 +18,7 @@ from servers import NO_FAILOVER
 from waiting import until_async
 
 from liftbridge.broker.app import LiftbridgeServer
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config import load
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
@@ -71,7 +71,7 @@ def stored(partition: PartitionReplica) -> tuple[object, ...]:
 async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
     async with two(tmp_path) as (client, nats, services):
         await client.create_stream("orders", "orders", replication_factor=2)
-        controller = services["a"][MetadataService].controller
+        controller = services["a"][ClusterService].controller
         state = controller.state
         stream, model = state.streams["orders"], state.partition("orders", 0)
         (successor,) = set(model.replicas) - {model.leader}
@@ -91,7 +91,7 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
                 if old.model.leader == successor:
                     fenced.append(leading.ended and nursery.cancel_scope.cancel_called)
 
-            services[model.leader][MetadataService].controller.subscribe(check_fencing, lambda: None)
+            services[model.leader][ClusterService].controller.subscribe(check_fencing, lambda: None)
             # Not a hand-over, which would store them first: the old leader is told that it is none.
             change = LeaderChange(stream.stream_id, 0, model.epoch, successor)
             await controller.propose(ChangeLeadersOperation((change,)))

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from chaos.history import History
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.world import CURRENT, world
 
@@ -41,7 +41,7 @@ class StaleStepWatch:
             return
         elif match := _GIVEN_UP.search(line):
             with self._cluster.inside(name) as services:
-                if stream := services[MetadataService].controller.state.streams.get(match[1]):
+                if stream := services[ClusterService].controller.state.streams.get(match[1]):
                     self._at_loss.setdefault((name, str(stream.stream_id), match[2]), self._newest())
         elif match := _REPLICA_DELETED.fullmatch(line):
             self._check(name, line, self._at_loss.pop((name, *match.groups()), 0))
@@ -58,5 +58,5 @@ class StaleStepWatch:
 
     def _applied(self, name: str) -> int:
         with suppress(AttributeError, KeyError), self._cluster.inside(name) as services:
-            return services[MetadataService].controller.consensus.applied
+            return services[ClusterService].controller.consensus.applied
         return 0  # it has not loaded its metadata yet

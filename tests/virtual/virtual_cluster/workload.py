@@ -19,7 +19,7 @@ from chaos.history import Held, History
 from chaos.jobs import check_jobs
 from chaos.progress import ACKS, CLIENT_SECONDS, Progress, check_outages
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.client import Client
 from virtual_cluster import side_streams
 from virtual_cluster.cluster import Cluster
@@ -171,7 +171,7 @@ class Workload:
 
     def _stays_ready(self, name: str) -> bool:
         with self._cluster.inside(name) as services:
-            has_lease = trio.current_time() < services[MetadataService].cluster.lease.until
+            has_lease = trio.current_time() < services[ClusterService].cluster.lease.until
         return has_lease and self._cluster.readiness(name).ready
 
     async def finish(self, *, single_fault: bool = False) -> None:

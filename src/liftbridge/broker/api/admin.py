@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import trio
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.core.metadata.balance import plan
 from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, SetMaintenanceFlagOperation
@@ -73,10 +73,10 @@ class ClusterAdmin:
     is no controller.
     """
 
-    def __init__(self, metadata: MetadataService, partitions: PartitionService) -> None:
-        self._controller = metadata.controller
-        self._sessions = metadata.cluster.sessions
-        self._internal_factors = metadata.cluster.internal_factors
+    def __init__(self, cluster_service: ClusterService, partitions: PartitionService) -> None:
+        self._controller = cluster_service.controller
+        self._sessions = cluster_service.cluster.sessions
+        self._internal_factors = cluster_service.cluster.internal_factors
         self._transfer = partitions.transfer
         self._readiness = partitions.readiness
         self._streams = partitions.streams

@@ -25,7 +25,7 @@ from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.api.stream_admin import warn_about_overlap, warn_about_replicas, warn_about_retention
 from liftbridge.broker.api.subscription_heartbeats import SubscriptionHeartbeats
 from liftbridge.broker.cluster.fitness import FitnessService
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.errors import not_leader
@@ -41,10 +41,10 @@ from liftbridge.broker.partitions.reading.subscriptions import (
     SubscriptionRange,
     confirm_leader,
     deliver,
-    ended,
-    led_elsewhere,
+    led_elsewhere_error,
     refuse_paused,
     resolve,
+    unavailable_error,
 )
 from liftbridge.broker.partitions.reading.watchers import WatcherRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
@@ -97,7 +97,7 @@ class ApiServicer(PublishServicer):
     ) -> None:
         super().__init__(services)
         self._config = config = services.config
-        self._controller = services[MetadataService].controller
+        self._controller = services[ClusterService].controller
         self._streams = services[PartitionService].streams
         self._readiness = services[PartitionService].readiness
         self._pausing = services[PartitionService].pausing
@@ -213,17 +213,17 @@ class ApiServicer(PublishServicer):
         self, input_message: api_pb2.FetchMetadataRequest, number: int, authority: str
     ) -> EncodedGrpcMessages:
         (stream,) = input_message.streams
-        model = await self._learn_partition(stream, number)
-        if model is not None and model.leader not in ("", self._controller.broker):
-            raise led_elsewhere(model.leader, f"partition {number} of stream {stream!r}")
+        metadata = await self._learn_partition(stream, number)
+        if metadata is not None and metadata.leader not in ("", self._controller.broker):
+            raise led_elsewhere_error(metadata.leader, f"partition {number} of stream {stream!r}")
         return await self._metadata.of_cluster(input_message, authority)
 
     async def FetchPartitionMetadata(
         self, input_message: api_pb2.FetchPartitionMetadataRequest, request: RpcRequest
     ) -> api_pb2.FetchPartitionMetadataResponse | EncodedGrpcMessages:
-        model = await self._learn_partition(input_message.stream, input_message.partition)
+        metadata = await self._learn_partition(input_message.stream, input_message.partition)
         # Do not wait for a leader if the partition is paused, because the leader would refuse the call too.
-        paused = model is not None and model.paused
+        paused = metadata is not None and metadata.paused
         local = partial(self._describe_partition, input_message, request)
         return await self.forwarder.unary(request, input_message, local, waits=not paused)
 
@@ -233,17 +233,17 @@ class ApiServicer(PublishServicer):
         partition = self._find(input_message.stream, input_message.partition)
         await confirm_leader(partition, established=True)
         if partition.state is not ReplicaState.LEADING:
-            status = ended(partition)
+            status = unavailable_error(partition)
             if partition.state not in (ReplicaState.FOLLOWING, ReplicaState.MOVED):
-                status = not_leader(partition.model.leader, status.status.status_message)
+                status = not_leader(partition.metadata.leader, status.status.status_message)
             raise status
         response = api_pb2.FetchPartitionMetadataResponse()
         describe_partition(response.metadata, partition)
         # The response message has no fields for these values, so they are sent as trailing metadata.
         request.trailing = (
-            ("liftbridge-written-offset", str(partition.data.written_offset)),
-            ("liftbridge-synced-offset", str(partition.data.synced_offset)),
-            ("liftbridge-unsynced-bytes", str(partition.data.unsynced_bytes)),
+            ("liftbridge-written-offset", str(partition.replica_log.written_offset)),
+            ("liftbridge-synced-offset", str(partition.replica_log.synced_offset)),
+            ("liftbridge-unsynced-bytes", str(partition.replica_log.unsynced_bytes)),
         )
         return response
 
@@ -265,7 +265,7 @@ class ApiServicer(PublishServicer):
         await self._learn_partition(input_message.stream, input_message.partition)
         partition = self._find(input_message.stream, input_message.partition)
         keeps_paused = input_message.keepPaused and replicates_paused(self._controller.state.brokers.values())
-        reads_paused = keeps_paused and partition.model.paused
+        reads_paused = keeps_paused and partition.metadata.paused
         async with self._streams.reading_paused(partition) if reads_paused else nullcontext():
             if input_message.resume and not reads_paused:
                 await self._resume_to_read(input_message.stream, input_message.partition)
@@ -287,7 +287,7 @@ class ApiServicer(PublishServicer):
         if (
             partition.state is ReplicaState.LEADING
             and input_message.startPosition == api_pb2.OFFSET
-            and input_message.startOffset > partition.data.log.next_offset
+            and input_message.startOffset > partition.log.next_offset
         ):
             # The client may have published without waiting for acks. Let those messages arrive before
             # checking the offset.
@@ -297,7 +297,7 @@ class ApiServicer(PublishServicer):
     def _check_reader(self, partition: PartitionReplica, input_message: api_pb2.SubscribeRequest) -> None:
         """Raise RpcFailedError unless this replica may serve this subscriber."""
         if not (partition.readable if input_message.readISRReplica else partition.serves_as_leader):
-            raise ended(partition)
+            raise unavailable_error(partition)
         if input_message.consumer.groupId:
             if partition.state is not ReplicaState.LEADING:
                 raise rpc_error(
@@ -377,16 +377,16 @@ class ApiServicer(PublishServicer):
         partition = self._streams.partition(stream, partition_id)
         if partition is not None:
             return partition
-        model = self._controller.state.streams.get(stream)
-        if model is None:
+        metadata = self._controller.state.streams.get(stream)
+        if metadata is None:
             raise rpc_error(Reason.STREAM_NOT_FOUND, f"No such partition: there is no stream {shown(stream)}")
-        if not 0 <= partition_id < len(model.partitions):
+        if not 0 <= partition_id < len(metadata.partitions):
             raise rpc_error(
                 Reason.PARTITION_NOT_FOUND,
                 f"No such partition: stream {shown(stream)} has no partition {partition_id}",
             )
-        raise led_elsewhere(
-            model.partitions[partition_id].leader, f"partition {partition_id} of stream {stream!r}"
+        raise led_elsewhere_error(
+            metadata.partitions[partition_id].leader, f"partition {partition_id} of stream {stream!r}"
         )
 
     # -- keys ------------------------------------------------------------------------------------------
@@ -406,7 +406,7 @@ class ApiServicer(PublishServicer):
             ):
                 return False
             offset = key_reads.newest_offset(partition, message)
-            if offset > partition.data.high_watermark:
+            if offset > partition.replica_log.high_watermark:
                 return False
             page = key_reads.read_page(partition, message, offset, nowait=True)
             if self.guard is not None:

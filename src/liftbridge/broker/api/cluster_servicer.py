@@ -18,7 +18,7 @@ from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.api.stream_admin import StreamAdmin, warn_about_overlap
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.api.stream_settings import requested_settings
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.service import PartitionService
@@ -48,9 +48,9 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     ) -> None:
         self.forwarder = forwarder
         self._data = services.data
-        self._controller = services[MetadataService].controller
-        self._admin = ClusterAdmin(services[MetadataService], services[PartitionService])
-        self._upgrade = services[MetadataService].upgrade
+        self._controller = services[ClusterService].controller
+        self._admin = ClusterAdmin(services[ClusterService], services[PartitionService])
+        self._upgrade = services[ClusterService].upgrade
         self._quotas = services[QuotaService].publishing
         self._erasing = erasing
         self._explaining = explaining

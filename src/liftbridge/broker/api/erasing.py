@@ -28,7 +28,7 @@ import trio
 from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, leader_unavailable
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.partitions.maintenance.erased_ids import ids_without_keys
 from liftbridge.broker.partitions.maintenance.erased_keys import (
@@ -74,8 +74,8 @@ class EraseHandler:
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._config = services.config
-        self._controller = services[MetadataService].controller
-        self._requests = services[MetadataService].cluster.requests
+        self._controller = services[ClusterService].controller
+        self._requests = services[ClusterService].cluster.requests
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._eraser = services[PartitionService].eraser
@@ -100,19 +100,19 @@ class EraseHandler:
         empty = set(offsets).intersection(self._resolve(request)[1].erasures.offsets)
         if new := [each for each in offsets if each not in empty]:
             empty.update(await self._commit(request, new, context))
-        stream, model = self._resolve(request)
+        stream, metadata = self._resolve(request)
         response = cluster_pb2.DeleteMessagesResponse(
             stream_id=str(stream.stream_id),
-            partition=model.id,
+            partition=metadata.id,
             empty=sorted(empty),
             offsets=offsets if request.key else (),
         )
         if request.key and not stream.settings.is_keyed:
-            response.next_partition = (model.id + 1) % len(stream.partitions)
+            response.next_partition = (metadata.id + 1) % len(stream.partitions)
         wait = max(0.0, min(ERASE_TIMEOUT, (context.deadline - trio.current_time()) / 2))
-        states = dict.fromkeys(model.replicas, internal_pb2.ErasureAnswer(erased=True))
+        states = dict.fromkeys(metadata.replicas, internal_pb2.ErasureAnswer(erased=True))
         if offsets:
-            states = await self._states(stream, model, offsets, wait)
+            states = await self._states(stream, metadata, offsets, wait)
         states |= {broker: internal_pb2.ErasureAnswer(hindrance=why) for broker, why in unsearched.items()}
         for broker, answer in states.items():
             if answer.erased:
@@ -134,27 +134,27 @@ class EraseHandler:
             raise MetadataError(Reason.FAILED_PRECONDITION, f"nothing was erased: {plan.refusal}")
         if request.key:
             plan.keys.append(erased_key(request.key, offsets[-1]))
-        stream, model = self._resolve(request)
-        if partition_settings(self._config, stream).log.compact and not self._finds_keys(model, plan):
+        stream, metadata = self._resolve(request)
+        if partition_settings(self._config, stream).log.compact and not self._finds_keys(metadata, plan):
             feature = "erasing in a compacted partition whose leader runs an earlier release"
             await self._controller.require_level(DELETIONS_LEVEL, feature)
-        operation = await self._operation(stream, model, offsets, plan)
+        operation = await self._operation(stream, metadata, offsets, plan)
         try:
             await self._controller.propose(operation)
         except MetadataError as error:
             if error.code is Reason.INTERNAL:  # the operation may have been committed anyway
-                log_erasure(client, stream.name, model.id, offsets, context.peer, certain=False)
+                log_erasure(client, stream.name, metadata.id, offsets, context.peer, certain=False)
             raise
         except trio.Cancelled:
-            log_erasure(client, stream.name, model.id, offsets, context.peer, certain=False)
+            log_erasure(client, stream.name, metadata.id, offsets, context.peer, certain=False)
             raise
-        log_erasure(client, stream.name, model.id, offsets, context.peer)
+        log_erasure(client, stream.name, metadata.id, offsets, context.peer)
         return plan.empty
 
-    def _finds_keys(self, model: PartitionRecord, plan: internal_pb2.ErasurePlan) -> bool:
+    def _finds_keys(self, metadata: PartitionRecord, plan: internal_pb2.ErasurePlan) -> bool:
         """Return whether a plan is from a leader that looks for the values which an erasure would uncover."""
-        leader = self._controller.state.brokers.get(model.leader)
-        is_current = plan.leader_epoch == model.leader_epoch
+        leader = self._controller.state.brokers.get(metadata.leader)
+        is_current = plan.leader_epoch == metadata.leader_epoch
         return is_current and leader is not None and leader.feature_level >= DELETIONS_LEVEL
 
     async def _find_key(
@@ -168,15 +168,17 @@ class EraseHandler:
                 partition_of_key(request.key, len(stream.partitions)) if stream.settings.is_keyed else 0
             )
         await self._plan(request, ())  # waits for a leader with an open log
-        stream, model = self._resolve(request)
-        answers = await self._search_replicas(stream, model, request.key, deadline)
-        if self._resolve(request)[1].leader_epoch != model.leader_epoch:
+        stream, metadata = self._resolve(request)
+        answers = await self._search_replicas(stream, metadata, request.key, deadline)
+        if self._resolve(request)[1].leader_epoch != metadata.leader_epoch:
             raise MetadataError(Reason.UNAVAILABLE, "nothing was erased: the leader has changed; try again")
         found = sorted({offset for each in answers.values() for offset in each.offsets})[-MAX_AT_ONCE:]
-        listed = set(model.erasures.keys)
+        listed = set(metadata.erasures.keys)
         found = (
             found
-            or sorted(each for each in model.erasures.offsets if erased_key(request.key, each) in listed)[-1:]
+            or sorted(each for each in metadata.erasures.offsets if erased_key(request.key, each) in listed)[
+                -1:
+            ]
         )
         unsearched = {broker: each.hindrance for broker, each in answers.items() if each.hindrance}
         for broker, each in answers.items():
@@ -185,13 +187,13 @@ class EraseHandler:
         return found, unsearched
 
     async def _search_replicas(
-        self, stream: StreamRecord, model: PartitionRecord, key: bytes, deadline: float
+        self, stream: StreamRecord, metadata: PartitionRecord, key: bytes, deadline: float
     ) -> dict[str, internal_pb2.KeyOffsets]:
         """Ask the leader for the offsets of a key, and the followers if it has none. Raises MetadataError.
 
         The leader's newest message of the key covers all replicas.
         """
-        question = self._question(stream, model, (), 0)
+        question = self._question(stream, metadata, (), 0)
         question.key = key
 
         async def search(brokers: Sequence[str]) -> dict[str, internal_pb2.KeyOffsets]:
@@ -200,12 +202,12 @@ class EraseHandler:
             silent = internal_pb2.KeyOffsets(hindrance="it does not answer")
             return dict.fromkeys(brokers, silent) | answered(responses)
 
-        answers = await search([model.leader])
-        if reason := answers[model.leader].hindrance:
-            text = f"nothing was erased: {model.leader} cannot search for the key, because {reason}"
+        answers = await search([metadata.leader])
+        if reason := answers[metadata.leader].hindrance:
+            text = f"nothing was erased: {metadata.leader} cannot search for the key, because {reason}"
             raise MetadataError(Reason.FAILED_PRECONDITION, f"{text}; see `liftbridge cluster status`")
-        if not answers[model.leader].offsets:
-            answers |= await search([each for each in model.replicas if each != model.leader])
+        if not answers[metadata.leader].offsets:
+            answers |= await search([each for each in metadata.replicas if each != metadata.leader])
         return answers
 
     async def copy_erasures(
@@ -251,24 +253,24 @@ class EraseHandler:
         self, request: cluster_pb2.DeleteMessagesRequest, offsets: Sequence[int], *, checks_keys: bool = False
     ) -> internal_pb2.ErasurePlan:
         """Ask the leader to check the sorted `offsets`. Raises MetadataError unless all are committed."""
-        stream, model = self._resolve(request)
-        state, where = self._controller.state, f"partition {model.id} of stream {stream.name!r}"
+        stream, metadata = self._resolve(request)
+        state, where = self._controller.state, f"partition {metadata.id} of stream {stream.name!r}"
         # Fail before sending any request if a server of the cluster is too old.
-        operation = EraseMessagesOperation(stream.name, stream.stream_id, model.id, (), 0)
+        operation = EraseMessagesOperation(stream.name, stream.stream_id, metadata.id, (), 0)
         check_level(operation, state.feature_level, state.brokers.values())
 
         async def prepare(_: object) -> None:
             current = self._resolve(request)[1]
             # Such a paused partition has closed its log, so resume it before asking about its offsets.
             if current.paused and len(current.replicas) == 1 and not current.erasures.offsets:
-                await self._pausing.resumed(stream.name, model.id)
+                await self._pausing.resumed(stream.name, metadata.id)
             question.applied = state.applied_index
 
-        question = self._question(stream, model, offsets, 0)
+        question = self._question(stream, metadata, offsets, 0)
         question.skips_keys = not checks_keys
         plan = await self._requests.ask_leader(
             stream.name,
-            model.id,
+            metadata.id,
             PLAN_ERASURE,
             question,
             LEADER_TIMEOUT,
@@ -290,7 +292,7 @@ class EraseHandler:
     async def _operation(
         self,
         stream: StreamRecord,
-        model: PartitionRecord,
+        metadata: PartitionRecord,
         offsets: Sequence[int],
         plan: internal_pb2.ErasurePlan,
     ) -> EraseMessagesOperation:
@@ -300,14 +302,14 @@ class EraseHandler:
         number of erasures that all replicas have completed, so that these can be dropped from the list.
         """
         states = {}
-        if model.erasures.offsets and len(model.erasures.offsets) + len(offsets) > KEPT:
-            states = await self._states(stream, model, (), 0)
+        if metadata.erasures.offsets and len(metadata.erasures.offsets) + len(offsets) > KEPT:
+            states = await self._states(stream, metadata, (), 0)
         confirmed = min((each.confirmed for each in states.values()), default=0)
         ids = ids_at(plan.ids, offsets) if self._controller.state.in_effect(ERASED_IDS_LEVEL) else ()
         return EraseMessagesOperation(
             stream.name,
             stream.stream_id,
-            model.id,
+            metadata.id,
             tuple(offsets),
             plan.leader_epoch,
             confirmed,
@@ -317,22 +319,22 @@ class EraseHandler:
         )
 
     async def _states(
-        self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int], wait: float
+        self, stream: StreamRecord, metadata: PartitionRecord, offsets: Sequence[int], wait: float
     ) -> dict[str, internal_pb2.ErasureAnswer]:
         """Ask all replicas for their progress. Each waits up to `wait` seconds for its erasure to finish."""
-        question = self._question(stream, model, offsets, wait)
+        question = self._question(stream, metadata, offsets, wait)
         responses = await self._requests.ask_all(
-            model.replicas, ERASURE_STATE, question, wait + RESPONSE_TIMEOUT
+            metadata.replicas, ERASURE_STATE, question, wait + RESPONSE_TIMEOUT
         )
         silent = internal_pb2.ErasureAnswer(hindrance="it does not answer")
-        return dict.fromkeys(model.replicas, silent) | answered(responses)
+        return dict.fromkeys(metadata.replicas, silent) | answered(responses)
 
     def _question(
-        self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int], wait: float
+        self, stream: StreamRecord, metadata: PartitionRecord, offsets: Sequence[int], wait: float
     ) -> internal_pb2.ErasureQuestion:
         return internal_pb2.ErasureQuestion(
             stream_id=stream.stream_id.bytes,
-            partition=model.id,
+            partition=metadata.id,
             offsets=offsets,
             applied=self._controller.state.applied_index,
             wait=wait,
@@ -349,13 +351,13 @@ class EraseHandler:
         partition = self._replica(question)
         if partition is None or partition.leader_role is None or not partition.established:
             return internal_pb2.ErasurePlan()
-        log, floor = partition.data.log, partition.data.start_offset
-        ids = filter(None, map(log.known.id_at, question.offsets))
+        log, floor = partition.log, partition.replica_log.start_offset
+        ids = filter(None, map(log.deduplication.id_at, question.offsets))
         plan = internal_pb2.ErasurePlan(
             leads=True,
             ids=[ERASED_ID.pack(*each) for each in ids],
-            leader_epoch=partition.model.leader_epoch,
-            high_watermark=partition.data.high_watermark,
+            leader_epoch=partition.metadata.leader_epoch,
+            high_watermark=partition.replica_log.high_watermark,
         )
         try:
             plan.empty.extend(await trio.to_thread.run_sync(_empty_offsets, log, question.offsets))
@@ -379,21 +381,21 @@ class EraseHandler:
         partition = self._replica(question)
         if (
             partition is None
-            or not partition.data.is_open
-            or self._controller.broker not in partition.model.isr
+            or not partition.replica_log.is_open
+            or self._controller.broker not in partition.metadata.isr
         ):
             return internal_pb2.KeyOffsets(hindrance="it is not in sync")
-        log = partition.data.log
-        last = partition.data.high_watermark if partition.leader_role is None else log.next_offset - 1
+        log = partition.log
+        last = partition.replica_log.high_watermark if partition.leader_role is None else log.next_offset - 1
         try:
             offsets = await trio.to_thread.run_sync(_newest_offsets, log, question.key, last)
             copies = await trio.to_thread.run_sync(log.maintenance.existing_copies)
         except (OSError, LogError) as error:
             return internal_pb2.KeyOffsets(hindrance=f"its log cannot be read: {error}")
         with trio.move_on_after(ERASE_TIMEOUT):  # the newest message may have been acked before its commit
-            while offsets and partition.data.high_watermark < offsets[0]:
+            while offsets and partition.replica_log.high_watermark < offsets[0]:
                 await partition.waiters.wait()
-        if offsets and partition.data.high_watermark < offsets[0]:
+        if offsets and partition.replica_log.high_watermark < offsets[0]:
             return internal_pb2.KeyOffsets(hindrance="the key's newest message is not committed yet")
         return internal_pb2.KeyOffsets(offsets=offsets, set_aside=", ".join(map(str, copies)))
 

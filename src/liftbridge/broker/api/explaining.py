@@ -19,7 +19,7 @@ from collections.abc import Mapping
 import trio
 
 from liftbridge.broker.api.server_health import ClusterHealthCollector
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, PeerRequest
@@ -44,11 +44,11 @@ class ExplainHandler:
     """The handler of `ExplainMessage`, and of the related requests from other servers."""
 
     def __init__(self, services: ServiceRegistry, health: ClusterHealthCollector) -> None:
-        self._controller = services[MetadataService].controller
+        self._controller = services[ClusterService].controller
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._health = health
-        services[MetadataService].cluster.requests.serve(EXPLAIN, self._answer)
+        services[ClusterService].cluster.requests.serve(EXPLAIN, self._answer)
 
     async def explain(self, request: cluster_pb2.ExplainMessageRequest) -> _Response:
         """Return the history of a message. Raises MetadataError."""
@@ -56,17 +56,17 @@ class ExplainHandler:
             raise invalid(f"{request.offset} is not the offset of a message")
         if request.stream not in self._controller.state.streams:
             await self._controller.refresh()
-        stream, model = self._resolve(request)
-        if request.resume and model.paused:
-            await self._pausing.resumed(stream.name, model.id)
-            stream, model = self._resolve(request)
-        answers = await self._ask_replicas(stream, model, request.offset)
-        response = _merge_responses(model, answers, request.offset)
+        stream, metadata = self._resolve(request)
+        if request.resume and metadata.paused:
+            await self._pausing.resumed(stream.name, metadata.id)
+            stream, metadata = self._resolve(request)
+        answers = await self._ask_replicas(stream, metadata, request.offset)
+        response = _merge_responses(metadata, answers, request.offset)
         if response.state == "behind":
             raise MetadataError(
                 Reason.NOT_FOUND,
-                f"partition {model.id} of stream {stream.name!r} has no offset {request.offset} yet; its "
-                f"next message gets offset {answers[model.leader].replicas[0].next}",
+                f"partition {metadata.id} of stream {stream.name!r} has no offset {request.offset} yet; its "
+                f"next message gets offset {answers[metadata.leader].replicas[0].next}",
             )
         return response
 
@@ -75,12 +75,12 @@ class ExplainHandler:
         return stream, named_partition(stream, request.partition if request.HasField("partition") else None)
 
     async def _ask_replicas(
-        self, stream: StreamRecord, model: PartitionRecord, offset: int
+        self, stream: StreamRecord, metadata: PartitionRecord, offset: int
     ) -> dict[str, _Response]:
         question = internal_pb2.ExplainQuestion(
-            stream_id=stream.stream_id.bytes, partition=model.id, offset=offset
+            stream_id=stream.stream_id.bytes, partition=metadata.id, offset=offset
         )
-        responses = await self._health.ask_live(model.replicas, EXPLAIN, question)
+        responses = await self._health.ask_live(metadata.replicas, EXPLAIN, question)
         return {
             broker: _unknown(each.reason) if isinstance(each, NoResponse) else each
             for broker, each in responses.items()
@@ -100,11 +100,11 @@ def _unknown(reason: str) -> _Response:
 
 async def _describe_local(partition: PartitionReplica, offset: int) -> _Response:
     """Describe the message at an offset from the local replica alone."""
-    data = partition.data
-    if not data.is_open or partition.reason:
-        closed = "the partition is paused" if partition.model.paused else "its log is not open"
-        return _unknown(partition.reason or closed)
-    log = data.log
+    replica_log = partition.replica_log
+    if not replica_log.is_open or partition.offline_reason:
+        closed = "the partition is paused" if partition.metadata.paused else "its log is not open"
+        return _unknown(partition.offline_reason or closed)
+    log = replica_log.log
     try:
         found = await trio.to_thread.run_sync(_read, log, offset)
     except (OSError, LogError, LogFormatError) as error:
@@ -113,12 +113,12 @@ async def _describe_local(partition: PartitionReplica, offset: int) -> _Response
     copy.next = log.next_offset
     if copy.state == "stored":
         copy.synced = offset < log.synced_offset
-        copy.synced_time = data.sync_times.time_of(offset)
-        found.committed_time = data.commit_times.time_of(offset)
-    found.committed = offset <= data.high_watermark
-    if offset in partition.model.erasures.offsets:
+        copy.synced_time = replica_log.sync_times.time_of(offset)
+        found.committed_time = replica_log.commit_times.time_of(offset)
+    found.committed = offset <= replica_log.high_watermark
+    if offset in partition.metadata.erasures.offsets:
         found.state = "erased"
-    elif offset < partition.model.purged:
+    elif offset < partition.metadata.purged:
         found.state = "purged"
     return found
 
@@ -165,29 +165,29 @@ def _read(log: Log, offset: int) -> _Response:
     return found
 
 
-def _merge_responses(model: PartitionRecord, answers: Mapping[str, _Response], offset: int) -> _Response:
+def _merge_responses(metadata: PartitionRecord, answers: Mapping[str, _Response], offset: int) -> _Response:
     """Merge the responses of all replicas into the history of one message."""
 
     def rank(broker: str) -> tuple[bool, bool, bool]:
         state = answers[broker].state
-        is_silent = state in ("unknown", "damaged") or (state == "behind" and broker != model.leader)
-        return is_silent, broker != model.leader, broker not in model.isr
+        is_silent = state in ("unknown", "damaged") or (state == "behind" and broker != metadata.leader)
+        return is_silent, broker != metadata.leader, broker not in metadata.isr
 
     source = min(answers, key=rank)
     best, digest = answers[source], answers[source].replicas[0].digest
-    response = _Response(partition=model.id, state=best.state, source=source)
+    response = _Response(partition=metadata.id, state=best.state, source=source)
     if rank(source)[0]:
         damaged = any(each.state == "damaged" for each in answers.values())
         response.state, response.source = "damaged" if damaged else "unknown", ""
-    if offset in model.erasures.offsets:
+    if offset in metadata.erasures.offsets:
         response.state = "erased"
-    elif offset < model.purged:
+    elif offset < metadata.purged:
         response.state = "purged"
     if response.state == "stored":
         response.message.CopyFrom(best.message)
     for broker, answer in answers.items():
         copy = response.replicas.add(
-            broker=broker, leader=broker == model.leader, in_sync=broker in model.isr
+            broker=broker, leader=broker == metadata.leader, in_sync=broker in metadata.isr
         )
         copy.MergeFrom(answer.replicas[0])
         if copy.digest and digest and copy.digest != digest:

@@ -131,8 +131,8 @@ class GroupStartPositionWriter:
         starts = {}
         async for where, wanted in in_slices(missing.items()):
             if where in bounds:
-                following = await self._first(where, wanted, bounds[where])
-                starts[where] = following - 1 if following > 0 else FROM_OLDEST
+                next_offset = await self._first(where, wanted, bounds[where])
+                starts[where] = next_offset - 1 if next_offset > 0 else FROM_OLDEST
         await self._missing_cursors.store(GROUP_CURSORS + group, starts)
         for stream in streams:
             if all((stream.name, each.id) in positions.keys() | starts.keys() for each in stream.partitions):

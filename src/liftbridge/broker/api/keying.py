@@ -18,7 +18,7 @@ from dataclasses import replace
 
 import trio
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import PeerRequest
@@ -46,8 +46,8 @@ class StreamKeying:
     """Runs the edits that make streams keyed, and checks the partitions that this server leads for others."""
 
     def __init__(self, services: ServiceRegistry) -> None:
-        self._controller = services[MetadataService].controller
-        self._requests = services[MetadataService].cluster.requests
+        self._controller = services[ClusterService].controller
+        self._requests = services[ClusterService].cluster.requests
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._requests.serve(CHECK_KEYS, self._answer)
@@ -158,9 +158,9 @@ class StreamKeying:
             partition = await self._streams.ready_leader(stream_id, check.partition)
             if partition is None or not partition.established:
                 continue  # the sender retries
-            committed = partition.data.high_watermark + 1
-            log, count, misplaced = partition.data.log, len(partition.stream.partitions), -1
-            check.offset, end = max(check.offset, partition.data.start_offset), log.next_offset
+            committed = partition.replica_log.high_watermark + 1
+            log, count, misplaced = partition.log, len(partition.stream.partitions), -1
+            check.offset, end = max(check.offset, partition.replica_log.start_offset), log.next_offset
             try:
                 while check.offset < end and misplaced < 0 and trio.current_time() < until:
                     misplaced, check.offset = await trio.to_thread.run_sync(

@@ -179,8 +179,8 @@ class MetadataResponseBuilder:
                 known = self._known.get(name)
                 if known is None or not known.describes(stream):
                     known = self._known[name] = _StreamMetadataCache(stream, self._config)
-                for model in stream.partitions:
-                    self.encoded += known.update(model, self._streams.partition(name, model.id))
+                for metadata in stream.partitions:
+                    self.encoded += known.update(metadata, self._streams.partition(name, metadata.id))
                     checked += 1
                     if checked % PARTITIONS_PER_SLICE == 0:
                         await trio.lowlevel.checkpoint()
@@ -237,32 +237,32 @@ class _StreamMetadataCache:
         same = self._stream_id == stream.stream_id and self._more_subjects == stream.more_subjects
         return same and self._mirror is stream.mirror and self._settings is stream.settings
 
-    def update(self, model: PartitionRecord, partition: PartitionReplica | None) -> bool:
+    def update(self, metadata: PartitionRecord, partition: PartitionReplica | None) -> bool:
         """Re-encode a partition if it has changed, and return True in that case.
 
         Partitions must be passed in ascending order of their ids.
         """
         if partition is None:
-            seen: tuple[object, ...] = (model,)
+            seen: tuple[object, ...] = (metadata,)
         else:
-            received = partition.data.received
-            model = partition.model
+            received = partition.replica_log.received
+            metadata = partition.metadata
             seen = (
-                model,
-                partition.data.high_watermark,
-                partition.data.newest_offset,
+                metadata,
+                partition.replica_log.high_watermark,
+                partition.replica_log.newest_offset,
                 received.first,
                 received.latest,
             )
-        number = model.id
+        number = metadata.id
         if number == len(self._seen):
             self._seen.append(None)
-            self._models.append((model, _encode_model(model)))
+            self._models.append((metadata, _encode_model(metadata)))
             self._partitions.append(b"")
         elif self._seen[number] == seen:
             return False
-        if self._models[number][0] is not model:
-            self._models[number] = model, _encode_model(model)
+        if self._models[number][0] is not metadata:
+            self._models[number] = metadata, _encode_model(metadata)
         offsets = api_pb2.PartitionMetadata(highWatermark=-1, newestOffset=-1)
         if partition is not None:
             _describe_log(offsets, partition)
@@ -303,41 +303,41 @@ def _varint(value: int) -> bytes:
     return bytes(encoded)
 
 
-def _encode_model(model: PartitionRecord) -> bytes:
+def _encode_model(metadata: PartitionRecord) -> bytes:
     entry = api_pb2.PartitionMetadata()
-    _describe_model(entry, model)
+    _describe_model(entry, metadata)
     return entry.SerializeToString()
 
 
 def describe_partition(entry: api_pb2.PartitionMetadata, partition: PartitionReplica) -> None:
     """Describe a partition with a replica on this server."""
     _describe_log(entry, partition)
-    _describe_model(entry, partition.model)
+    _describe_model(entry, partition.metadata)
 
 
 def _describe_log(entry: api_pb2.PartitionMetadata, partition: PartitionReplica) -> None:
-    entry.highWatermark = partition.data.high_watermark
-    entry.newestOffset = partition.data.newest_offset
-    entry.messagesReceivedTimestamps.firstTimestamp = partition.data.received.first
-    entry.messagesReceivedTimestamps.latestTimestamp = partition.data.received.latest
+    entry.highWatermark = partition.replica_log.high_watermark
+    entry.newestOffset = partition.replica_log.newest_offset
+    entry.messagesReceivedTimestamps.firstTimestamp = partition.replica_log.received.first
+    entry.messagesReceivedTimestamps.latestTimestamp = partition.replica_log.received.latest
 
 
-def _describe_model(entry: api_pb2.PartitionMetadata, model: PartitionRecord) -> None:
-    entry.id = model.id
-    entry.leader = model.leader
-    entry.replicas.extend(model.replicas)
-    entry.isr.extend(model.isr)
-    entry.paused = model.paused
-    entry.readonly = model.readonly
-    entry.uncleanEpoch = model.unclean_epoch
+def _describe_model(entry: api_pb2.PartitionMetadata, metadata: PartitionRecord) -> None:
+    entry.id = metadata.id
+    entry.leader = metadata.leader
+    entry.replicas.extend(metadata.replicas)
+    entry.isr.extend(metadata.isr)
+    entry.paused = metadata.paused
+    entry.readonly = metadata.readonly
+    entry.uncleanEpoch = metadata.unclean_epoch
     entry.messagesReceivedTimestamps.SetInParent()
     # These fields are present but empty while the partition was never paused or readonly.
     entry.pauseTimestamps.SetInParent()
-    entry.pauseTimestamps.firstTimestamp = model.pause_times.first_ns
-    entry.pauseTimestamps.latestTimestamp = model.pause_times.latest_ns
+    entry.pauseTimestamps.firstTimestamp = metadata.pause_times.first_ns
+    entry.pauseTimestamps.latestTimestamp = metadata.pause_times.latest_ns
     entry.readonlyTimestamps.SetInParent()
-    entry.readonlyTimestamps.firstTimestamp = model.readonly_times.first_ns
-    entry.readonlyTimestamps.latestTimestamp = model.readonly_times.latest_ns
+    entry.readonlyTimestamps.firstTimestamp = metadata.readonly_times.first_ns
+    entry.readonlyTimestamps.latestTimestamp = metadata.readonly_times.latest_ns
 
 
 class ExternalAddressTable:

@@ -49,13 +49,13 @@ class _OpenSubscription:
     @property
     def lag(self) -> int:
         """The number of committed offsets that are still to be sent."""
-        data, stop = self.partition.data, self.wanted.stop
-        if not data.is_open:
+        replica_log, stop = self.partition.replica_log, self.wanted.stop
+        if not replica_log.is_open:
             return 0  # the call ends as soon as the client has read what was already sent
         if self.wanted.reverse:
-            return max(0, self.next_offset + 1 - max(stop or 0, data.start_offset))
-        last = data.high_watermark if stop is None else min(stop, data.high_watermark)
-        return max(0, last + 1 - max(self.next_offset, data.start_offset))
+            return max(0, self.next_offset + 1 - max(stop or 0, replica_log.start_offset))
+        last = replica_log.high_watermark if stop is None else min(stop, replica_log.high_watermark)
+        return max(0, last + 1 - max(self.next_offset, replica_log.start_offset))
 
 
 class SubscriptionRegistry:
@@ -98,7 +98,7 @@ class SubscriptionRegistry:
             for each in self._by_stream.get(request.stream, ())
             # A stalled client can keep its call open after the stream was deleted and recreated.
             if each.partition.state is not ReplicaState.DELETED
-            and (not partitions or each.partition.model.id in partitions)
+            and (not partitions or each.partition.metadata.id in partitions)
         ]
         response = cluster_pb2.DescribeReadersResponse()
         if len(found) > MAX_SUBSCRIPTIONS:
@@ -116,7 +116,7 @@ class SubscriptionRegistry:
         group = entry.consumer.groupId
         return cluster_pb2.SubscriptionDescription(
             broker=self._broker,
-            partition=entry.partition.model.id,
+            partition=entry.partition.metadata.id,
             address=entry.context.peer.removeprefix("ipv4:").removeprefix("ipv6:"),
             client=self._client_of(entry.context),
             agent=str(agent)[:_AGENT_CHARACTERS],

@@ -201,7 +201,7 @@ class PartitionOffsetLookup:
         if partition is None:
             return internal_pb2.OffsetAnswer(refusal="the leader of the partition has changed; try again")
         try:
-            log = partition.data.log
+            log = partition.log
             offset = await trio.to_thread.run_sync(log.reader.offset_at_or_after, query.time)
         except (OSError, LogError) as error:
             return internal_pb2.OffsetAnswer(refusal=f"{partition} cannot be searched by time: {error}")
@@ -210,12 +210,12 @@ class PartitionOffsetLookup:
 
 def _range(partition: PartitionReplica, position: int) -> tuple[Log, int, int] | None:
     """Return the log and the committed offset range after a position, or None if not the leader."""
-    if partition.state is not ReplicaState.LEADING or not partition.data.is_open:
+    if partition.state is not ReplicaState.LEADING or not partition.replica_log.is_open:
         return None
     return (
-        partition.data.log,
-        max(partition.data.start_offset, position + 1),
-        partition.data.high_watermark + 1,
+        partition.log,
+        max(partition.replica_log.start_offset, position + 1),
+        partition.replica_log.high_watermark + 1,
     )
 
 

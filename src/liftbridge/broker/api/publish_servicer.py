@@ -24,8 +24,8 @@ import trio
 
 from liftbridge.broker.api.ack_inboxes import AckInboxValidator
 from liftbridge.broker.authz.access import AccessControlService
-from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.partitions.nats.publisher import AutoResetEvent
+from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.publishing import PublishThrottle
 from liftbridge.broker.quotas.service import QuotaService
@@ -137,7 +137,7 @@ class PublishServicer(api_grpc.APIServicer):
     def __init__(self, services: ServiceRegistry) -> None:
         partitions = services[PartitionService]
         self._namespace = services.config.clustering.namespace
-        self._state = services[MetadataService].controller.state
+        self._state = services[ClusterService].controller.state
         self._publisher = partitions.publisher
         self._retentions = partitions.retentions
         self._pausing = partitions.pausing

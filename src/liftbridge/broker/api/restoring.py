@@ -34,12 +34,12 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.api.partition_offsets import Describe
 from liftbridge.broker.api.stream_settings import requested_settings
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.appended_copies import append_copies
-from liftbridge.broker.partitions.reading.subscriptions import led_elsewhere
+from liftbridge.broker.partitions.reading.subscriptions import led_elsewhere_error
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
@@ -53,7 +53,7 @@ from liftbridge.broker.stream_state.description import (
 )
 from liftbridge.broker.stream_state.kinds import KINDS, ConsumerStateStoreSet, without_ordered_queues
 from liftbridge.broker.stream_state.state import import_state, read_page
-from liftbridge.core.metadata.features import FOLLOWING_LEVEL, check_usable
+from liftbridge.core.metadata.features import STREAM_STATE_LEVEL, check_usable
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import (
     StreamRecord,
@@ -86,7 +86,7 @@ class RestoreHandler:
 
     def __init__(self, services: ServiceRegistry, stores: ConsumerStateStoreSet, describe: Describe) -> None:
         self._config = services.config
-        self._controller = services[MetadataService].controller
+        self._controller = services[ClusterService].controller
         self._streams = services[PartitionService].streams
         self._readiness = services[PartitionService].readiness
         self._pausing = services[PartitionService].pausing
@@ -166,7 +166,9 @@ class RestoreHandler:
         if request.has_queues:
             state = self._controller.state
             try:
-                check_usable(FOLLOWING_LEVEL, state.usable_level, state.brokers.values(), "restoring queues")
+                check_usable(
+                    STREAM_STATE_LEVEL, state.usable_level, state.brokers.values(), "restoring queues"
+                )
             except MetadataError as refusal:
                 response.queues_refusal = refusal.text
         return response
@@ -267,16 +269,16 @@ class RestoreHandler:
         partition = await self._leading(request.stream, request.partition)
         if request.restore_id:
             _check_restore(partition.stream, request.restore_id, request.created)
-        data = partition.data
+        replica_log = partition.replica_log
         async with self._append_lock:
             leader_role = partition.leader_role
             if leader_role is None:
                 raise _not_leading(partition)
-            if not partition.model.readonly:
+            if not partition.metadata.readonly:
                 text = f"{partition} accepts messages, so none can be restored; begin the restore again"
                 raise rpc_error(Reason.ABORTED, text)
             first = messages[0].offset if messages else request.next_offset
-            if data.log.next_offset == 0 and first > 0:
+            if replica_log.log.next_offset == 0 and first > 0:
                 try:
                     await leader_role.begin_at(first)
                 except (OSError, LogError) as error:
@@ -286,13 +288,13 @@ class RestoreHandler:
                 if leader_role.ended:
                     raise _not_leading(partition)
             try:
-                append_copies(leader_role, data.log, messages, request.next_offset)
+                append_copies(leader_role, replica_log.log, messages, request.next_offset)
             except (OSError, LogError) as error:
                 raise _not_stored(partition, error) from error
         await leader_role.wait_committed()
         if leader_role.ended:
             raise _not_leading(partition)
-        return data.log.next_offset
+        return replica_log.log.next_offset
 
     async def store_state(self, request: cluster_pb2.RestoreStateRequest) -> None:
         """Store consumer state and erasures during a restore. Raises RpcFailedError and MetadataError."""
@@ -307,7 +309,7 @@ class RestoreHandler:
                 if not item.HasField("cursor") and not 0 <= item.partition < len(stream.partitions):
                     raise no_such_partition(stream, item.partition)
             if any(item.HasField("queue") for item in items):
-                await self._controller.require_level(FOLLOWING_LEVEL, "restoring work queues")
+                await self._controller.require_level(STREAM_STATE_LEVEL, "restoring work queues")
             if any(item.queue.ordered for item in items):
                 await self._controller.require_level(ORDER_LEVEL, "restoring ordered queues")
             await import_state(self._stores, stream, items)
@@ -327,7 +329,7 @@ class RestoreHandler:
         partition = self._streams.partition(name, number)
         if partition is None or partition.state is not ReplicaState.LEADING:
             leader = self._controller.state.partition(name, number).leader
-            raise led_elsewhere(leader, f"partition {number} of stream {name!r}")
+            raise led_elsewhere_error(leader, f"partition {number} of stream {name!r}")
         return partition
 
 
@@ -369,4 +371,4 @@ def _not_stored(partition: PartitionReplica, error: Exception) -> RpcFailedError
 
 
 def _not_leading(partition: PartitionReplica) -> RpcFailedError:
-    return not_leader(partition.model.leader, f"{partition} has a new leader")
+    return not_leader(partition.metadata.leader, f"{partition} has a new leader")

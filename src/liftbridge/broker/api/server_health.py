@@ -20,7 +20,7 @@ from liftbridge import __version__
 from liftbridge.broker.api.stream_description import add_partition
 from liftbridge.broker.api.stream_settings import settings_in_effect
 from liftbridge.broker.authz.access import AccessControlService
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, metadata_problem
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
@@ -70,8 +70,8 @@ class ClusterHealthCollector:
     def __init__(self, services: ServiceRegistry) -> None:
         self._services, self._access = services, services[AccessControlService]
         self._broker = services.data.server_id
-        self._state = services[MetadataService].controller.state
-        self._requests = services[MetadataService].cluster.requests
+        self._state = services[ClusterService].controller.state
+        self._requests = services[ClusterService].cluster.requests
         self._confirmer = services[PartitionService].confirmer
         self._flusher = services[StorageService].flusher
         self._streams, self._scrubber = (
@@ -100,15 +100,15 @@ class ClusterHealthCollector:
             )
         found = []
         async for partition in in_slices(self._streams):
-            problem = partition.problem
+            problem = partition.worst_problem
             if problem is not None and problem.cause not in _OF_METADATA:
                 works = problem.stores and problem.reads
-                failing = partition.model.leader == self._broker and not works
+                failing = partition.metadata.leader == self._broker and not works
                 health.failing += failing
                 found.append((not failing, partition, problem))
         found.sort(key=lambda each: each[0])
         for _rank, partition, problem in found[:MAX_LISTED]:
-            self._add_problem(health.partitions.add(), partition.stream.name, partition.model.id, problem)
+            self._add_problem(health.partitions.add(), partition.stream.name, partition.metadata.id, problem)
         return health
 
     def _add_problem(
@@ -133,21 +133,21 @@ class ClusterHealthCollector:
             if stream is None:
                 continue
             entry = cluster_pb2.StreamDescription(stream=name, stream_id=str(stream.stream_id))
-            async for model in in_slices(stream.partitions):
-                partition = self._streams.partition(name, model.id)
-                if model.leader != self._broker or partition is None:
+            async for metadata in in_slices(stream.partitions):
+                partition = self._streams.partition(name, metadata.id)
+                if metadata.leader != self._broker or partition is None:
                     continue
                 if partition in doubtful:
                     reason = f"{self._broker} cannot confirm that it still leads the partition"
-                    _add_unknown_offsets(response, name, model.id, reason, self._broker)
+                    _add_unknown_offsets(response, name, metadata.id, reason, self._broker)
                     continue
                 if not entry.partitions:
                     entry.settings.CopyFrom(settings_in_effect(stream, partition.settings))
                 # Read the oldest message only if the request names its streams. Doing so for every partition
                 # on the server would take too long.
                 await add_partition(entry, partition, reads=bool(request.streams))
-                if (problem := partition.problem) is not None and len(response.problems) < MAX_LISTED:
-                    self._add_problem(response.problems.add(), name, model.id, problem)
+                if (problem := partition.worst_problem) is not None and len(response.problems) < MAX_LISTED:
+                    self._add_problem(response.problems.add(), name, metadata.id, problem)
             if entry.partitions:
                 response.streams.append(entry)
         return response
@@ -155,8 +155,8 @@ class ClusterHealthCollector:
     async def _unconfirmed(self, names: Iterable[str]) -> set[PartitionReplica]:
         """Return the partitions of some streams that this server leads, but that may have a successor."""
         led = [each for name in names for each in self._streams.of_stream(name) if each.serves_as_leader]
-        confirmed = set(await self._confirmer.confirm([each.data for each in led if not each.cut_off]))
-        return {each for each in led if each.data not in confirmed}
+        confirmed = set(await self._confirmer.confirm([each.replica_log for each in led if not each.cut_off]))
+        return {each for each in led if each.replica_log not in confirmed}
 
     # -- all servers
 
@@ -184,14 +184,14 @@ class ClusterHealthCollector:
             response.MergeFrom(each)
         for name in request.streams or list(self._state.streams):
             stream = self._state.streams.get(name)
-            async for model in in_slices(() if stream is None else stream.partitions):
+            async for metadata in in_slices(() if stream is None else stream.partitions):
                 if len(response.problems) >= MAX_LISTED or stream is None:
                     break
-                if not model.leader and (problem := metadata_problem(stream, model)) is not None:
-                    self._add_problem(response.problems.add(), name, model.id, problem)
-                elif reason := silent.get(model.leader):
-                    reason = f"its leader {model.leader} does not answer {self._broker}: {reason}"
-                    _add_unknown_offsets(response, name, model.id, reason, self._broker)
+                if not metadata.leader and (problem := metadata_problem(stream, metadata)) is not None:
+                    self._add_problem(response.problems.add(), name, metadata.id, problem)
+                elif reason := silent.get(metadata.leader):
+                    reason = f"its leader {metadata.leader} does not answer {self._broker}: {reason}"
+                    _add_unknown_offsets(response, name, metadata.id, reason, self._broker)
         return response
 
     async def _ask_members(

@@ -32,7 +32,7 @@ from liftbridge.broker.api.stream_admin import StreamAdmin
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.fitness import FitnessService
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerifier
@@ -70,9 +70,9 @@ class ApiService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._services = services
-        self._connections, self._metadata = services[ConnectionService], services[MetadataService]
+        self._connections, self._cluster_service = services[ConnectionService], services[ClusterService]
         self._partitions = services[PartitionService]
-        cluster, controller = self._metadata.cluster, self._metadata.controller
+        cluster, controller = self._cluster_service.cluster, self._cluster_service.controller
         self._groups = ConsumerGroupManager(controller, services.config.groups)
         self._stream_admin = StreamAdmin(services)
         self._erasing = EraseHandler(services)
@@ -91,20 +91,22 @@ class ApiService(BaseServerService):
 
         Raises BootstrapError, InternalStreamError and ServerStartError.
         """
-        config, metadata, partitions = self._services.config, self._metadata, self._partitions
-        await metadata.join(partitions.local, self._services[StorageService])
+        config, cluster_service, partitions = self._services.config, self._cluster_service, self._partitions
+        await cluster_service.join(partitions.local, self._services[StorageService])
         publisher = InternalStreamPublisher(partitions.publisher, config.clustering.namespace)
         try:
             await partitions.publisher.start()
             await publisher.start()
         except NatsPermissionError as error:
             raise ServerStartError(f"acks cannot reach this server: {error}") from error
-        await metadata.cluster.wait_active()
+        await cluster_service.cluster.wait_active()
         await partitions.streams.clean_up()
-        for stream in list(metadata.controller.state.streams.values()):
+        for stream in list(cluster_service.controller.state.streams.values()):
             await partitions.streams.wait_ready(stream)
         await self._services[StorageService].remember_boot()
-        await create_internal_streams(config, metadata.controller, partitions.streams, partitions.readiness)
+        await create_internal_streams(
+            config, cluster_service.controller, partitions.streams, partitions.readiness
+        )
         await self.tasks.start(self._groups.run)
         self._add_services(publisher)
         self.tasks.start_soon(self._stream_admin.keying.lift_abandoned_fences)
@@ -115,15 +117,19 @@ class ApiService(BaseServerService):
         partitions.start_scrubbing()
 
     def _use_peer_tls(self, ssl_context: ssl.SSLContext) -> None:
-        self._metadata.cluster.peers.use_tls(ssl_context)
+        self._cluster_service.cluster.peers.use_tls(ssl_context)
         assert self._forwarder is not None, "certificates are reloaded after the start"
         self._forwarder.upstreams.use_tls(ssl_context)
 
     def _add_services(self, publisher: InternalStreamPublisher) -> None:
         """Create the components that depend on the internal streams, and register the gRPC servicers."""
-        config, controller, partitions = self._services.config, self._metadata.controller, self._partitions
+        config, controller, partitions = (
+            self._services.config,
+            self._cluster_service.controller,
+            self._partitions,
+        )
         broker, state, streams = controller.broker, controller.state, partitions.streams
-        data, requests = self._services.data, self._metadata.cluster.requests
+        data, requests = self._services.data, self._cluster_service.cluster.requests
         internal = InternalPartitionAccessor(state, streams, partitions.pausing.ready)
         cursors = CursorStore(controller, internal, publisher, config.cursors.index_max_bytes, data.path)
         self.tasks.start_soon(cursors.warm)
@@ -191,7 +197,7 @@ class ApiService(BaseServerService):
         if self._queues is not None:
             await self._queues.stop()
         with self._services[FitnessService].until_cut_off:
-            await self._metadata.cluster.transfer_leadership(
+            await self._cluster_service.cluster.transfer_leadership(
                 self._partitions.transfer.transfer_all, self._partitions.readiness.wait
             )
         # A server that was removed from the cluster leads nothing any more, but may still hold messages that

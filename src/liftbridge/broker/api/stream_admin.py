@@ -24,7 +24,7 @@ import trio
 
 from liftbridge.broker.api.keying import StreamKeying
 from liftbridge.broker.api.stream_settings import requested_resets, requested_settings, settings_in_effect
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
 from liftbridge.broker.partitions.readiness import READY, about_partitions
@@ -138,8 +138,8 @@ class StreamAdmin:
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._config = services.config
-        self._controller = services[MetadataService].controller
-        self._requests = services[MetadataService].cluster.requests
+        self._controller = services[ClusterService].controller
+        self._requests = services[ClusterService].cluster.requests
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._readiness = services[PartitionService].readiness
@@ -239,7 +239,7 @@ class StreamAdmin:
         """
         state = self._controller.state
         stream = state.stream(stream.name)
-        active = [model.id for model in stream.partitions if not model.paused]
+        active = [metadata.id for metadata in stream.partitions if not metadata.paused]
         question = partial(about_partitions, state, stream)
         found = await self._requests.ask_leaders(stream.name, active, READY, question, LEADER_TIMEOUT)
         silent = {state.partition(stream.name, number).leader for number in found.pending} - {""}
@@ -326,13 +326,13 @@ class StreamAdmin:
             partition = await self._streams.ready_leader(stream_id, partition_id)
             if partition is None or partition.state is not ReplicaState.LEADING or not partition.established:
                 continue  # the sender retries
-            epoch, committed = partition.model.leader_epoch, partition.data.high_watermark + 1
+            epoch, committed = partition.metadata.leader_epoch, partition.replica_log.high_watermark + 1
             try:
                 if question.by_time:
-                    limit = await trio.to_thread.run_sync(partition.data.log.reader.offset_at_or_after, limit)
-                first = partition.data.start_offset
+                    limit = await trio.to_thread.run_sync(partition.log.reader.offset_at_or_after, limit)
+                first = partition.replica_log.start_offset
                 if partition.settings.log.keyed and first < limit < committed:
-                    limit = await trio.to_thread.run_sync(start_of_append, partition.data.log, limit, first)
+                    limit = await trio.to_thread.run_sync(start_of_append, partition.log, limit, first)
             except LogClosedError:
                 continue
             except (OSError, LogError) as error:

@@ -25,47 +25,49 @@ async def add_partition(
 
     Unless `reads` is true, the log is not read, and the time of the oldest message is reported as unknown.
     """
-    data = partition.data
-    first, following = data.bounds or (UNKNOWN, UNKNOWN)
-    oldest, newest = await _times(data, first, following, reads=reads)
-    entry.partitions.append(partition.model.id)
+    replica_log = partition.replica_log
+    first, next_offset = replica_log.bounds or (UNKNOWN, UNKNOWN)
+    oldest, newest = await _times(replica_log, first, next_offset, reads=reads)
+    entry.partitions.append(partition.metadata.id)
     entry.first.append(first)
-    entry.next.append(following)
-    entry.high_watermark.append(data.high_watermark)
-    entry.received.append(data.received.latest)
-    entry.bytes.append(data.log.size_bytes if data.is_open else UNKNOWN)
+    entry.next.append(next_offset)
+    entry.high_watermark.append(replica_log.high_watermark)
+    entry.received.append(replica_log.received.latest)
+    entry.bytes.append(replica_log.log.size_bytes if replica_log.is_open else UNKNOWN)
     entry.oldest_time.append(oldest)
     entry.newest_time.append(newest)
-    entry.erasures.append(partition.model.erasures.count)
+    entry.erasures.append(partition.metadata.erasures.count)
     if partition.stream.mirror is not None:
         progress = None if partition.leader_role is None else partition.leader_role.mirror
-        lag = None if progress is None else progress.lag(data.high_watermark)
+        lag = None if progress is None else progress.lag(replica_log.high_watermark)
         entry.mirror_lag.append(UNKNOWN if lag is None else lag)
         entry.mirror_time.append(UNKNOWN if progress is None else progress.complete_ns)
         followed = partition.stream.mirror.followed
         state_ns = max(progress.state_ns if progress else 0, followed.state_ns if followed else 0)
-        entry.mirror_state_time.append(state_ns if partition.model.id == 0 else UNKNOWN)
+        entry.mirror_state_time.append(state_ns if partition.metadata.id == 0 else UNKNOWN)
     now = time.monotonic()
     for meter, messages, size in (
-        (data.stored, entry.messages_in, entry.bytes_in),
-        (data.sent, entry.messages_out, entry.bytes_out),
+        (replica_log.stored, entry.messages_in, entry.bytes_in),
+        (replica_log.sent, entry.messages_out, entry.bytes_out),
     ):
         rates = meter.rates(now)
         messages.append(rates[0])
         size.append(rates[1])
 
 
-async def _times(data: ReplicaLog, first: int, following: int, *, reads: bool) -> tuple[int, int]:
+async def _times(replica_log: ReplicaLog, first: int, next_offset: int, *, reads: bool) -> tuple[int, int]:
     """Return when the oldest and the newest message were stored: 0 without messages, `UNKNOWN` if unknown."""
-    if not data.is_open:
+    if not replica_log.is_open:
         return UNKNOWN, UNKNOWN
-    if first == following:
+    if first == next_offset:
         return 0, 0
-    newest = data.log.last_timestamp
+    newest = replica_log.log.last_timestamp
     if not reads:
         return UNKNOWN, newest
     try:
-        frames, _ = await trio.to_thread.run_sync(data.log.reader.read_frames, first, following, b"", 1)
+        frames, _ = await trio.to_thread.run_sync(
+            replica_log.log.reader.read_frames, first, next_offset, b"", 1
+        )
     except (OSError, LogError):
         return UNKNOWN, newest  # the read error is reported separately, as a problem of the partition
     return next((message.timestamp for message in messages_in(frames)), UNKNOWN), newest

@@ -103,7 +103,7 @@ def _first_of(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_LOGGED_PARTITIONS]) + (", ..." if len(names) > MAX_LOGGED_PARTITIONS else "")
 
 
-class ClusterMembershipManager:
+class ClusterMember:
     """The membership of this server in its cluster. Call `open` first, and then `run`.
 
     Attributes:
@@ -180,7 +180,7 @@ class ClusterMembershipManager:
         return self._sessions
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         """Whether `run` is active."""
         return self._sessions is not None
 
@@ -393,7 +393,7 @@ class ClusterMembershipManager:
             moving = ReplicaReassigner(controller, self.internal_factors)
             raft = controller.consensus
             nursery.start_soon(
-                self._exchange.run, lambda: (roles.stored(), raft.core.term, raft.core.log.persisted)
+                self._exchange.run, lambda: (roles.write_counters(), raft.core.term, raft.core.log.persisted)
             )
             nursery.start_soon(self._note_refill)
             nursery.start_soon(self.detours.run, self.requests)

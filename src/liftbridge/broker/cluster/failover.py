@@ -29,7 +29,7 @@ from collections.abc import Collection
 import trio
 
 from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
@@ -56,8 +56,8 @@ class FailoverService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._services, self._fitness = services, services[FitnessService]
-        self._cluster = services[MetadataService].cluster
-        self._controller = services[MetadataService].controller
+        self._cluster = services[ClusterService].cluster
+        self._controller = services[ClusterService].controller
         self._proof = CoalescedCall(self._fitness.prove)
         self._unfit_polls, self._fit_polls = 0, GRACE_POLLS + 1
         self._cluster.requests.serve(PROVE_FITNESS, self._answer)
@@ -76,7 +76,7 @@ class FailoverService(BaseServerService):
 
     async def _run(self) -> None:
         while True:
-            if self._cluster.runs:
+            if self._cluster.is_running:
                 await self._check()
             await trio.sleep_until(next_check(POLL_INTERVAL))
 

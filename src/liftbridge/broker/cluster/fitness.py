@@ -22,7 +22,7 @@ import math
 
 import trio
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.raft_node import FAILURE_ADVICE
@@ -52,8 +52,8 @@ class FitnessService(BaseServerService):
     def __init__(self, services: ServiceRegistry) -> None:
         self._services = services
         self._connections, self._storage = services[ConnectionService], services[StorageService]
-        self._cluster = services[MetadataService].cluster
-        self._controller = services[MetadataService].controller
+        self._cluster = services[ClusterService].cluster
+        self._controller = services[ClusterService].controller
         self._polls_without_lease = 0
         self.cut_off: ServerProblem | None = None
         self.until_cut_off = trio.CancelScope()
@@ -99,7 +99,7 @@ class FitnessService(BaseServerService):
 
     async def _poll(self) -> None:
         while True:
-            if self._cluster.runs and not (self._cluster.removal or self._cluster.sessions.has_left):
+            if self._cluster.is_running and not (self._cluster.removal or self._cluster.sessions.has_left):
                 self._check_lease()
             if self._services.stopping and self.cut_off is not None:
                 self.until_cut_off.cancel()

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 import trio
 
 from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.brokers import BrokerState
 
@@ -33,8 +33,8 @@ class ClusterHealthService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._services = services
-        self._cluster = services[MetadataService].cluster
-        self._controller = services[MetadataService].controller
+        self._cluster = services[ClusterService].cluster
+        self._controller = services[ClusterService].controller
         self.clocks = ClockSkewMonitor(self._cluster.requests)
         self._polls_down: dict[str, int] = {}
         self._active_epochs: dict[str, int] = {}  # the broker epoch in which each server was last seen alive

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from liftbridge.broker.cluster.cluster import ClusterMembershipManager
+from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
 from liftbridge.broker.cluster.sessions import LocalPartitionCallbacks
 from liftbridge.broker.cluster.stop_wait import SafeShutdownWaiter
@@ -25,7 +25,7 @@ from liftbridge.core.metadata.partition_problems import PartitionProblem, count_
 from liftbridge.util.prometheus import MetricFamilies
 
 
-class MetadataService(BaseServerService):
+class ClusterService(BaseServerService):
     """The service that owns the cluster membership and the metadata controller.
 
     Attributes:
@@ -42,7 +42,7 @@ class MetadataService(BaseServerService):
     def __init__(self, services: ServiceRegistry) -> None:
         self._config, self._data = services.config, services.data
         connections = services[ConnectionService]
-        self.cluster = cluster = ClusterMembershipManager(services)
+        self.cluster = cluster = ClusterMember(services)
         connections.rpc.add([cluster.peers.service], starting=True)
         self.nats_paths = NatsRouteMonitor(
             cluster.requests,
@@ -125,7 +125,7 @@ class MetadataService(BaseServerService):
         for problem in PartitionProblem:
             by_problem.add(counted[problem], trouble=problem.name.lower())
         text = "Partitions that got a leader which may lack committed messages."
-        unclean = self.cluster.sessions.unclean_elections if self.cluster.runs else 0
+        unclean = self.cluster.sessions.unclean_elections if self.cluster.is_running else 0
         found.counter("unclean_elections_total", text, unclean)
         text = "Servers whose NATS server does not deliver to this server's NATS server."
         found.gauge("nats_broken_paths", text, len(self.nats_paths.broken))

@@ -85,16 +85,16 @@ class LocalPartitionCallbacks:
     Attributes:
         positions: returns where the logs of the given replicas end.
         change_leaders: transfers partitions away from leaders that are alive.
-        stalled: returns the followed partitions whose leaders have stalled.
-        proven: returns whether every local replica in an ISR is known to have all committed messages.
-        stored: returns a value that changes whenever a replica stores messages.
+        stalled_leaders: returns the followed partitions whose leaders have stalled.
+        are_proven_complete: returns whether all local replicas in an ISR have all committed messages.
+        write_counters: returns a value that changes whenever a replica stores messages.
     """
 
     positions: Positions
     change_leaders: Move
-    stalled: Callable[[], Mapping[PartitionKey, LeaderStall]]
-    proven: Callable[[], bool]
-    stored: Callable[[], object]
+    stalled_leaders: Callable[[], Mapping[PartitionKey, LeaderStall]]
+    are_proven_complete: Callable[[], bool]
+    write_counters: Callable[[], object]
 
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -175,7 +175,7 @@ class BrokerSessionManager:
     async def _keep_session(self, nursery: trio.Nursery) -> None:
         while True:
             self._beat_now = trio.Event()
-            if self.active or self.leaving or self._roles.proven():
+            if self.active or self.leaving or self._roles.are_proven_complete():
                 await self._beat(nursery)
                 pause = self._timeouts.heartbeat_interval
             else:
@@ -196,7 +196,7 @@ class BrokerSessionManager:
             yielding=self.yielding or self.declines,
             stalled=[
                 internal_pb2.StalledLeader(partition=encode_key(replica), **stall._asdict())
-                for replica, stall in islice(self._roles.stalled().items(), STALLED_PER_HEARTBEAT)
+                for replica, stall in islice(self._roles.stalled_leaders().items(), STALLED_PER_HEARTBEAT)
             ],
             positions=[_encode(*each) for each in self._roles.positions(self._wanted).items()],
         )

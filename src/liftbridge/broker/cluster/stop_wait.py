@@ -16,7 +16,7 @@ import logging
 
 import trio
 
-from liftbridge.broker.cluster.cluster import ClusterMembershipManager
+from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.requests import NOTHING, Codec, PeerRequest
 from liftbridge.broker.time_slices import in_slices
@@ -34,7 +34,7 @@ logger = logging.getLogger("liftbridge.cluster")
 class SafeShutdownWaiter:
     """Delays this server's shutdown until all servers are active and all replicas are in sync."""
 
-    def __init__(self, cluster: ClusterMembershipManager, controller: MetadataController) -> None:
+    def __init__(self, cluster: ClusterMember, controller: MetadataController) -> None:
         self._cluster = cluster
         self._state = controller.state
         self._stops = False

@@ -77,14 +77,16 @@ class ReplicaDirectoryManager:
                 self.keep(directory, "a stream that this cluster does not know")
             else:
                 stream = streams[directory.name]
-                away = {model.id for model in stream.partitions if self._broker not in model.replicas}
+                away = {
+                    metadata.id for metadata in stream.partitions if self._broker not in metadata.replicas
+                }
                 if away:
                     left += [(stream.stream_id, each) for each in _partitions_in(directory) if each in away]
         held = {
-            (stream.stream_id, model.id)
+            (stream.stream_id, metadata.id)
             for stream in streams.values()
-            for model in stream.partitions
-            if self._broker in model.replicas
+            for metadata in stream.partitions
+            if self._broker in metadata.replicas
         }
         unused = set(self._manifest.logs()).difference(held)
         self._manifest.remove([key for key in unused if not self.directory(*key).exists()])

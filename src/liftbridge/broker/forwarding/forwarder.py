@@ -31,7 +31,7 @@ import trio
 from google.protobuf.message import Message
 
 from liftbridge.broker.authz.access import AccessControlService
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.callers import FORWARDED, ForwardedIdentityVerifier, metadata_value
 from liftbridge.broker.forwarding.errors import CutOffError, WrongServerError
 from liftbridge.broker.forwarding.go_subscriptions import GoClientSubscriptionRegistry
@@ -84,15 +84,15 @@ class RpcForwarder:
         callers: ForwardedIdentityVerifier,
         servers_at: Callable[[str], set[str]],
     ) -> None:
-        self._broker = services[MetadataService].controller.broker
+        self._broker = services[ClusterService].controller.broker
         self._callers = callers
         self.upstreams = UpstreamConnectionPool(services, tasks)
         self.redirects = RedirectPolicy(self._broker, servers_at)
-        self.go_subscriptions = GoClientSubscriptionRegistry(services[MetadataService].cluster, servers_at)
-        self._state = services[MetadataService].controller.state
-        self._detours = services[MetadataService].cluster.detours
+        self.go_subscriptions = GoClientSubscriptionRegistry(services[ClusterService].cluster, servers_at)
+        self._state = services[ClusterService].controller.state
+        self._detours = services[ClusterService].cluster.detours
         self._authorizes = services[AccessControlService].authorizer is not None
-        self._election_seconds = 2 * services[MetadataService].cluster.timeouts.session
+        self._election_seconds = 2 * services[ClusterService].cluster.timeouts.session
         self._total = self._running = 0
 
     def identify(self, request: RpcRequest) -> CallContext:

@@ -23,7 +23,7 @@ from contextlib import contextmanager
 
 import trio
 
-from liftbridge.broker.cluster.cluster import ClusterMembershipManager
+from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.forwarding.callers import FORWARDED, is_go_program, metadata_value
 from liftbridge.broker.requests import NOTHING, PeerRequest
 from liftbridge.net.rpc import ErrorStatus, RpcRequest, rpc_error
@@ -45,9 +45,7 @@ class GoClientSubscriptionRegistry:
     `servers_at` returns the servers that are advertised under an address.
     """
 
-    def __init__(
-        self, cluster: ClusterMembershipManager, servers_at: Callable[[str], Collection[str]]
-    ) -> None:
+    def __init__(self, cluster: ClusterMember, servers_at: Callable[[str], Collection[str]]) -> None:
         self._cluster = cluster
         self._servers_at = servers_at
         self._shared: set[RpcRequest] = set()

@@ -21,7 +21,7 @@ from functools import partial
 import trio
 
 from liftbridge.broker.authz.access import AccessControlService
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.callers import GET_KEY, forwarded_metadata
 from liftbridge.broker.peers import HandshakeError, LinkError, PeerLinkKind, link_limits
 from liftbridge.broker.peers.call_pipe import SERVICE, HandshakeChannel, OutgoingPeerCall
@@ -76,8 +76,8 @@ class UpstreamConnectionPool:
     def __init__(self, services: ServiceRegistry, tasks: trio.Nursery) -> None:
         self._tasks = tasks
         self._data = services.data
-        self._cluster = services[MetadataService].cluster
-        self._state = services[MetadataService].controller.state
+        self._cluster = services[ClusterService].cluster
+        self._state = services[ClusterService].controller.state
         self._secret = (services.config.clustering.secret or "").encode()
         self._tls = services[AccessControlService].peer_tls
         # The client's keepalive pings end at this server. This server therefore sends its own pings upstream,

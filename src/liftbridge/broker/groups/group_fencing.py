@@ -81,7 +81,7 @@ class GroupSubscriptionFencer:
                 f"the epoch of group {shown(group.group_id)} is {group.epoch}, not {consumer.groupEpoch}; "
                 "fetch the assignments again",
             )
-        if not group.owns(consumer.consumerId, partition.stream.name, partition.model.id):
+        if not group.owns(consumer.consumerId, partition.stream.name, partition.metadata.id):
             raise rpc_error(
                 Reason.WRONG_GROUP_EPOCH if consumer.consumerId in group.members else Reason.NOT_A_MEMBER,
                 f"partition {partition} is not assigned to consumer {shown(consumer.consumerId)} of group "

@@ -33,6 +33,7 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.config import ActivityConfig
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
+from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.internal_streams.creation import (
     InternalPartitionAccessor,
     NotPartitionLeaderError,
@@ -43,7 +44,6 @@ from liftbridge.broker.internal_streams.publisher import (
     MessageTooLargeError,
 )
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.nats.publisher import AutoResetEvent
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.activity import abridged, event_of
@@ -265,7 +265,7 @@ def _newest_event(partition: PartitionReplica, applied: int) -> int:
     Anybody who can publish to the subject can store other messages there. Invalid events, and events of
     operations that do not exist yet, are skipped.
     """
-    log, offset, searched = partition.data.log, partition.data.high_watermark, 0
+    log, offset, searched = partition.log, partition.replica_log.high_watermark, 0
     while offset >= log.start_offset and searched < SEARCH_BYTES:
         frames, offset = log.reader.read_frames_reverse(offset, 0, partition.prefix)
         searched += len(frames)

@@ -175,10 +175,10 @@ class InternalPartitionAccessor:
         partition = None
         for _ in range(RESUME_ATTEMPTS):
             try:
-                model = self._state.partition(name, partition_id)
+                metadata = self._state.partition(name, partition_id)
             except MetadataError as error:
                 raise LookupError(error.text) from error
-            if model.paused:
+            if metadata.paused:
                 try:
                     await self._ready(name, partition_id)
                 except MetadataError as error:
@@ -187,13 +187,13 @@ class InternalPartitionAccessor:
             partition = self.find(name, partition_id)
             if partition is None:
                 raise NotPartitionLeaderError(
-                    f"partition {partition_id} of stream {name} is led by {model.leader or 'nobody'}"
+                    f"partition {partition_id} of stream {name} is led by {metadata.leader or 'nobody'}"
                 )
             await partition.wait_if_starting_as_leader()
             if partition.state is ReplicaState.LEADING:
                 return partition
-            if not partition.model.paused:
+            if not partition.metadata.paused:
                 break
         state = ReplicaState.PAUSED if partition is None else partition.state
-        why = f": {partition.reason}" if partition is not None and partition.reason else ""
+        why = f": {partition.offline_reason}" if partition is not None and partition.offline_reason else ""
         raise NotPartitionLeaderError(f"partition {partition_id} of stream {name} is {state.value}{why}")

@@ -66,7 +66,7 @@ class CursorIndex:
     """
 
     def __init__(self, partition: PartitionReplica, max_bytes: int, directory: Path) -> None:
-        self.log: Log = partition.data.log
+        self.log: Log = partition.log
         self.next_offset = self.log.start_offset
         self.reads = 0
         self.table: CursorTable | None = None
@@ -86,14 +86,14 @@ class CursorIndex:
 
     def is_of(self, partition: PartitionReplica) -> bool:
         """Return whether the index is still valid: this server leads the partition and has the same log."""
-        return partition.state is ReplicaState.LEADING and self.log is partition.data.log and not self._broken
+        return partition.state is ReplicaState.LEADING and self.log is partition.log and not self._broken
 
     def keep_active(self) -> None:
         """Postpone the partition's auto-pause.
 
         Pausing is pointless while a mirror polls the cursors, because the next poll would resume it.
         """
-        self._partition.data.active_at = time.monotonic()
+        self._partition.replica_log.active_at = time.monotonic()
 
     def stored(self, log_offset: int, key: bytes, position: CursorPosition) -> None:
         """Add a committed position that `SetCursor` has stored at `log_offset`.
@@ -161,7 +161,7 @@ class CursorIndex:
 
     async def catch_up(self) -> None:
         """Process the committed messages that are not in the index yet. Raises LogError or OSError."""
-        end = self._partition.data.high_watermark + 1
+        end = self._partition.replica_log.high_watermark + 1
         if self.next_offset >= end:
             return
         async with self._changing:
@@ -173,7 +173,7 @@ class CursorIndex:
         start = self.next_offset
         self.reads += 1
         try:
-            found, following = await trio.to_thread.run_sync(self._read, start, end)
+            found, next_offset = await trio.to_thread.run_sync(self._read, start, end)
         except CorruptBatchError as error:
             if await self._partition.repaired(max(start, error.first_offset), "reader"):
                 return
@@ -183,8 +183,8 @@ class CursorIndex:
             return
         for key, position in found.items():
             self._put(key, position)
-        self.next_offset = following
-        self._early = {offset: entry for offset, entry in self._early.items() if offset >= following}
+        self.next_offset = next_offset
+        self._early = {offset: entry for offset, entry in self._early.items() if offset >= next_offset}
         self._take_early()
 
     def _skip_damage(self, error: CorruptBatchError) -> None:
@@ -218,7 +218,7 @@ class CursorIndex:
         """Write the evicted cursors to the table. This blocks."""
         try:
             if self.table is None:
-                self.table = CursorTable(self._directory, f"cursors-{self._partition.model.id}")
+                self.table = CursorTable(self._directory, f"cursors-{self._partition.metadata.id}")
             self.table.put(self._evicting)
         except CursorTableError:
             self._broken = True  # the next fetch creates a new index
@@ -226,8 +226,8 @@ class CursorIndex:
 
     def _read(self, start: int, end: int) -> tuple[dict[bytes, CursorPosition | None], int]:
         """Read cursors from `start` on. Returns them and the next offset. This blocks."""
-        frames, following = self.log.reader.read_frames(start, end, self._partition.prefix, READ_BYTES)
-        return dict(cursors_in(frames)), following
+        frames, next_offset = self.log.reader.read_frames(start, end, self._partition.prefix, READ_BYTES)
+        return dict(cursors_in(frames)), next_offset
 
 
 def cursors_in(frames: bytes) -> Iterator[tuple[bytes, CursorPosition | None]]:

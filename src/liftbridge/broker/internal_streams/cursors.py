@@ -47,7 +47,7 @@ from liftbridge.broker.internal_streams.cursor_positions import (
 )
 from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher, MessageNotStoredError
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.reading.subscriptions import ended, wait_established
+from liftbridge.broker.partitions.reading.subscriptions import unavailable_error, wait_established
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.model import StreamRecord
@@ -268,16 +268,18 @@ class CursorStore:
     async def warm(self) -> None:
         """Build the indexes of all partitions, so that the first fetch after a start is fast."""
         cursors = self._state.streams.get(CURSORS_STREAM)
-        for model in cursors.partitions if cursors is not None else ():
-            if model.paused:
+        for metadata in cursors.partitions if cursors is not None else ():
+            if metadata.paused:
                 continue
             try:
-                await self._index(await self._partitions.led_partition(CURSORS_STREAM, model.id)).catch_up()
+                await self._index(
+                    await self._partitions.led_partition(CURSORS_STREAM, metadata.id)
+                ).catch_up()
             except (LookupError, NotPartitionLeaderError):
                 continue
             except (LogError, OSError) as error:
                 # The first fetch retries and returns the error to its client.
-                _logger.warning("cursors in partition %d could not be read: %s", model.id, error)
+                _logger.warning("cursors in partition %d could not be read: %s", metadata.id, error)
 
     def _find(self, key: bytes) -> tuple[StreamRecord, int]:
         """Return the stream `__cursors` and the partition that stores a key."""
@@ -297,12 +299,12 @@ class CursorStore:
         except NotPartitionLeaderError as error:
             raise not_leader(self._state.partition(CURSORS_STREAM, number).leader, str(error)) from error
         if leader.cut_off:
-            raise ended(leader)
+            raise unavailable_error(leader)
         return leader
 
     def _index(self, partition: PartitionReplica) -> CursorIndex:
         """Return the index for the current log of a partition that this server leads."""
-        number = partition.model.id
+        number = partition.metadata.id
         index = self._indexes.get(number)
         if index is None or not index.is_of(partition):
             share = self._max_bytes // len(partition.stream.partitions)

@@ -257,9 +257,9 @@ def is_unfinished(data: bytes, position: int) -> bool:
     That is the case when no valid record follows and data is missing: the file ends within the record, or one
     of its sectors was never written and contains zeros.
     """
-    for following in range(position + SECTOR, len(data), SECTOR):
-        header = _parse_header(data, following)
-        if header is not None and parse_record(data, following, header[1])[0] is not None:
+    for next_position in range(position + SECTOR, len(data), SECTOR):
+        header = _parse_header(data, next_position)
+        if header is not None and parse_record(data, next_position, header[1])[0] is not None:
             return False
     if position + _RECORD_BYTES > len(data):
         return True

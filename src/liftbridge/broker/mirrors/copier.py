@@ -159,7 +159,9 @@ class MirrorMessageCopier:
         target.mirror()
         self._failing_since = None
         self._backoff.reset()
-        target.progress.note(there.highWatermark + 1, metadata.asked_ns, target.partition.data.high_watermark)
+        target.progress.note(
+            there.highWatermark + 1, metadata.asked_ns, target.partition.replica_log.high_watermark
+        )
         report(target.partition, None)
 
     # -- one subscription --------------------------------------------------------------------------------
@@ -173,24 +175,24 @@ class MirrorMessageCopier:
         metadata = await source.metadata(
             connection, self._number, trio.current_time() - METADATA_POLL_INTERVAL
         )
-        there, following = metadata.stream.partitions[self._number], target.next_offset
+        there, next_offset = metadata.stream.partitions[self._number], target.next_offset
         closed = there.paused or (there.readonly and not metadata.stream.mirrorSource)
-        if closed and target.progress.copying and end_of(there) == following:
+        if closed and target.progress.copying and end_of(there) == next_offset:
             # Do not subscribe: the subscription would end at once, or keep the source partition from pausing.
             await self._note_source_metadata(source, metadata)
             await trio.sleep(METADATA_POLL_INTERVAL)
             source.router.forget(source.name)
             return
-        stop = there.highWatermark if there.highWatermark >= following and not self._caught_up else None
+        stop = there.highWatermark if there.highWatermark >= next_offset and not self._caught_up else None
         self._caught_up = False
         anchor = await target.last_message()
         call = await connection.call("Subscribe", metadata={GAPS_HEADER: "1"})
         try:
-            first = await self._subscribe(call, source.name, start_of(anchor, following), stop)
+            first = await self._subscribe(call, source.name, start_of(anchor, next_offset), stop)
             metadata = await source.metadata(connection, self._number, trio.current_time())
             there = metadata.stream.partitions[self._number]
             doubtful = there.uncleanEpoch > target.mirror().check_of(self._number).unclean_epoch
-            history = LogDivergenceCheck(anchor, following, doubtful=doubtful)
+            history = LogDivergenceCheck(anchor, next_offset, doubtful=doubtful)
             history.check_end(end_of(there))
             reading = _SourceSubscription(
                 source, connection, call, stop, metadata, history, there.uncleanEpoch * doubtful
@@ -328,7 +330,7 @@ class MirrorMessageCopier:
     def _check_keyed(self, messages: Sequence[api_pb2.Message]) -> None:
         """Raise MirrorError if appends arrive before the mirror has become keyed like its source."""
         followed = self._target.mirror().followed
-        if self._target.partition.data.log.options.keyed or followed is None or "keyed" in followed.own:
+        if self._target.partition.log.options.keyed or followed is None or "keyed" in followed.own:
             return
         if any(message.continued for message in messages):
             raise MirrorError(

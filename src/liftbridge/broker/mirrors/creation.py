@@ -35,7 +35,7 @@ from liftbridge.broker.stream_state.description import (
 from liftbridge.broker.stream_state.state import ExportedStream, export_stream
 from liftbridge.client._client import Client
 from liftbridge.client.errors import LiftbridgeError
-from liftbridge.core.metadata.features import FOLLOWING_LEVEL
+from liftbridge.core.metadata.features import STREAM_STATE_LEVEL
 from liftbridge.core.metadata.mirrors import mirror_of
 from liftbridge.core.metadata.model import (
     OWN_SUBJECTS,
@@ -168,7 +168,7 @@ class MirrorCreator:
         if not subject and name.endswith(DEAD_LETTER_SUFFIX):
             own_subject = moved_subject(description, name, self._controller.namespace) or own_subject
         followed = None
-        if self._controller.state.in_effect(FOLLOWING_LEVEL):
+        if self._controller.state.in_effect(STREAM_STATE_LEVEL):
             own = {*overrides.given(), *([OWN_SUBJECTS] if own_subject else [])}
             followed = MirrorSyncState(subjects, frozenset(own), all_state=description.has_all_state)
         # Count servers that are down too, so that an outage does not permanently reduce the replica count.
@@ -185,7 +185,7 @@ class MirrorCreator:
 
     def _warnings(self, name: str, exported: ExportedStream) -> Iterator[str]:
         """Yield a warning for each kind of data that a mirror in this cluster would not copy."""
-        if not self._controller.state.in_effect(FOLLOWING_LEVEL):
+        if not self._controller.state.in_effect(STREAM_STATE_LEVEL):
             yield (
                 "until the upgrade of this cluster is finished, the mirror copies only messages, and no "
                 "positions, queues, erasures or later settings; see `liftbridge cluster status`"

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.readiness import about_partitions
 from liftbridge.broker.partitions.replica.partition import ReplicaState
@@ -33,8 +33,8 @@ class MirrorEndOffsetFetcher:
     """
 
     def __init__(self, services: ServiceRegistry, is_copied: Callable[[PartitionKey], bool]) -> None:
-        self._controller = services[MetadataService].controller
-        self._requests = services[MetadataService].cluster.requests
+        self._controller = services[ClusterService].controller
+        self._requests = services[ClusterService].cluster.requests
         self._streams, self._is_copied = services[PartitionService].streams, is_copied
         self._requests.serve(ENDS, self._answer)
 
@@ -61,12 +61,12 @@ class MirrorEndOffsetFetcher:
                 continue
             progress = None if partition.leader_role is None else partition.leader_role.mirror
             if progress is not None and not (stopped and self._is_copied((stream_id, number))):
-                problem = partition.problem
+                problem = partition.worst_problem
                 answer.ends.add(
                     partition=number,
-                    leader_epoch=partition.model.leader_epoch,
-                    next_offset=partition.data.log.next_offset,
-                    committed=partition.data.high_watermark + 1,
+                    leader_epoch=partition.metadata.leader_epoch,
+                    next_offset=partition.log.next_offset,
+                    committed=partition.replica_log.high_watermark + 1,
                     source_end=progress.source_end,
                     complete_ns=progress.complete_ns,
                     state_ns=progress.state_ns,

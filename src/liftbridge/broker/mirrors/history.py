@@ -74,10 +74,10 @@ class LogDivergenceCheck:
             )
         self.confirmed = True
 
-    def check_gap(self, following: int) -> None:
-        """Handle a report that the source has no messages up to offset `following`, where it continues.
+    def check_gap(self, next_offset: int) -> None:
+        """Handle a report that the source has no messages up to offset `next_offset`, where it continues.
         Raises SourceDivergedError if the skipped messages were needed to compare the logs."""
-        if not self.confirmed and following > self._start:
+        if not self.confirmed and next_offset > self._start:
             self._continue_without_anchor()
 
     def _continue_without_anchor(self) -> None:

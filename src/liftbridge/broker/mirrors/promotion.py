@@ -24,7 +24,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.mirrors.creation import OLDER_SOURCE
 from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher, PartitionEnd
 from liftbridge.broker.mirrors.errors import MirrorError
@@ -34,7 +34,7 @@ from liftbridge.broker.mirrors.target import CopyingStoppedError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.features import FOLLOWING_LEVEL
+from liftbridge.core.metadata.features import STREAM_STATE_LEVEL
 from liftbridge.core.metadata.mirror_operations import PromoteMirrorOperation, StopMirrorOperation
 from liftbridge.core.metadata.mirrors import mirror_of
 from liftbridge.core.metadata.model import MirrorSyncState, PartitionKey, StreamRecord
@@ -73,8 +73,8 @@ class MirrorPromoter:
         ends: MirrorEndOffsetFetcher,
         state_copier_of: Callable[[PartitionKey], MirrorStateCopier | None],
     ) -> None:
-        self._controller = services[MetadataService].controller
-        self._requests = services[MetadataService].cluster.requests
+        self._controller = services[ClusterService].controller
+        self._requests = services[ClusterService].cluster.requests
         self._partitions = services[PartitionService]
         self._sources, self._ends, self._state_copier_of = sources, ends, state_copier_of
         self._requests.serve(COPY_STATE, self._answer_copy_state)
@@ -145,7 +145,7 @@ class MirrorPromoter:
         With a deadline, retry until then and raise MetadataError if that fails, unless the
         failure is permanent.
         """
-        if not self._controller.state.in_effect(FOLLOWING_LEVEL) or self._current(stream).mirror is None:
+        if not self._controller.state.in_effect(STREAM_STATE_LEVEL) or self._current(stream).mirror is None:
             return internal_pb2.MirrorStateResult()
 
         def is_final(result: internal_pb2.MirrorStateResult) -> bool:
@@ -253,9 +253,9 @@ class MirrorPromoter:
             stream = self._current(stream)
             if stream.mirror is None:
                 return {}
-            for model in stream.partitions:
-                if model.paused:
-                    await self._partitions.pausing.resumed(stream.name, model.id)
+            for metadata in stream.partitions:
+                if metadata.paused:
+                    await self._partitions.pausing.resumed(stream.name, metadata.id)
             ends = await self._ends.of(stream)
             is_excused = unless_refused and any(end.refused for end in ends.values())
             hindrance = _hindrance(stream, ends, {} if is_excused else goals)
@@ -271,19 +271,18 @@ def _hindrance(stream: StreamRecord, ends: Mapping[int, PartitionEnd], goals: Ma
     """Return what a promotion is still waiting for, or "" if nothing."""
     if len(goals) > len(stream.partitions):
         return f"the source has {len(goals)} partitions, and the mirror {len(stream.partitions)}"
-    for model in stream.partitions:
-        end = ends.get(model.id)
+    for metadata in stream.partitions:
+        end = ends.get(metadata.id)
         if end is None:
-            who = f"its leader {model.leader} is not ready" if model.leader else "nobody leads it"
-            return f"partition {model.id} cannot be promoted, because {who}"
-        if len(model.isr) < model.required_isr(stream.guarantees):
-            return f"partition {model.id} has too few replicas in sync; start them, or lower --min-isr"
+            who = f"its leader {metadata.leader} is not ready" if metadata.leader else "nobody leads it"
+            return f"partition {metadata.id} cannot be promoted, because {who}"
+        if len(metadata.isr) < metadata.required_isr(stream.guarantees):
+            return f"partition {metadata.id} has too few replicas in sync; start them, or lower --min-isr"
         if mirror_of(stream).stopped and end.committed < end.next_offset:
-            return f"partition {model.id} has not committed all its messages"
-        if goals and (divergence := mirror_of(stream).check_of(model.id).divergence):
-            return f"partition {model.id} cannot catch up, because its source {divergence}"
-        if end.committed < goals.get(model.id, 0):
-            return (
-                f"partition {model.id} is still {goals[model.id] - end.committed} offsets behind its source"
-            )
+            return f"partition {metadata.id} has not committed all its messages"
+        if goals and (divergence := mirror_of(stream).check_of(metadata.id).divergence):
+            return f"partition {metadata.id} cannot catch up, because its source {divergence}"
+        if end.committed < goals.get(metadata.id, 0):
+            lag = goals[metadata.id] - end.committed
+            return f"partition {metadata.id} is still {lag} offsets behind its source"
     return ""

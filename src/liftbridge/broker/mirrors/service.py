@@ -21,7 +21,7 @@ from collections.abc import Iterable
 
 import trio
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.mirror_sources import KEY
 from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.mirrors.copier import PROBLEM_DELAY, MirrorMessageCopier
@@ -55,7 +55,7 @@ class MirrorService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._controller, self._streams = (
-            services[MetadataService].controller,
+            services[ClusterService].controller,
             services[PartitionService].streams,
         )
         self._max_listed = services.config.http.metrics_max_partitions
@@ -115,9 +115,9 @@ class MirrorService(BaseServerService):
             if stream is None or stream.mirror is None:
                 self._mirrors.remove(stream_id)
                 continue
-            for model in stream.partitions:
-                key = stream_id, model.id
-                if model.leader == self._controller.broker and not model.paused:
+            for metadata in stream.partitions:
+                key = stream_id, metadata.id
+                if metadata.leader == self._controller.broker and not metadata.paused:
                     led.add(key)
                 if stream.mirror.stopped and key in self._copiers:
                     self._copiers[key].cancel()  # the copier may be waiting for a source that is gone
@@ -213,7 +213,7 @@ class MirrorService(BaseServerService):
             )
             if partition is None or progress is None:
                 continue
-            lag = progress.lag(partition.data.high_watermark)
+            lag = progress.lag(partition.replica_log.high_watermark)
             age = max(0, now - (progress.complete_ns or partition.stream.creation_ns)) / 1e9
             mirrors.append((age, lag, {"stream": partition.stream.name, "partition": str(key[1])}))
         for age, lag, labels in found.worst("mirror", mirrors, self._max_listed, lambda each: each[0]):

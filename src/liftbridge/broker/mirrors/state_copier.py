@@ -46,7 +46,7 @@ from liftbridge.broker.stream_state.description import definition_of, settings_i
 from liftbridge.broker.stream_state.kinds import ConsumerStateStoreSet, kind_of
 from liftbridge.broker.stream_state.state import ExportedStream, ItemKey
 from liftbridge.core.metadata.erasures import MAX_AT_ONCE
-from liftbridge.core.metadata.features import FOLLOWING_LEVEL
+from liftbridge.core.metadata.features import STREAM_STATE_LEVEL
 from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
 from liftbridge.core.metadata.mirrors import edit_for
 from liftbridge.core.metadata.model import OWN_SUBJECTS, MirrorSyncState, StreamRecord, StreamSettings
@@ -122,7 +122,7 @@ class MirrorStateCopier:
         """Copy the current state of the source, and set `failure`. Raises CopyingStoppedError."""
         async with self._polling:
             stores = self._services.stores
-            if stores is None or not self._controller.state.in_effect(FOLLOWING_LEVEL):
+            if stores is None or not self._controller.state.in_effect(STREAM_STATE_LEVEL):
                 return
             try:
                 async with self._services.sources.stream(self._target.mirror()) as source:
@@ -153,9 +153,12 @@ class MirrorStateCopier:
 
     def _report(self, problem: PartitionHealthProblem | None) -> None:
         partition = self._target.partition
-        if problem is not None and partition.data.problems.get(PartitionProblemCategory.MIRROR_STATE) is None:
+        if (
+            problem is not None
+            and partition.replica_log.problems.get(PartitionProblemCategory.MIRROR_STATE) is None
+        ):
             _logger.warning("mirror %s: %s", partition.stream.name, problem)
-        partition.data.problems.set(PartitionProblemCategory.MIRROR_STATE, problem)
+        partition.replica_log.problems.set(PartitionProblemCategory.MIRROR_STATE, problem)
 
     def _stream(self) -> StreamRecord:
         self._target.mirror()

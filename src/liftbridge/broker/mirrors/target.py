@@ -51,8 +51,8 @@ class MirrorWriter:
         leader_role = partition.leader_role
         assert leader_role is not None, partition
         assert leader_role.mirror is not None, partition
-        self.partition, self.number, self.progress = partition, partition.model.id, leader_role.mirror
-        self._data, self._leading = partition.data, leader_role
+        self.partition, self.number, self.progress = partition, partition.metadata.id, leader_role.mirror
+        self._data, self._leading = partition.replica_log, leader_role
         self._controller, self._missed = controller, missed
         self._uncommitted = 0  # bytes
         self.appended_at = trio.current_time()
@@ -133,12 +133,12 @@ class MirrorWriter:
 
 def report(partition: PartitionReplica, problem: PartitionHealthProblem | None) -> None:
     """Set or clear the problem of a mirror, and log a change of its cause."""
-    before = partition.data.problems.get(PartitionProblemCategory.MIRROR)
+    before = partition.replica_log.problems.get(PartitionProblemCategory.MIRROR)
     if problem is not None and (before is None or before.cause is not problem.cause):
         _logger.warning("mirror %s does not copy: %s", partition, problem)
     elif problem is None and before is not None:
         _logger.info("mirror %s copies again", partition)
-    partition.data.problems.set(PartitionProblemCategory.MIRROR, problem)
+    partition.replica_log.problems.set(PartitionProblemCategory.MIRROR, problem)
 
 
 def _last_message(log: Log) -> api_pb2.Message | None:

@@ -152,7 +152,7 @@ class MonitoringEndpoint:
     def _problems(self) -> list[str]:
         problems = [str(problem) for service in self._services for problem in service.problems()]
         partitions = self._services[PartitionService].streams if PartitionService in self._services else ()
-        sick = [(each, problem) for each in partitions if (problem := each.problem) is not None]
+        sick = [(each, problem) for each in partitions if (problem := each.worst_problem) is not None]
         problems += [f"{partition}: {problem}" for partition, problem in sick[:MAX_NAMED]]
         if len(sick) > MAX_NAMED:
             problems.append(f"and {len(sick) - MAX_NAMED} more partitions")

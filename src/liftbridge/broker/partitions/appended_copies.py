@@ -48,12 +48,12 @@ def append_copies(
     def append() -> None:
         nonlocal has_headers
         if has_headers:
-            log.known.learn_ids(builder, base)
+            log.deduplication.learn_ids(builder, base)
         has_headers = False
         try:
             leader_role.restore(builder, base)
         except (OSError, LogError):
-            log.known.truncate(log.next_offset)
+            log.deduplication.truncate(log.next_offset)
             raise
 
     try:

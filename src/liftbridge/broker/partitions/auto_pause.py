@@ -50,8 +50,8 @@ def seconds_until_idle(partition: PartitionReplica) -> float:
         return inf  # a mirror has no publishers that would resume it
     if settings.auto_pause_disable_if_subscribers and partition.subscribers > 0:
         return max(limit, RETRY_DELAY)
-    remaining = partition.data.active_at + limit - time.monotonic()
-    return max(remaining, RETRY_DELAY) if partition.model.moving else remaining
+    remaining = partition.replica_log.active_at + limit - time.monotonic()
+    return max(remaining, RETRY_DELAY) if partition.metadata.moving else remaining
 
 
 class IdlePartitionPauser:

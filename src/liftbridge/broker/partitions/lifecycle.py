@@ -109,8 +109,8 @@ class ReplicaLifecycle:
             while not partition.closing:
                 await self._pacer.wait()
                 try:
-                    if partition.offline is not None:
-                        await self._back_off(partition, partition.offline)
+                    if partition.offline_role is not None:
+                        await self._back_off(partition, partition.offline_role)
                         await self._retries.retry(partition, partial(self._reopen, partition))
                         continue
                     if partition.is_named_leader:
@@ -123,7 +123,7 @@ class ReplicaLifecycle:
                                 await self._follow(partition, role)
                 except Exception as error:  # a bug must not affect other partitions
                     logger.exception("%s has failed", partition)
-                    partition.data.fail(f"its task has failed: {error!r}")
+                    partition.replica_log.fail(f"its task has failed: {error!r}")
         finally:
             partition.stop()
             with trio.CancelScope(shield=True):
@@ -132,33 +132,37 @@ class ReplicaLifecycle:
 
     async def _open(self, partition: PartitionReplica) -> bool:
         """Open the log. If that fails, or it must not be used yet, go offline and return False."""
-        data, key, broker_epoch = partition.data, key_of(partition), self._replicator.broker_epoch
-        is_new = self._manifest.is_intact or 0 < broker_epoch < partition.model.epoch
+        replica_log, key, broker_epoch = (
+            partition.replica_log,
+            key_of(partition),
+            self._replicator.broker_epoch,
+        )
+        is_new = self._manifest.is_intact or 0 < broker_epoch < partition.metadata.epoch
         if (entry := self._manifest.get(key)) is None:
             self._manifest.put(key, entry := ManifestEntry(trusted=is_new))
         # Without its files and a trusted entry, nothing tells what a log has lost. It is replaced with an
         # empty one only when the cluster knows that. Until this server has registered, it cannot tell.
-        may_create = entry.trusted or (broker_epoch > 0 and data.verdict.duty is not Duty.WITHDRAW)
+        may_create = entry.trusted or (broker_epoch > 0 and replica_log.verdict.duty is not Duty.WITHDRAW)
         try:
-            await data.open_log(
+            await replica_log.open_log(
                 self._keyring,
                 create=may_create,
-                power_lost=self._power_lost and not partition.checked,
+                power_lost=self._power_lost and not partition.was_opened,
             )
         except Exception as error:  # one bad log must not affect other partitions
-            offline = partition.offline
+            offline = partition.offline_role
             same_disk = offline is not None and offline.problem.cause is PartitionProblemCause.WRITE_FAILED
             cause = PartitionProblemCause.WRITE_FAILED if same_disk else PartitionProblemCause.LOG_UNREADABLE
             partition.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
             return False
-        partition.checked = True
-        if partition.is_named_leader and data.verdict.duty is Duty.STEP_DOWN:
+        partition.was_opened = True
+        if partition.is_named_leader and replica_log.verdict.duty is Duty.STEP_DOWN:
             reason = "the end of its log is damaged, so its leader epoch has to end"
             partition.take_offline(
                 PartitionHealthProblem(PartitionProblemCause.LOG_UNREADABLE, reason, reads=False)
             )
             return False
-        self._repairer.opened(partition, data.log.damage)
+        self._repairer.on_opened(partition, replica_log.log.damage)
         return True
 
     # -- leading and following ---------------------------------------------------------------------------
@@ -169,15 +173,15 @@ class ReplicaLifecycle:
         try:
             await self._take_over(partition, role)
             while role.nursery is not None:
-                if (problem := partition.broken) is not None:
+                if (problem := partition.retried_failure) is not None:
                     with self._retries.delay(partition, problem.cause):
                         await trio.sleep_forever()
                     await self._retries.retry(partition, role.try_to_write)
                 elif (seconds := seconds_until_idle(partition)) == inf:
-                    await partition.sleep()
+                    await partition.wait_for_change()
                 elif seconds > 0:
                     with trio.move_on_after(seconds):
-                        await partition.sleep()
+                        await partition.wait_for_change()
                 else:
                     await self._autopause.request(partition)
         finally:
@@ -187,7 +191,7 @@ class ReplicaLifecycle:
         """Store what was published before this leadership (`takeover.py`), and become ready."""
         role.commit_stored()
         own_group = partition.queue_group
-        if partition.records:
+        if partition.subscribes_to_nats:
             await Takeover(partition, role, self._standbys).run()
         else:
             role.resume()
@@ -195,12 +199,12 @@ class ReplicaLifecycle:
             return
         if partition.queue_group != own_group:  # a link to NATS was abandoned meanwhile
             role.set_group(partition.queue_group)
-        partition.data.active_at = time.monotonic()
+        partition.replica_log.active_at = time.monotonic()
         partition.transition(ReplicaEvent.LEADS)
-        if partition.state is ReplicaState.LEADING and partition.records:
-            text, end = "%s leads at offset %d on subject %s", partition.data.log.next_offset
-            subjects = ", ".join(partition.stream.partition_subjects(partition.model.id))
-            partition.data.services.role_changes.info(text, partition, end, subjects)
+        if partition.state is ReplicaState.LEADING and partition.subscribes_to_nats:
+            text, end = "%s leads at offset %d on subject %s", partition.log.next_offset
+            subjects = ", ".join(partition.stream.partition_subjects(partition.metadata.id))
+            partition.replica_log.services.role_changes.info(text, partition, end, subjects)
         self._set_ready(partition)
 
     async def _follow(self, partition: PartitionReplica, role: FollowerRole) -> None:
@@ -209,7 +213,7 @@ class ReplicaLifecycle:
             role.follow()
             self._set_ready(partition)
             while role.nursery is not None:
-                await partition.sleep()
+                await partition.wait_for_change()
         finally:
             role.end()  # stop fetching too: a log truncation would need the cancelled nursery
 
@@ -241,37 +245,43 @@ class ReplicaLifecycle:
                     partition.withdraw(lost=offline.is_lost)
                 # An offline leader subscribes in order to send negative acks, except in a load-balance group,
                 # where NATS should deliver the messages to another stream of the group.
-                must_refuse = partition.is_named_leader and partition.records and not partition.stream.group
+                must_refuse = (
+                    partition.is_named_leader and partition.subscribes_to_nats and not partition.stream.group
+                )
                 if must_refuse and not offline.refuses:
                     with trio.CancelScope(shield=True):
                         await offline.refuse(partition.queue_group)
                 else:
                     partition.set_ready()
-                    await partition.sleep()
+                    await partition.wait_for_change()
 
     async def _reopen(self, partition: PartitionReplica) -> None:
         """Reopen a failed log, which is the only way to learn what is on disk after a failed fdatasync.
 
         The partition stays offline if this fails.
         """
-        data, offline = partition.data, partition.offline
+        replica_log, offline = partition.replica_log, partition.offline_role
         assert offline is not None, f"{partition} is opened again without a failure"
         failure = offline.problem
         if failure.cause is PartitionProblemCause.KEY_MISSING:
             await self._read_keys()
         self._repairer.discard(partition)
-        await data.discard_log(partial(self._wait_idle, partition))
-        if data.outdated and not partition.is_named_leader and not await self._delete_log(partition, offline):
+        await replica_log.discard_log(partial(self._wait_idle, partition))
+        if (
+            replica_log.outdated
+            and not partition.is_named_leader
+            and not await self._delete_log(partition, offline)
+        ):
             partition.withdraw(lost=True)
             return
-        data.outdated = False
+        replica_log.outdated = False
         opened = await self._open(partition)
         if not opened and not (await self._delete_log(partition, offline) and await self._open(partition)):
             partition.withdraw(lost=offline.is_lost)
             return
-        data.messages_changed()
-        partition.reopened()
-        end = data.log.next_offset
+        replica_log.on_messages_changed()
+        partition.on_reopened()
+        end = replica_log.log.next_offset
         logger.warning("%s works again, at offset %d; the problem was: %s", partition, end, failure.reason)
 
     def _may_be_candidate(self, partition: PartitionReplica) -> bool:
@@ -280,7 +290,7 @@ class ReplicaLifecycle:
 
     def _is_replaceable(self, partition: PartitionReplica, offline: OfflineRole) -> bool:
         """Whether the log is damaged or outdated, and another server has all committed messages."""
-        return offline.is_lost and self._replicator.is_replaceable(partition.model)
+        return offline.is_lost and self._replicator.is_replaceable(partition.metadata)
 
     async def _delete_log(self, partition: PartitionReplica, offline: OfflineRole) -> bool:
         """Delete a replaceable log, so that the replica copies the leader's. Returns False if it is kept."""
@@ -290,10 +300,12 @@ class ReplicaLifecycle:
             await self._wait_current()  # the other servers may have lost their logs since
         if timeout.cancelled_caught or not self._is_replaceable(partition, offline):
             return False
-        logger.warning("%s: its log is deleted, and copied again from %s", partition, partition.model.leader)
+        logger.warning(
+            "%s: its log is deleted, and copied again from %s", partition, partition.metadata.leader
+        )
         # An old copy may have erased messages that the metadata no longer lists.
-        keep = not (partition.data.outdated and partition.model.erasures.forgotten)
-        discard = partial(discard_log, partition.data.directory, keep=keep)
+        keep = not (partition.replica_log.outdated and partition.metadata.erasures.forgotten)
+        discard = partial(discard_log, partition.replica_log.directory, keep=keep)
         self._manifest.remove([key_of(partition)])
         try:
             await trio.to_thread.run_sync(self._manifest.flush_before_deletion)
@@ -330,21 +342,21 @@ class ReplicaLifecycle:
         if partition.leader_role is not None:
             partition.leader_role.close()
         else:
-            partition.data.role.end()
+            partition.replica_log.role.end()
         try:
-            await partition.data.close_log()
+            await partition.replica_log.close_log()
         except Exception as error:
             if partition.leader_role is not None:
                 reason = f"the log could not be closed: {error}"
                 partition.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
-            elif partition.offline is None:  # an offline replica has already logged its failure
+            elif partition.offline_role is None:  # an offline replica has already logged its failure
                 logger.warning("%s: the log could not be closed: %s", partition, error)
         if partition.leader_role is not None:
-            partition.leader_role.closed(paused=partition.state is ReplicaState.PAUSED)
+            partition.leader_role.on_closed(paused=partition.state is ReplicaState.PAUSED)
         partition.record_commit()
         partition.transition(ReplicaEvent.CLOSED, ReplicaRole())
         if partition.state is ReplicaState.PAUSED:
-            partition.data.release()
+            partition.replica_log.release()
         partition.closed = True
         partition.set_ready()
         await self._wait_idle(partition)

@@ -85,7 +85,7 @@ class PartitionPauseManager:
         chosen: list[int] = []
 
         def operation(state: ClusterState) -> PauseStreamOperation | None:
-            chosen.extend(partition.model.id for partition in partitions if is_idle(partition))
+            chosen.extend(partition.metadata.id for partition in partitions if is_idle(partition))
             if not chosen or state.stream_by_id(stream_id) is None:
                 return None
             return PauseStreamOperation(name, stream_id, tuple(sorted(chosen)), False, self._clock())
@@ -127,7 +127,7 @@ class PartitionPauseManager:
         if partition.cut_off and not partition.ready.is_set():
             raise MetadataError(Reason.PUBLISH_AGAIN, f"{partition} {partition.cut_off}; publish again")
         if partition.subscription_refused:
-            raise MetadataError(Reason.UNKNOWN, f"{partition} stores nothing now: {partition.refusal}")
+            raise MetadataError(Reason.UNKNOWN, f"{partition} stores nothing now: {partition.refusal_reason}")
 
     async def _wait_led(self, name: str, partition_id: int) -> None:
         """Wait until a leaderless partition has a new leader, because a message sent earlier would be lost.
@@ -140,8 +140,8 @@ class PartitionPauseManager:
         if until is None:
             return
         if not await self._readiness.wait_led(name, partition_id, until):
-            model = state.partition(name, partition_id)
-            advice = leaderless_problem(state.stream(name), model).advice
+            metadata = state.partition(name, partition_id)
+            advice = leaderless_problem(state.stream(name), metadata).advice
             text = f"nobody leads partition {partition_id} of stream {name!r}; {advice}; publish again"
             raise MetadataError(Reason.PUBLISH_AGAIN, text)
         # Stop blocking publishers now. Otherwise, calls with short deadlines could all time out before the

@@ -101,11 +101,13 @@ class LeaderReadinessWaiter:
 
     def _warnings(self, stream: StreamRecord) -> Iterator[str]:
         """Yield warnings about the subjects of a stream that NATS refuses to the leaders on this server."""
-        refused = [each for each in self._streams.of_stream(stream.name) if each.data.problems.nats_refusal]
+        refused = [
+            each for each in self._streams.of_stream(stream.name) if each.replica_log.problems.nats_refusal
+        ]
         if refused:
             more = f" and {len(refused) - 1} more" if len(refused) > 1 else ""
             yield (
-                f"stream {stream.name!r} misses messages in partition {refused[0].model.id}{more}, because "
-                f"{refused[0].data.problems.nats_refusal}"
+                f"stream {stream.name!r} misses messages in partition {refused[0].metadata.id}{more}, "
+                f"because {refused[0].replica_log.problems.nats_refusal}"
             )
         yield from self._streams.zero_subject_warnings([stream])

@@ -64,12 +64,12 @@ class ReplicaRetryScheduler:
         """Wait for a free retry slot and call `attempt`, unless the replica has recovered or is
         closing by then."""
         async with self._limit:
-            problem = partition.broken
+            problem = partition.retried_failure
             if problem is None:
                 return
             await attempt()
         self._last_retry[partition] = self._last_retry[partition][0], trio.current_time()
-        if partition.broken is None and not partition.closing:
+        if partition.retried_failure is None and not partition.closing:
             self._retry_others(problem.cause)
 
     def discard(self, partition: PartitionReplica) -> None:

@@ -18,7 +18,7 @@ import trio
 
 from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
 from liftbridge.broker.cluster.health import ClusterHealthService
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster.sessions import LocalPartitionCallbacks
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
@@ -69,7 +69,7 @@ class PartitionService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         config, connections, storage = services.config, services[ConnectionService], services[StorageService]
-        controller, cluster = services[MetadataService].controller, services[MetadataService].cluster
+        controller, cluster = services[ClusterService].controller, services[ClusterService].cluster
         replication = services[ReplicationService]
         self._max_listed = config.http.metrics_max_partitions
         self._sync_progress = storage.flusher.progress
@@ -98,7 +98,7 @@ class PartitionService(BaseServerService):
         self.confirmer = LeaderConfirmer(controller, cluster.timeouts.session)
         self._standbys = StandbyCoordinator(
             config.nats.standby_max_bytes,
-            services[MetadataService],
+            services[ClusterService],
             connections,
             lambda key: self.streams.replica(key),
         )
@@ -155,9 +155,12 @@ class PartitionService(BaseServerService):
         self.local = LocalPartitionCallbacks(
             self.streams.positions,
             self.transfer.change_leaders,
-            stalled=lambda: replication.stalled_leaders.stalled,
-            proven=lambda: self.streams.proven,
-            stored=lambda: (self.streams.counts.messages_received, replication.replicator.other_appends),
+            stalled_leaders=lambda: replication.stalled_leaders.stalled,
+            are_proven_complete=lambda: self.streams.proven,
+            write_counters=lambda: (
+                self.streams.counts.messages_received,
+                replication.replicator.other_appends,
+            ),
         )
 
     async def start(self) -> None:
@@ -203,7 +206,7 @@ class PartitionService(BaseServerService):
                 continue
             has_marked, now = problem is not None or bool(unlinked), trio.current_time()
             async for partition in in_slices(self.streams):
-                leader, reason = partition.model.leader, ""
+                leader, reason = partition.metadata.leader, ""
                 if problem is not None and not partition.has_contact_since(now - timeouts.lease):
                     reason = f"may have another leader: {problem}"
                 elif leader in unlinked and partition.stalled_for(now) >= timeouts.cut_off + timeouts.lease:
@@ -249,7 +252,7 @@ class PartitionService(BaseServerService):
         )
         text = "Partitions of this server with a problem, by its cause."
         problems = metrics.gauge("partitions_with_problem", text)
-        causes = Counter(problem.cause for each in partitions if (problem := each.problem) is not None)
+        causes = Counter(problem.cause for each in partitions if (problem := each.worst_problem) is not None)
         for cause in PartitionProblemCause:
             problems.add(causes[cause], cause=cause.value)
         text = "Time from the receipt of messages until their last ack, seconds."
@@ -297,7 +300,7 @@ class PartitionService(BaseServerService):
             value_of = attrgetter(attribute)
             family = metrics.add(kind, f"partition_{name}", text)
             for partition in listed:
-                labels = {"stream": partition.stream.name, "partition": str(partition.model.id)}
+                labels = {"stream": partition.stream.name, "partition": str(partition.metadata.id)}
                 family.add(value_of(partition), **labels)
             if name in _SUMMED:
                 sums[name] = sum(value_of(partition) for partition in partitions)

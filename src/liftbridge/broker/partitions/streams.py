@@ -119,7 +119,7 @@ class _LocalStreamReplicas:
 
     def has(self, partition: PartitionReplica) -> bool:
         """Whether `partition` is still the current replica object, and its stream has not been deleted."""
-        return not self.deleted and self.partitions.get(partition.model.id) is partition
+        return not self.deleted and self.partitions.get(partition.metadata.id) is partition
 
     def reserve(self, partition_id: int) -> Awaitable[None]:
         """Join the queue for a replica's directory. Await the result before using it, and call
@@ -249,13 +249,13 @@ class ReplicaManager:
 
     def partition(self, stream: str, partition_id: int) -> PartitionReplica | None:
         """Return the local replica of a partition, or None."""
-        model = self._state.streams.get(stream)
-        return None if model is None else self.replica((model.stream_id, partition_id))
+        metadata = self._state.streams.get(stream)
+        return None if metadata is None else self.replica((metadata.stream_id, partition_id))
 
     def of_stream(self, stream: str) -> Collection[PartitionReplica]:
         """Return the local replicas of a stream."""
-        model = self._state.streams.get(stream)
-        local = None if model is None else self._local.get(model.stream_id)
+        metadata = self._state.streams.get(stream)
+        local = None if metadata is None else self._local.get(metadata.stream_id)
         return () if local is None else local.partitions.values()
 
     def replica(self, key: PartitionKey) -> PartitionReplica | None:
@@ -344,15 +344,15 @@ class ReplicaManager:
 
     async def wait_ready(self, stream: StreamRecord) -> None:
         """Wait until each local replica of a stream has started its role, has failed, or is paused."""
-        for model in stream.partitions:
-            await self.wait_replica_ready(stream.stream_id, model.id)
+        for metadata in stream.partitions:
+            await self.wait_replica_ready(stream.stream_id, metadata.id)
 
     async def wait_replica_ready(self, stream_id: uuid.UUID, partition_id: int) -> None:
         """Wait like `wait_ready`, for one partition. Return immediately if it has no replica here."""
         await self.wait_created(stream_id)
         if (partition := self.replica((stream_id, partition_id))) is not None:
             await partition.ready.wait()
-            await partition.data.role.wait_subscribed()
+            await partition.replica_log.role.wait_subscribed()
 
     async def ready_leader(self, stream_id: uuid.UUID, partition_id: int) -> PartitionReplica | None:
         """Wait while the local replica is starting as the leader, and return it if it then leads.
@@ -363,7 +363,7 @@ class ReplicaManager:
         await self.wait_created(stream_id)
         if (partition := self.replica(key)) is not None:
             await partition.wait_if_starting_as_leader()
-            await partition.data.role.wait_subscribed()
+            await partition.replica_log.role.wait_subscribed()
         partition = self.replica(key)
         leads = partition is not None and partition.leader_role is not None and partition.ready.is_set()
         return partition if leads else None
@@ -495,8 +495,8 @@ class ReplicaManager:
                 shares_subject=stream.shares_subjects,
             )
             self.routes.put(route)
-            for model in stream.partitions[local.created :]:
-                route.mark(model.id, readonly=model.readonly, waiting=True)
+            for metadata in stream.partitions[local.created :]:
+                route.mark(metadata.id, readonly=metadata.readonly, waiting=True)
         self._apply_metadata(local, stream, stream.partitions[: local.created], settings)
 
     def _partitions_changed(self, stream: StreamRecord, partition_ids: Iterable[int]) -> None:
@@ -532,17 +532,19 @@ class ReplicaManager:
         """Apply the metadata of some partitions to their local replicas."""
         local.resume_all = stream.resume_all
         pausing: list[PartitionReplica] = []
-        for model in partitions:
-            partition = local.partitions.get(model.id)
-            if self._broker not in model.replicas:
+        for metadata in partitions:
+            partition = local.partitions.get(metadata.id)
+            if self._broker not in metadata.replicas:
                 if partition is not None:
-                    self._move_away(local, partition, stream, model)
-            elif partition is None or (partition.state is ReplicaState.PAUSED and not model.paused):
-                self._start_replica(local, stream, model, settings)
+                    self._move_away(local, partition, stream, metadata)
+            elif partition is None or (partition.state is ReplicaState.PAUSED and not metadata.paused):
+                self._start_replica(local, stream, metadata, settings)
             else:
                 was_paused = partition.state is ReplicaState.PAUSED
-                before, purged = partition.stream, partition.model.purged
-                partition.apply_metadata(stream, model, self._leads(model) or partition.leads_alone(model))
+                before, purged = partition.stream, partition.metadata.purged
+                partition.apply_metadata(
+                    stream, metadata, self._leads(metadata) or partition.leads_alone(metadata)
+                )
                 if (
                     stream.settings != before.settings
                     or stream.key_fence != before.key_fence
@@ -550,27 +552,27 @@ class ReplicaManager:
                 ):
                     partition.apply_settings(settings)
                     self._cleaner.hasten(partition)
-                if model.purged != purged:
+                if metadata.purged != purged:
                     self._cleaner.hasten(partition)
                 self._eraser.add(partition)
                 self._expirer.add(partition)
                 if not was_paused and partition.state is ReplicaState.PAUSED:
                     pausing.append(partition)
                 self._adjust_paused(local, partition)
-            running = local.running.get(model.id)
+            running = local.running.get(metadata.id)
             if (
                 running is not None
                 and running.is_named_leader
                 and not local.has(running)
-                and not self._leads(model)
+                and not self._leads(metadata)
             ):
                 running.step_down()  # the replica object from before a pause is still draining messages
-            self._mark_route(stream, model)
+            self._mark_route(stream, metadata)
         if pausing:
             self._spawn(partial(self._pause, pausing))
 
-    def _leads(self, model: PartitionRecord) -> bool:
-        return model.leader == self._broker and self._services.replicator.broker_epoch != 0
+    def _leads(self, metadata: PartitionRecord) -> bool:
+        return metadata.leader == self._broker and self._services.replicator.broker_epoch != 0
 
     # -- the tasks of replicas ---------------------------------------------------------------------------
 
@@ -578,7 +580,7 @@ class ReplicaManager:
         self,
         local: _LocalStreamReplicas,
         stream: StreamRecord,
-        model: PartitionRecord,
+        metadata: PartitionRecord,
         settings: PartitionSettings,
         *,
         replicates_only: bool = False,
@@ -586,14 +588,14 @@ class ReplicaManager:
         """Create a replica, replacing any paused object, and start its task if it needs a log."""
         if self._nursery is None:
             return
-        previous = local.partitions.get(model.id)
-        partition = local.partitions[model.id] = PartitionReplica(
+        previous = local.partitions.get(metadata.id)
+        partition = local.partitions[metadata.id] = PartitionReplica(
             stream,
-            model,
-            self._files.directory(stream.stream_id, model.id),
+            metadata,
+            self._files.directory(stream.stream_id, metadata.id),
             settings,
             self._services,
-            is_named_leader=self._leads(model),
+            is_named_leader=self._leads(metadata),
             replicates_only=replicates_only,
             # Internal streams ignore the free space limit: they are small, and consumers depend on them.
             space=None if stream.name in RESERVED_NAMES else self._space,
@@ -601,15 +603,15 @@ class ReplicaManager:
             counts=ReceiveCounters(self.counts) if previous is None else previous.counts,
         )
         if previous is not None:
-            partition.data.received = previous.data.received
+            partition.replica_log.received = previous.replica_log.received
             if replicates_only:
-                partition.data.continue_after(previous.data)
+                partition.replica_log.continue_after(previous.replica_log)
             if previous.replicates_only:  # otherwise `_pause` stops it after draining in-flight messages
                 previous.stop()
         if partition.closed:
             self._adjust_paused(local, partition)
         else:
-            reservation = local.reserve(model.id)
+            reservation = local.reserve(metadata.id)
             self._nursery.start_soon(self._run_replica, local, partition, reservation, name="replica")
 
     async def _run_replica(
@@ -621,12 +623,12 @@ class ReplicaManager:
         """Run a replica as soon as its directory is available."""
         await reservation
         del reservation  # do not keep it alive for the life of the replica
-        local.running[partition.model.id] = partition
+        local.running[partition.metadata.id] = partition
         try:
             await self._lifecycle.run(partition)
         finally:
-            del local.running[partition.model.id]
-            local.release(partition.model.id)
+            del local.running[partition.metadata.id]
+            local.release(partition.metadata.id)
         if local.has(partition):
             self._adjust_paused(local, partition)
 
@@ -658,21 +660,21 @@ class ReplicaManager:
 
     def _adjust_paused(self, local: _LocalStreamReplicas, partition: PartitionReplica) -> None:
         """Open or close the log of a paused partition, depending on whether it is currently needed."""
-        stream, model = partition.stream, partition.model
-        if not model.paused:
+        stream, metadata = partition.stream, partition.metadata
+        if not metadata.paused:
             return
         needed = self._needs_paused_log(partition)
         if needed and partition.closing:
             settings = partition_settings(self._config, stream)
-            self._start_replica(local, stream, model, settings, replicates_only=True)
+            self._start_replica(local, stream, metadata, settings, replicates_only=True)
         elif not needed and partition.replicates_only:
             partition.stop()
 
     def _needs_paused_log(self, partition: PartitionReplica) -> bool:
         """Whether a paused partition's log must stay open for replication, erasure or `reading_paused`."""
-        model = partition.model
-        is_read = (partition.stream.stream_id, model.id) in self._paused_readers
-        needed = len(model.replicas) > 1 or bool(model.erasures.offsets) or is_read
+        metadata = partition.metadata
+        is_read = (partition.stream.stream_id, metadata.id) in self._paused_readers
+        needed = len(metadata.replicas) > 1 or bool(metadata.erasures.offsets) or is_read
         return needed and replicates_paused(self._state.brokers.values())
 
     @contextlib.asynccontextmanager
@@ -682,7 +684,7 @@ class ReplicaManager:
         A new object may have replaced `partition` by the time the block starts. If that object is the leader,
         the block starts only after it has confirmed its high watermark with its followers.
         """
-        key = partition.stream.stream_id, partition.model.id
+        key = partition.stream.stream_id, partition.metadata.id
         local = self._local[key[0]]
         self._paused_readers[key] += 1
         try:
@@ -725,27 +727,29 @@ class ReplicaManager:
 
     def mark_route(self, partition: PartitionReplica) -> None:
         """Update the publish route of a partition to show whether it accepts messages."""
-        if self.partition(partition.stream.name, partition.model.id) is partition:  # still the current object
-            self._mark_route(partition.stream, partition.model)
+        if (
+            self.partition(partition.stream.name, partition.metadata.id) is partition
+        ):  # still the current object
+            self._mark_route(partition.stream, partition.metadata)
 
-    def _mark_route(self, stream: StreamRecord, model: PartitionRecord) -> None:
+    def _mark_route(self, stream: StreamRecord, metadata: PartitionRecord) -> None:
         route = self.routes.get(stream.name.encode())
         if route is None:
             return
         local = self._local[stream.stream_id]
-        partition = local.partitions.get(model.id)
-        key = stream.stream_id, model.id
-        if not model.leader:
+        partition = local.partitions.get(metadata.id)
+        key = stream.stream_id, metadata.id
+        if not metadata.leader:
             self._leaderless.setdefault(key, trio.current_time() + LEADERLESS_TIMEOUT)
             if (held := self._blocked.pop(key, None)) is not None:
                 held.over.set()  # from here on, publishers wait for a leader
-        waiting = model.paused or local.resume_all or key in self._blocked or key in self._leaderless
-        if partition is not None and self._leads(model):
+        waiting = metadata.paused or local.resume_all or key in self._blocked or key in self._leaderless
+        if partition is not None and self._leads(metadata):
             # If NATS refuses the subscription, send publishers to `PartitionPauseManager.ready`, which
             # returns an error.
             waiting = waiting or partition.state is ReplicaState.PAUSED or partition.subscription_refused
             waiting = waiting or not partition.ready.is_set()
-        route.mark(model.id, readonly=model.readonly, waiting=waiting)
+        route.mark(metadata.id, readonly=metadata.readonly, waiting=waiting)
 
     def block_clients(self, keys: Iterable[PartitionKey]) -> None:
         """Block this server's publishers to partitions whose leadership is being transferred."""
@@ -808,13 +812,13 @@ class ReplicaManager:
         local: _LocalStreamReplicas,
         partition: PartitionReplica,
         stream: StreamRecord,
-        model: PartitionRecord,
+        metadata: PartitionRecord,
     ) -> None:
         """Stop a replica that was moved to another broker, and remove its files in the background."""
-        del local.partitions[model.id]
-        partition.mark_moved(stream, model)
-        self._logger.info(HAS_MOVED, stream.name, model.id)
-        self._spawn(partial(self._remove_replica, local, (stream.stream_id, model.id)))
+        del local.partitions[metadata.id]
+        partition.mark_moved(stream, metadata)
+        self._logger.info(HAS_MOVED, stream.name, metadata.id)
+        self._spawn(partial(self._remove_replica, local, (stream.stream_id, metadata.id)))
 
     async def _remove_replica(self, local: _LocalStreamReplicas, key: PartitionKey) -> None:
         """Delete the files of a replica that was moved away if other servers have all its data."""

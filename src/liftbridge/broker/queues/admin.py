@@ -111,9 +111,9 @@ class QueueAdmin:
         async with trio.open_nursery() as nursery:
             for name, of in names:
                 queue = response.queues.add(stream=name, group=of, dead_stream=name + DEAD_LETTER_SUFFIX)
-                for model in self._leaders.state.streams[name].partitions:
+                for metadata in self._leaders.state.streams[name].partitions:
                     nursery.start_soon(
-                        fill, queue, queue.partitions.add(partition=model.id, leader=model.leader)
+                        fill, queue, queue.partitions.add(partition=metadata.id, leader=metadata.leader)
                     )
         return response
 
@@ -138,7 +138,7 @@ class QueueAdmin:
         await confirm_leader(partition)
         if queue is not None:
             queue.check()
-        if partition.data.bounds is None:
+        if partition.replica_log.bounds is None:
             text = f"{partition} is paused, and was not open since its server started; a worker resumes it"
             raise rpc_error(Reason.PARTITION_PAUSED, text)
         answer = pb.QueueDescription(**vars(state.settings) if state else {})
@@ -299,7 +299,7 @@ class QueueAdmin:
         if state is None:
             return pb.ListDeadJobsResponse()
         # Omit erased jobs, because their failure reasons may quote the erased content.
-        erased = set(partition.model.erasures.offsets)
+        erased = set(partition.metadata.erasures.offsets)
         jobs = await self._queues.dead_letters.find(
             partition, name.group, state.letters, request.start, request.limit, skip=erased
         )

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from liftbridge.broker.partitions.nats.publisher import AutoResetEvent
+from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.quotas.reading import ReadThrottle
 from liftbridge.core.queues.state import WorkerCallState
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest
@@ -86,8 +86,8 @@ class WorkResponseSender:
             awaited: whether the worker is idle, in which case the jobs are flushed without waiting for the
                 end of the read cycle.
         """
-        news = self._encode_status(deliveries, leased=True) if with_status or deliveries else b""
-        sent = self._send(jobs + news, awaited=awaited)
+        updates = self._encode_status(deliveries, leased=True) if with_status or deliveries else b""
+        sent = self._send(jobs + updates, awaited=awaited)
         self._charge(len(jobs))
         return sent
 

@@ -70,9 +70,9 @@ async def _unpack(queue: RunningQueue, offset: int) -> None:
     """If `offset` is in a range of delayed jobs that is tracked only as a summary, load each of its jobs."""
     spans = queue.core.state.spans
     while (span := spans.containing(offset)) is not None:
-        frames, following = await queue.read(span.first, span.end)
+        frames, next_offset = await queue.read(span.first, span.end)
         if spans.starting_at(span.first) is span:
-            queue.core.unpack(span, following, read_jobs(frames).dues, INT64_MAX, now())
+            queue.core.unpack(span, next_offset, read_jobs(frames).dues, INT64_MAX, now())
 
 
 async def seek(queue: RunningQueue, request: pb.SeekQueueRequest) -> pb.QueuePosition:
@@ -80,7 +80,7 @@ async def seek(queue: RunningQueue, request: pb.SeekQueueRequest) -> pb.QueuePos
     core, partition = queue.core, queue.partition
     async with queue.dead_jobs.settled():
         queue.tick()
-        start, end = partition.data.start_offset, core.end
+        start, end = partition.replica_log.start_offset, core.end
         offset = max(start, min(await _target(queue, request), end))
         jobs = await count_unread(partition, offset, end)
         # Dead jobs at or after the new position become new jobs.
@@ -98,14 +98,14 @@ async def seek(queue: RunningQueue, request: pb.SeekQueueRequest) -> pb.QueuePos
             commands.seek(core, offset, dropped=dropped, absent=max(0, end - offset - jobs))
             core.settle_letters(reopened, dropped=len(reopened))
         await queue.stored()
-    return pb.QueuePosition(partition=partition.model.id, offset=offset, dropped=dropped, jobs=jobs)
+    return pb.QueuePosition(partition=partition.metadata.id, offset=offset, dropped=dropped, jobs=jobs)
 
 
 async def _target(queue: RunningQueue, request: pb.SeekQueueRequest) -> int:
     if not request.HasField("time"):
         return INT64_MAX if request.latest else request.offset
     try:
-        return await trio.to_thread.run_sync(queue.partition.data.log.reader.offset_at_or_after, request.time)
+        return await trio.to_thread.run_sync(queue.partition.log.reader.offset_at_or_after, request.time)
     except (OSError, LogError) as error:
         queue.check()
         text = f"{queue.partition} cannot be searched by time: {error}"

@@ -22,7 +22,7 @@ from typing import Protocol
 import trio
 
 from liftbridge._log import ErasedKeys
-from liftbridge.broker.partitions.nats.publisher import AutoResetEvent
+from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
@@ -134,9 +134,9 @@ class DeadJobManager:
         at = size = 0
         while at < len(offsets) and size < MAX_BYTES:
             near = offsets[at : bisect_left(offsets, offsets[at] + 4 * MAX_READ_GAP)]
-            frames, following = await self._queue.read(near[0], near[-1] + 1, near)
+            frames, next_offset = await self._queue.read(near[0], near[-1] + 1, near)
             found = {message.offset: message for message in messages_in(frames)}
-            for offset in near[: bisect_left(near, following)]:
+            for offset in near[: bisect_left(near, next_offset)]:
                 at += 1
                 if offset not in found:
                     removed.append(offset)
@@ -174,7 +174,7 @@ class DeadJobManager:
             self._note_problem(error)
             raise DeadLettersUnavailableError(self.problem, wanted) from error
         jobs = [job_of(api_pb2.Message.FromString(letter)) for letter in answer.letters]
-        keys = ErasedKeys(map(ERASED_KEY.unpack, self._partition.model.erasures.keys))
+        keys = ErasedKeys(map(ERASED_KEY.unpack, self._partition.metadata.erasures.keys))
         jobs = [job for job in jobs if not keys.covers(job.key, job.offset)]
         return jobs, next(iter(wanted[len(answer.offsets) :]), None)
 
@@ -184,7 +184,7 @@ class DeadJobManager:
         The metadata lists only recent erasures. If older ones were dropped from that list, any job whose
         message is missing may have been erased. Jobs below `missing_below` are known to have no message.
         """
-        erasures = self._partition.model.erasures
+        erasures = self._partition.metadata.erasures
         doubtful = min(erasures.end, missing_below) if erasures.forgotten else 0
         return {each for each in offsets if each < doubtful} | set(erasures.offsets).intersection(offsets)
 
@@ -199,7 +199,7 @@ class DeadJobManager:
 
     def revive(self, dead: Sequence[queue_pb2.DeadJob]) -> int:
         """Reopen dead jobs, except erased ones, and return how many were reopened."""
-        erased = self._erased([each.offset for each in dead], self._partition.data.start_offset)
+        erased = self._erased([each.offset for each in dead], self._partition.replica_log.start_offset)
         return self._core.revive({each.offset: each.letter for each in dead if each.offset not in erased})
 
     async def retry_all(self) -> pb.Changed:

@@ -58,7 +58,7 @@ def queue_id(partition: PartitionReplica, group: str, letters: DeadLetterRange) 
 
     The id stays the same when the queue is restored or mirrored into another stream.
     """
-    return f"{(letters.origin or partition.stream.stream_id.bytes).hex()}/{partition.model.id}/{group}"
+    return f"{(letters.origin or partition.stream.stream_id.bytes).hex()}/{partition.metadata.id}/{group}"
 
 
 def letter_of(job: api_pb2.Message, queue: str, group: str, reason: str, deliveries: int) -> bytes:
@@ -224,7 +224,7 @@ class DeadLetterStore:
             columns = answer.offsets, answer.jobs, answer.reasons, answer.deliveries, answer.timestamps
             found += (
                 queue_pb2.DeadJob(
-                    partition=of.model.id,
+                    partition=of.metadata.id,
                     offset=offset,
                     reason=reason,
                     deliveries=count,
@@ -273,7 +273,7 @@ class DeadLetterStore:
                     subject=self._subject,
                     headers=api_pb2.Message(headers=letter.headers).SerializeToString(deterministic=True),
                 )
-        if builder.count and partition.model.readonly:
+        if builder.count and partition.metadata.readonly:
             text = f"stream {partition.stream.name!r} is readonly; SetStreamReadonly makes it writable"
             raise rpc_error(Reason.READONLY, text)
         if builder.count:
@@ -285,7 +285,7 @@ class DeadLetterStore:
         headers = [(f"{DEAD_LETTER_HEADER}Id".encode(), request.queue.encode())]
         headers += [(f"{DEAD_LETTER_HEADER}Offset".encode(), b"%d" % offset) for offset in request.job]
         only = RecordFilter(subjects=[self._subjects_in(partition.stream)], headers=headers)
-        return scan(partition, max(first, partition.model.purged), limit, only)
+        return scan(partition, max(first, partition.metadata.purged), limit, only)
 
     def _subjects_in(self, stream: StreamRecord) -> bytes:
         """Return the subject filter that selects dead letters.

@@ -43,17 +43,17 @@ _COUNTERS = (
 async def count_unread(partition: PartitionReplica, offset: int, end: int) -> int:
     """Return the number of messages in an offset range, or its length if the log cannot be read."""
     count = None
-    if offset < end and partition.data.is_open:
-        count = await trio.to_thread.run_sync(count_messages, partition.data.log, offset, end)
+    if offset < end and partition.replica_log.is_open:
+        count = await trio.to_thread.run_sync(count_messages, partition.log, offset, end)
     return max(0, end - offset) if count is None else count
 
 
 async def describe(state: QueueState, partition: PartitionReplica, limit: str = "") -> pb.QueuePartition:
     """Return the statistics of a queue in one partition, without `open_jobs`. Raises RpcFailedError."""
-    jobs, workers, data = state.jobs, state.workers.values(), partition.data
-    start, end = data.bounds or (0, 0)
-    if data.is_open:
-        end = data.high_watermark + 1
+    jobs, workers, replica_log = state.jobs, state.workers.values(), partition.replica_log
+    start, end = replica_log.bounds or (0, 0)
+    if replica_log.is_open:
+        end = replica_log.high_watermark + 1
     unread, wall = max(state.next, start), time.time_ns()
     # The queue tracks ranges of delayed jobs only as summaries (count, earliest and latest due time) until a
     # worker can take them. The number of due jobs in such a span is therefore an estimate.
@@ -69,10 +69,10 @@ async def describe(state: QueueState, partition: PartitionReplica, limit: str = 
     )
     held = [offsets for worker in workers for offsets in (worker.reserve, worker.started) if offsets]
     # These offsets are in the unread range, but their jobs are finished or already counted above.
-    ahead = sum(offset >= unread for offset in state.ahead.difference(partition.model.erasures.offsets))
+    ahead = sum(offset >= unread for offset in state.ahead.difference(partition.metadata.erasures.offsets))
     described = pb.QueuePartition(
-        partition=partition.model.id,
-        leader=partition.model.leader,
+        partition=partition.metadata.id,
+        leader=partition.metadata.leader,
         waiting=due + sum(len(worker.reserve) for worker in workers) - ahead,
         in_progress=sum(len(worker.started) for worker in workers),
         delayed=len(jobs.delayed) + state.spans.count - sum(overdue.values()),
@@ -88,7 +88,7 @@ async def describe(state: QueueState, partition: PartitionReplica, limit: str = 
     firsts = (*jobs.ready[:1], *jobs.suspects[:1], *jobs.deferred, *overdue, *state.order.first_in_lines())
     oldest = max(start, min((unread, *firsts, *map(min, held))))
     described.waiting = max(0, described.waiting + await count_unread(partition, unread, end))
-    if (described.waiting or described.in_progress) and data.is_open:
+    if (described.waiting or described.in_progress) and replica_log.is_open:
         async with aclosing(scan(partition, oldest, end)) as messages:
             first = await anext(messages, None)
         described.oldest_timestamp = 0 if first is None else first.timestamp

@@ -14,12 +14,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 import trio
 
 from liftbridge._log import RecordFilter
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.reading.subscriptions import (
     READ_BYTES,
-    ended,
-    led_elsewhere,
+    led_elsewhere_error,
+    unavailable_error,
     wait_established,
 )
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
@@ -76,10 +76,10 @@ class PartitionLeaderClient:
     """Request routing to partition leaders, with retries. Methods raise RpcFailedError and MetadataError."""
 
     def __init__(self, services: ServiceRegistry) -> None:
-        self.controller = services[MetadataService].controller
+        self.controller = services[ClusterService].controller
         self.state = self.controller.state
         self.streams = services[PartitionService].streams
-        self.requests = services[MetadataService].cluster.requests
+        self.requests = services[ClusterService].cluster.requests
         self._pausing = services[PartitionService].pausing
 
     def serve(
@@ -128,7 +128,7 @@ class PartitionLeaderClient:
             partition = self.streams.partition(name, number)
         if partition is None:
             leader = self.state.partition(name, number).leader
-            raise led_elsewhere(leader, f"partition {number} of stream {name!r}")
+            raise led_elsewhere_error(leader, f"partition {number} of stream {name!r}")
         await wait_established(partition)
         if partition.cut_off or partition.state in (
             ReplicaState.OPENING,
@@ -136,9 +136,9 @@ class PartitionLeaderClient:
             ReplicaState.MOVED,
             ReplicaState.DELETED,
         ):
-            raise ended(partition)
+            raise unavailable_error(partition)
         if partition.state is not ReplicaState.LEADING or partition.leader_role is None:
-            raise rpc_error(Reason.UNAVAILABLE, ended(partition).status.status_message)
+            raise rpc_error(Reason.UNAVAILABLE, unavailable_error(partition).status.status_message)
         return partition, partition.leader_role
 
     async def refresh(self) -> None:
@@ -163,8 +163,8 @@ def append(partition: PartitionReplica, leader_role: LeaderRole, builder: BatchB
 
 async def committed(partition: PartitionReplica, leader_role: LeaderRole) -> int:
     """Wait until the current contents of the log are committed, and return the offset after them."""
-    end = 0 if leader_role.ended else partition.data.log.next_offset
-    while not leader_role.ended and partition.data.high_watermark + 1 < end:
+    end = 0 if leader_role.ended else partition.log.next_offset
+    while not leader_role.ended and partition.replica_log.high_watermark + 1 < end:
         await partition.waiters.wait()
     if leader_role.ended:
         raise deposed(partition)
@@ -178,7 +178,7 @@ async def scan(
     while offset < limit:
         try:
             frames, offset = await trio.to_thread.run_sync(
-                partition.data.log.reader.read_frames, offset, limit, b"", READ_BYTES, False, only
+                partition.log.reader.read_frames, offset, limit, b"", READ_BYTES, False, only
             )
         except CorruptBatchError as error:
             if not await partition.repaired(max(offset, error.first_offset), "reader"):
@@ -190,4 +190,6 @@ async def scan(
             raise rpc_error(Reason.INTERNAL, f"{partition} cannot be read: {error}") from error
         for message in messages_in(frames):
             yield message
-        limit = min(limit, partition.data.written_offset + 1)  # the log may have been truncated meanwhile
+        limit = min(
+            limit, partition.replica_log.written_offset + 1
+        )  # the log may have been truncated meanwhile

@@ -142,8 +142,8 @@ class QueueManager:
         if leader_role.ended or partition.state is not ReplicaState.LEADING:
             raise deposed(partition)
         core, log = (
-            QueueStateMachine(state, self.max_open, partition.data.high_watermark + 1, now()),
-            partition.data.log,
+            QueueStateMachine(state, self.max_open, partition.replica_log.high_watermark + 1, now()),
+            partition.log,
         )
         if HEAD not in answer.parts:
             core.changed = True
@@ -220,9 +220,9 @@ class QueueManager:
     def _note_snapshot(self) -> None:
         """Catch up on erasures. The next listing removes the queues of deleted streams."""
         cursors = self.leaders.state.streams.get(CURSORS_STREAM)
-        for model in () if cursors is None or self._stopping else cursors.partitions:
-            if model.leader == self.leaders.controller.broker:
-                self._tasks.start_soon(self.store.erase_old_reasons, model.id)
+        for metadata in () if cursors is None or self._stopping else cursors.partitions:
+            if metadata.leader == self.leaders.controller.broker:
+                self._tasks.start_soon(self.store.erase_old_reasons, metadata.id)
 
     async def _remove_deleted(self, stream: str) -> None:
         """Remove the stored state of a deleted stream's queues.
@@ -256,12 +256,12 @@ class QueueManager:
             await trio.sleep(REFRESH_INTERVAL)
 
     async def _load_all(self) -> None:
-        for model in self.store.cursors().partitions:
-            if not model.paused:
-                self._names[model.id] = await self.store.names(model.id, seconds=1.0)
-            elif model.id not in self._names:
+        for metadata in self.store.cursors().partitions:
+            if not metadata.paused:
+                self._names[metadata.id] = await self.store.names(metadata.id, seconds=1.0)
+            elif metadata.id not in self._names:
                 continue
-            for name in self._names[model.id]:
+            for name in self._names[metadata.id]:
                 partition = self.leaders.streams.partition(name.stream, name.partition)
                 if partition is not None and partition.state is ReplicaState.LEADING:
                     await self.get((name.stream, name.partition, name.group), create=False)
@@ -281,16 +281,16 @@ class QueueManager:
 def fence_of(partition: PartitionReplica, group: str) -> pb.Fence:
     """Return a fencing token with a new random run id, for loading a queue."""
     return pb.Fence(
-        name=pb.Name(stream=partition.stream.name, partition=partition.model.id, group=group),
+        name=pb.Name(stream=partition.stream.name, partition=partition.metadata.id, group=group),
         stream_id=partition.stream.stream_id.bytes,
-        epoch=partition.model.leader_epoch,
+        epoch=partition.metadata.leader_epoch,
         run=secrets.randbits(64) | 1,
         partitions=len(partition.stream.partitions),
     )
 
 
 async def _new_state(partition: PartitionReplica, *, new_only: bool) -> QueueState:
-    start, end = partition.data.start_offset, partition.data.high_watermark + 1
+    start, end = partition.replica_log.start_offset, partition.replica_log.high_watermark + 1
     if new_only or start >= end:
         return QueueState(next=max(start, end))
     return QueueState(next=start, absent=end - start - await count_unread(partition, start, end))

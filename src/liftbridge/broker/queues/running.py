@@ -25,9 +25,9 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge.broker.partitions.nats.publisher import AutoResetEvent
+from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.reading.decoding import messages_in
-from liftbridge.broker.partitions.reading.subscriptions import READ_BYTES, ended, read_batch
+from liftbridge.broker.partitions.reading.subscriptions import READ_BYTES, read_batch, unavailable_error
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.queues.calls import WorkResponseSender
@@ -196,7 +196,7 @@ class RunningQueue:
     def _why_ended(self) -> RpcFailedError:
         if self.partition.state is ReplicaState.DELETED:
             return rpc_error(Reason.STREAM_DELETED, f"stream {self.partition.stream.name!r} was deleted")
-        return ended(self.partition) if self.partition.cut_off else deposed(self.partition)
+        return unavailable_error(self.partition) if self.partition.cut_off else deposed(self.partition)
 
     def check(self) -> None:
         """Raise RpcFailedError if the queue has stopped."""
@@ -233,13 +233,13 @@ class RunningQueue:
         """Resume deliveries to a worker that has read its buffered responses or is back within its quota."""
         sender = self._senders[call]
         self.core.block(call, blocked=sender.above_quota or not sender.has_room)
-        self.core.news[call] = None
+        self.core.updates[call] = None
         self.step()
 
     @property
     def _leased(self) -> bool:
         followers = self._leading.followers
-        lease = self.partition.data.services.replicator.lease
+        lease = self.partition.replica_log.services.replicator.lease
         return followers is None or followers.machine.leased(lease, trio.current_time())
 
     def step(self) -> None:
@@ -250,8 +250,8 @@ class RunningQueue:
         self._update_from_log()
         if leased and not self._reading:
             self._deliver_at_once()
-        news, core.news = core.news, {}
-        for call in news:
+        updates, core.updates = core.updates, {}
+        for call in updates:
             if (sender := self._senders.get(call)) is None:
                 continue
             if call.ended:
@@ -269,11 +269,11 @@ class RunningQueue:
     # -- delivering --------------------------------------------------------------------------------------
 
     def _update_from_log(self) -> None:
-        data, core = self.partition.data, self.core
-        core.end = data.high_watermark + 1
+        replica_log, core = self.partition.replica_log, self.core
+        core.end = replica_log.high_watermark + 1
         core.use_spans = self._services.cluster.in_effect(FORMAT_LEVEL)
-        core.isolation.partitions = len(data.stream.partitions)
-        core.trim(data.start_offset, data.model.purged)
+        core.isolation.partitions = len(replica_log.stream.partitions)
+        core.trim(replica_log.start_offset, replica_log.metadata.purged)
 
     async def _watch(self) -> None:
         while self.runs:
@@ -294,12 +294,12 @@ class RunningQueue:
             if wanted[0] != core.state.next or core.state.jobs.ready or core.state.jobs.suspects:
                 break
             try:
-                frames, following = partition.data.log.reader.read_frames(
+                frames, next_offset = partition.log.reader.read_frames(
                     *wanted, partition.prefix, READ_BYTES, nowait=True
                 )
             except (OSError, LogError):  # `_read` repeats the read and handles the error
                 break
-            self._deliver(wanted[0], min(following, wanted[1]), frames)
+            self._deliver(wanted[0], min(next_offset, wanted[1]), frames)
         self._reading = True
         self._to_read.set()
 
@@ -310,7 +310,7 @@ class RunningQueue:
             while self.runs and self._leased and (wanted := core.wanted()) is not None:
                 redeliveries = core.to_read(*wanted)
                 try:
-                    frames, following = await self.read(*wanted, redeliveries)
+                    frames, next_offset = await self.read(*wanted, redeliveries)
                 except DeadLettersUnavailableError as error:
                     core.postpone(error.offsets, time.time_ns() + int(RETRY_DELAY * SECOND))
                     if core.state.order.unidentified:  # no job can be delivered without the keys of these
@@ -318,11 +318,11 @@ class RunningQueue:
                 else:
                     # A dead job may have been retried during the read, and its message may survive only as a
                     # dead letter. Repeat the read in that case, or the job would be counted as removed.
-                    late = set(self._with_letters(core.to_read(wanted[0], following))).difference(
+                    late = set(self._with_letters(core.to_read(wanted[0], next_offset))).difference(
                         redeliveries
                     )
                     if self.runs and self._leased and not late:
-                        self._deliver(wanted[0], following, frames)
+                        self._deliver(wanted[0], next_offset, frames)
                 self.step()
                 await trio.lowlevel.checkpoint()
             self._reading = False
@@ -337,25 +337,25 @@ class RunningQueue:
         Retried jobs in `offsets` whose messages were removed are rebuilt from their dead letters.
         """
         self.check()
-        begin = min(max(first, self.partition.data.start_offset), limit)
-        frames, following = await read_batch(self.partition, begin, limit, None, reverse=False)
-        following = min(following, limit)
-        copied = self._with_letters(offset for offset in offsets if offset < following)
+        begin = min(max(first, self.partition.replica_log.start_offset), limit)
+        frames, next_offset = await read_batch(self.partition, begin, limit, None, reverse=False)
+        next_offset = min(next_offset, limit)
+        copied = self._with_letters(offset for offset in offsets if offset < next_offset)
         if not (missing := sorted(set(copied).difference(jobs_in(frames)[1])) if copied else []):
-            return frames, following
+            return frames, next_offset
         jobs, unread = await self.dead_jobs.copies(missing)
-        following = following if unread is None else unread
-        jobs += (job for job in messages_in(frames) if job.offset < following)
+        next_offset = next_offset if unread is None else unread
+        jobs += (job for job in messages_in(frames) if job.offset < next_offset)
         jobs.sort(key=lambda job: job.offset)
-        return b"".join(message_frame(job.SerializeToString()) for job in jobs), following
+        return b"".join(message_frame(job.SerializeToString()) for job in jobs), next_offset
 
-    def _deliver(self, first: int, following: int, frames: bytes) -> None:
-        core, data = self.core, self.partition.data
+    def _deliver(self, first: int, next_offset: int, frames: bytes) -> None:
+        core, replica_log = self.core, self.partition.replica_log
         encoded, offsets, positions, dues, delays, keys = read_jobs(frames, with_keys=core.state.ordered)
         moment = now()
         if delays and first == core.state.next:
             core.state.longest_delays.add(delays, moment.wall)
-        for call, part, deliveries in core.offer(first, following, offsets, dues, moment, keys):
+        for call, part, deliveries in core.offer(first, next_offset, offsets, dues, moment, keys):
             begin = bisect_left(offsets, part[0])
             stop = begin + len(part)
             if offsets[stop - 1] == part[-1]:
@@ -364,12 +364,12 @@ class RunningQueue:
                 indexes = map(partial(bisect_left, offsets), part)
                 jobs = b"".join(encoded[positions[index] : positions[index + 1]] for index in indexes)
             sender, was_idle = self._senders[call], call.worker.held == len(part)
-            sent = sender.send_jobs(jobs, deliveries, with_status=call in core.news, awaited=was_idle)
-            core.news.pop(call, None)
+            sent = sender.send_jobs(jobs, deliveries, with_status=call in core.updates, awaited=was_idle)
+            core.updates.pop(call, None)
             if not sent or sender.above_quota:
                 core.block(call, blocked=True)
-            data.active_at = time.monotonic()
-            data.sent.add(len(part), len(jobs), data.active_at)
+            replica_log.active_at = time.monotonic()
+            replica_log.sent.add(len(part), len(jobs), replica_log.active_at)
 
     # -- time --------------------------------------------------------------------------------------------
 
@@ -415,7 +415,7 @@ class RunningQueue:
             return
         for call, sender in self._senders.items():
             sender.limit = self.limit
-            core.news[call] = None
+            core.updates[call] = None
 
     # -- isolation ---------------------------------------------------------------------------------------
 
@@ -446,7 +446,7 @@ class RunningQueue:
                     while not core.urgent:
                         await self._to_write.wait()
             self.check()
-            core.state.log_epoch = self.partition.data.log.last_epoch
+            core.state.log_epoch = self.partition.log.last_epoch
             parts = core.begin_write()
             self._fence.number = core.begun
             await self._ask_store(Request(kind=Request.WRITE, fence=self._fence, parts=parts))

@@ -127,7 +127,7 @@ class QueueStateStore:
         return answer, records
 
     async def _table(self, partition: PartitionReplica, leader_role: LeaderRole) -> QueueStateTable:
-        number = partition.model.id
+        number = partition.metadata.id
         while number not in self._tables or self._tables[number][0] is not leader_role:
             await self._loads.run(number, partial(self._load, partition, leader_role))
         return self._tables[number][1]
@@ -143,7 +143,7 @@ class QueueStateStore:
             reasons.note(message)
         # This raises if leadership was lost during the scan, in which case the log may have changed.
         await committed(partition, leader_role)
-        self._tables[partition.model.id] = leader_role, table
-        self._old_reasons[partition.model.id] = reasons
+        self._tables[partition.metadata.id] = leader_role, table
+        self._old_reasons[partition.metadata.id] = reasons
         if reasons.of_erased_jobs(self._leaders.state, table):
-            self._tasks.start_soon(self.erase_old_reasons, partition.model.id)
+            self._tasks.start_soon(self.erase_old_reasons, partition.metadata.id)

@@ -89,13 +89,13 @@ class ReplicaFetcher:
         self._idle: trio.Event | None = None  # set when the running truncation ends; otherwise None
         self._rejected = False  # whether a rejection of the leader's data has been logged
 
-    def follows(self, model: PartitionRecord) -> bool:
+    def follows(self, metadata: PartitionRecord) -> bool:
         """Whether this fetcher is still valid for the partition's new metadata."""
         return (
             not self._stopped
-            and model.leader == self.leader
+            and metadata.leader == self.leader
             and self._server.broker_epoch == self._broker_epoch
-            and self.machine.metadata(model)
+            and self.machine.metadata(metadata)
         )
 
     def note_rejected(self, reason: str) -> None:

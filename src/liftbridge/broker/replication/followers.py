@@ -142,7 +142,7 @@ class LedPartitionRegistry:
         machine = LeaderStateMachine(
             self._controller.broker,
             partition.stream.stream_id,
-            partition.model,
+            partition.metadata,
             partition.stream.guarantees,
             partition.log,
             high_watermark=partition.high_watermark,
@@ -161,7 +161,7 @@ class LedPartitionRegistry:
             self._isr_to_check.pop(followers.key, None)
             self._awaiting_lease.pop(followers, None)
             self.unsent_watermarks.pop(followers, None)
-            continued = followers.partition.model.leader_epoch == followers.machine.epoch
+            continued = followers.partition.metadata.leader_epoch == followers.machine.epoch
             for link, follower in self.links.items():
                 link.forget(followers.key)
                 session = followers.end_session(follower)
@@ -231,7 +231,7 @@ class LedPartitionRegistry:
     def check_isr(self, followers: PartitionFollowerTracker) -> None:
         """Check soon whether the ISR of a partition has to change."""
         machine = followers.machine
-        if len(machine.isr.committed) != len(followers.partition.model.replicas):
+        if len(machine.isr.committed) != len(followers.partition.metadata.replicas):
             self._isr_to_check[followers.key] = None
             self._isr_changed.set()
 
@@ -294,7 +294,7 @@ class LedPartitionRegistry:
         async for followers in in_slices(self.partitions.values()):
             if self.partitions.get(followers.key) is followers and followers.machine.broker_epochs != epochs:
                 with isolated(followers.partition):
-                    followers.metadata(followers.partition.model)
+                    followers.metadata(followers.partition.metadata)
 
 
 class PartitionFollowerTracker:
@@ -405,10 +405,10 @@ class PartitionFollowerTracker:
                 led.await_lease(self)
         return machine.acks(led.lease, now)
 
-    def metadata(self, model: PartitionRecord) -> None:
+    def metadata(self, metadata: PartitionRecord) -> None:
         """Apply changed metadata. This broker is still the leader."""
         before, now = self.machine.high_watermark, trio.current_time()
-        self.machine.metadata(model, self._led.broker_epochs(), now)
+        self.machine.metadata(metadata, self._led.broker_epochs(), now)
         self._led.check_isr(self)
         self._moved(before, now)
 

@@ -51,9 +51,9 @@ class HoleFetcher:
 
     async def fetch(self, damage: Sequence[DamagedLogRange], given_up: OffsetRanges) -> None:
         """Fetch damaged ranges, except for the offsets that are given up."""
-        model = self._replica.model
-        others = [each for each in model.replicas if each != self._requests.own]
-        sources = sorted(others, key=lambda each: (each != model.leader, each not in model.isr))
+        metadata = self._replica.metadata
+        others = [each for each in metadata.replicas if each != self._requests.own]
+        sources = sorted(others, key=lambda each: (each != metadata.leader, each not in metadata.isr))
         for each in damage:
             missing = [(each.first_offset, each.next_offset)]
             if each.first_offset < each.next_offset:  # otherwise only the marker of an epoch is wanted
@@ -62,12 +62,12 @@ class HoleFetcher:
                 if source not in self.unanswered:
                     missing = [rest for part in missing for rest in await self._read(source, *part)]
 
-    async def _read(self, source: str, place: int, following: int) -> list[tuple[int, int]]:
+    async def _read(self, source: str, place: int, next_offset: int) -> list[tuple[int, int]]:
         """Fetch a range from one replica. Returns the parts that it does not have."""
         missing = []
         while self.has_asked_for_all:
             try:
-                pieces, log_start = await ask_range(self._requests, source, self._replica, place, following)
+                pieces, log_start = await ask_range(self._requests, source, self._replica, place, next_offset)
                 self._log_start = max(self._log_start, log_start)
                 for piece in pieces:
                     if piece.damaged:
@@ -81,13 +81,13 @@ class HoleFetcher:
                 self.unanswered[source] = str(error)
                 break
             place = pieces[-1].next_offset
-            if place >= following:
+            if place >= next_offset:
                 return missing
-        return [*missing, (place, following)]
+        return [*missing, (place, next_offset)]
 
     def decided_start(self, holes: OffsetRanges) -> int:
         """Return up to which offset retention or a purge explains a hole at the start of the log, or 0."""
-        log = self._replica.data.log
+        log = self._replica.log
         if not holes or holes[0][0] != log.start_offset:
             return 0
         start, end = holes[0]

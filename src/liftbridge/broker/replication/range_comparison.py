@@ -80,19 +80,19 @@ class ReplicaRangeComparator:
         broker, replica = self._broker, self._find(decode_key(question.partition))
         if replica is None:
             raise RangeRequestRefusedError(f"{broker} has no replica of the partition")
-        model, committed = replica.model, replica.data.high_watermark
-        if model.leader_epoch != question.leader_epoch:
+        metadata, committed = replica.metadata, replica.replica_log.high_watermark
+        if metadata.leader_epoch != question.leader_epoch:
             raise RangeRequestRefusedError(
-                f"{broker} is in leader epoch {model.leader_epoch}, not {question.leader_epoch}"
+                f"{broker} is in leader epoch {metadata.leader_epoch}, not {question.leader_epoch}"
             )
-        if not replica.readable or broker not in model.isr:
+        if not replica.readable or broker not in metadata.isr:
             raise RangeRequestRefusedError(f"{broker} is not in sync")
         if question.first > committed or question.next < question.first:
             raise RangeRequestRefusedError(
                 f"{broker} knows only that offsets up to {committed} are committed"
             )
-        start = replica.data.log.start_offset
-        if replica.leader_start <= question.first < start and model.leader != broker:
+        start = replica.log.start_offset
+        if replica.leader_start <= question.first < start and metadata.leader != broker:
             raise RangeRequestRefusedError(f"{broker} has no offsets below {start}")
         return replica
 
@@ -102,8 +102,8 @@ class ReplicaRangeComparator:
         except RangeRequestRefusedError as error:
             return internal_pb2.ComparedRange(refusal=str(error))
         answer = internal_pb2.ComparedRange()
-        following = min(question.next, replica.data.high_watermark + 1)
-        read = partial(self._read, replica.data.log, question.first, following, MAX_RESPONSE_BYTES)
+        next_offset = min(question.next, replica.replica_log.high_watermark + 1)
+        read = partial(self._read, replica.log, question.first, next_offset, MAX_RESPONSE_BYTES)
         try:
             digests, answer.next = await trio.to_thread.run_sync(read)
         except CorruptBatchError as error:
@@ -116,35 +116,35 @@ class ReplicaRangeComparator:
             answer.digests = b"" if answer.equal else digests
         return answer
 
-    def _read(self, log: Log, first: int, following: int, max_bytes: int) -> tuple[bytes, int]:
+    def _read(self, log: Log, first: int, next_offset: int, max_bytes: int) -> tuple[bytes, int]:
         """Return the message digests of an offset range, and the offset after the last one read.
 
         Reading stops early once the digests reach `max_bytes`. This does blocking I/O.
         """
         parts, place, size = [], first, 0
-        while place < following and size < max_bytes:
-            digests, place, read = log.reader.digests(place, following, RANGE_BYTES)
+        while place < next_offset and size < max_bytes:
+            digests, place, read = log.reader.digests(place, next_offset, RANGE_BYTES)
             self._spend(read)
             parts.append(digests)
             size += len(digests)
         return b"".join(parts), place
 
     async def compare(
-        self, replica: RepairableReplica, first: int, following: int
+        self, replica: RepairableReplica, first: int, next_offset: int
     ) -> list[ReplicaDifference]:
         """Compare a range with all in-sync replicas. Returns the differences.
 
         Replicas that do not respond are skipped. Raises OSError, LogError.
         """
         differences: list[ReplicaDifference] = []
-        following = min(following, replica.data.high_watermark + 1)
-        while first < following:
+        next_offset = min(next_offset, replica.replica_log.high_watermark + 1)
+        while first < next_offset:
             digests, reached, read = await trio.to_thread.run_sync(
-                replica.data.log.reader.digests, first, following, RANGE_BYTES
+                replica.log.reader.digests, first, next_offset, RANGE_BYTES
             )
             await trio.to_thread.run_sync(self._spend, read)
             found = _ReplicaComparisonResults(self._broker)
-            others = [each for each in replica.model.isr if each != self._broker]
+            others = [each for each in replica.metadata.isr if each != self._broker]
             for broker in others:
                 reached = min(
                     reached, await self._compare_with(broker, replica, first, reached, digests, found)
@@ -158,29 +158,29 @@ class ReplicaRangeComparator:
         broker: str,
         replica: RepairableReplica,
         first: int,
-        following: int,
+        next_offset: int,
         digests: bytes,
         found: _ReplicaComparisonResults,
     ) -> int:
         """Compare a range with one replica. Returns the offset at which the comparison ended."""
         question = internal_pb2.CompareRange(
             partition=encode_key(key_of(replica)),
-            leader_epoch=replica.model.leader_epoch,
+            leader_epoch=replica.metadata.leader_epoch,
             first=first,
-            next=following,
+            next=next_offset,
             digest=xxh64(digests),
         )
         answer = await self._requests.ask(broker, COMPARE_RANGE, question, REQUEST_TIMEOUT)
         if isinstance(answer, NoResponse) or answer.refusal:
             found.silent.add(broker)
-            return following
+            return next_offset
         if answer.equal:
-            return following
+            return next_offset
         found.answers[broker] = answer.digests
         for offset, own, other in differing_digests(digests, answer.digests):
             found.own[offset] = own
             found.others[offset][broker] = other
-        return min(following, answer.next) if answer.next > first else following
+        return min(next_offset, answer.next) if answer.next > first else next_offset
 
 
 @dataclass
@@ -198,10 +198,10 @@ class _ReplicaComparisonResults:
     others: defaultdict[int, dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
     silent: set[str] = field(default_factory=set)
 
-    def add_to(self, differences: list[ReplicaDifference], brokers: list[str], following: int) -> None:
-        """Append the mismatches at offsets below `following` to `differences`, merging adjacent ones."""
+    def add_to(self, differences: list[ReplicaDifference], brokers: list[str], next_offset: int) -> None:
+        """Append the mismatches at offsets below `next_offset` to `differences`, merging adjacent ones."""
         answering = [each for each in brokers if each not in self.silent]
-        for offset in sorted(each for each in self.own if each < following):
+        for offset in sorted(each for each in self.own if each < next_offset):
             groups = self._groups(offset, answering, self.others[offset])
             last = differences[-1] if differences else None
             if last is not None and (last.last + 1, last.groups) == (offset, groups):

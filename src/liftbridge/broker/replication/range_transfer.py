@@ -57,8 +57,8 @@ class LogRepairRequestHandler:
         if question.next < question.first:
             return internal_pb2.RangeAnswer(refusal="the range is invalid")
         try:
-            log = replica.data.log
-            if replica.data.may_have_missed_deletions or await _may_have_erased_messages(replica):
+            log = replica.log
+            if replica.replica_log.may_have_missed_deletions or await _may_have_erased_messages(replica):
                 return internal_pb2.RangeAnswer(
                     refusal="its log may have messages that were erased or deleted"
                 )
@@ -82,7 +82,7 @@ class LogRepairRequestHandler:
         self, replica: RepairableReplica, question: internal_pb2.ReadRange
     ) -> internal_pb2.RangeAnswer:
         """Answer a request of which this replica can supply nothing."""
-        is_there = replica.matches_leader and question.first < replica.data.log.next_offset
+        is_there = replica.matches_leader and question.first < replica.log.next_offset
         if is_there and not question.same_epochs_only:
             return internal_pb2.RangeAnswer(
                 refusal="it does not know yet whether these offsets are committed"
@@ -92,17 +92,17 @@ class LogRepairRequestHandler:
 
 async def _may_have_erased_messages(replica: RepairableReplica) -> bool:
     """Whether a log is an old copy that lacks erasures which the metadata no longer lists."""
-    forgotten = replica.model.erasures.forgotten
-    if forgotten <= replica.data.erasures_before:
+    forgotten = replica.metadata.erasures.forgotten
+    if forgotten <= replica.replica_log.erasures_before:
         return False
-    return await trio.to_thread.run_sync(read_completed, replica.data.log.directory) < forgotten
+    return await trio.to_thread.run_sync(read_completed, replica.log.directory) < forgotten
 
 
 def _suppliable_end(replica: RepairableReplica, question: internal_pb2.ReadRange) -> int:
-    log, ends = replica.data.log, tuple((each.epoch, each.end) for each in question.epochs)
-    unclean_epoch = max(question.unclean_epoch, replica.model.unclean_epoch)
+    log, ends = replica.log, tuple((each.epoch, each.end) for each in question.epochs)
+    unclean_epoch = max(question.unclean_epoch, replica.metadata.unclean_epoch)
     wanted = WantedMessages(ends, question.same_epochs_only, unclean_epoch)
-    return suppliable_end(log, log.epoch_ends, replica.data.high_watermark + 1, wanted)
+    return suppliable_end(log, log.epoch_ends, replica.replica_log.high_watermark + 1, wanted)
 
 
 def _encode(pieces: list[RepairDataChunk], skip: int) -> internal_pb2.RangeAnswer:
@@ -121,22 +121,22 @@ def _encode(pieces: list[RepairDataChunk], skip: int) -> internal_pb2.RangeAnswe
 
 
 async def ask_range(
-    requests: RequestRouter, broker: str, replica: RepairableReplica, first: int, following: int
+    requests: RequestRouter, broker: str, replica: RepairableReplica, first: int, next_offset: int
 ) -> tuple[list[RepairDataChunk], int]:
-    """Request the offsets from `first` up to `following` from a broker. The result may be only a prefix.
+    """Request the offsets from `first` up to `next_offset` from a broker. The result may be only a prefix.
 
     Also returns where that broker's log starts. Raises RangeRequestRefusedError.
     """
-    log = replica.data.log
-    is_unrecorded = bool(overlap(log.unrecorded_holes, [(first, following)]))
+    log = replica.log
+    is_unrecorded = bool(overlap(log.unrecorded_holes, [(first, next_offset)]))
     question = internal_pb2.ReadRange(
         partition=encode_key(key_of(replica)),
-        leader_epoch=replica.model.leader_epoch,
+        leader_epoch=replica.metadata.leader_epoch,
         first=first,
-        next=following,
+        next=next_offset,
         epochs=[{"epoch": epoch, "end": end} for epoch, end in log.epoch_ends if end >= first],
         same_epochs_only=not (is_unrecorded and replica.matches_leader),
-        unclean_epoch=replica.model.unclean_epoch,
+        unclean_epoch=replica.metadata.unclean_epoch,
     )
     begun = b""
     while True:
@@ -149,7 +149,7 @@ async def ask_range(
         pieces = [
             RepairDataChunk(each.first, each.next, each.batches, each.damaged) for each in answer.pieces
         ]
-        _check(broker, pieces, first, following)
+        _check(broker, pieces, first, next_offset)
         if not answer.size:
             return pieces, answer.log_start
         begun += pieces[0].batches
@@ -161,14 +161,14 @@ async def ask_range(
             )
 
 
-def _check(broker: str, pieces: list[RepairDataChunk], first: int, following: int) -> None:
+def _check(broker: str, pieces: list[RepairDataChunk], first: int, next_offset: int) -> None:
     """Raise RangeRequestRefusedError unless `pieces` form a contiguous prefix of the requested range."""
     place = first
     for piece in pieces:
-        if piece.first != place or not place <= piece.next_offset <= following:
+        if piece.first != place or not place <= piece.next_offset <= next_offset:
             raise RangeRequestRefusedError(
-                f"the response of {broker} does not cover the offsets {first} to {following - 1}"
+                f"the response of {broker} does not cover the offsets {first} to {next_offset - 1}"
             )
         place = piece.next_offset
-    if not pieces or (place == first < following):
+    if not pieces or (place == first < next_offset):
         raise RangeRequestRefusedError(f"the answer of {broker} is empty")

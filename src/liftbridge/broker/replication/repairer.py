@@ -160,7 +160,7 @@ class DamagedLogRepairer:
 
     # -- reports -----------------------------------------------------------------------------------------
 
-    def opened(self, partition: RepairableReplica, damage: Sequence[DamagedLogRange]) -> None:
+    def on_opened(self, partition: RepairableReplica, damage: Sequence[DamagedLogRange]) -> None:
         """Report the damage that was found while opening a log."""
         if damage:
             case = self._case(partition)
@@ -182,7 +182,7 @@ class DamagedLogRepairer:
     async def repaired(self, partition: RepairableReplica, offset: int, finder: str) -> bool:
         """Report damage and wait for its repair. Returns whether it was repaired in time."""
         self.report(partition, offset, finder)
-        if len(partition.model.replicas) < 2:
+        if len(partition.metadata.replicas) < 2:
             return False
         case = self._cases[partition]
         if (finding := case.at(offset)) is not None and not finding.lost:
@@ -255,7 +255,7 @@ class DamagedLogRepairer:
                         backoff.reset()
                         continue
                     delay = backoff.next_delay()
-                    with trio.move_on_after(delay if len(partition.model.replicas) > 1 else math.inf):
+                    with trio.move_on_after(delay if len(partition.metadata.replicas) > 1 else math.inf):
                         await case.reported.wait()
         except Exception:  # a bug must affect only this partition
             logger.exception("%s: the repair of its log has failed", partition)
@@ -282,14 +282,14 @@ class DamagedLogRepairer:
         return settled
 
     def _note_failure(self, partition: RepairableReplica, error: Exception) -> None:
-        if partition.data.log.failed is not None:
-            partition.data.fail(f"the log failed: {error}")
+        if partition.log.failed is not None:
+            partition.replica_log.fail(f"the log failed: {error}")
         else:
             logger.error("%s: the repair of its log will be retried: %s", partition, error)
 
     async def _repair(self, case: _PartitionRepairState, offset: int) -> bool:
         """Repair the segment that contains `offset`. Returns whether any progress was made."""
-        partition, log = case.partition, case.partition.data.log
+        partition, log = case.partition, case.partition.log
         if log.failed is not None:
             return False  # the log is about to be reopened
         finder = case.findings[offset].finder
@@ -297,7 +297,7 @@ class DamagedLogRepairer:
         for each in damage:
             self._log(case, each, finder)
         holes, fetched = _ranges(damage), HoleFetcher(self._requests, partition)
-        given_up = overlap(holes, partition.model.erasures.given_up)
+        given_up = overlap(holes, partition.metadata.erasures.given_up)
         await fetched.fetch(damage, given_up)
         if fetched.copied and log.options.compact and await self._discard_old_files(case, finder):
             return True
@@ -320,9 +320,9 @@ class DamagedLogRepairer:
 
     async def _discard_old_files(self, case: _PartitionRepairState, finder: str) -> bool:
         """Have the segments copied again that a repair would leave with deleted values, if there are any."""
-        partition, log = case.partition, case.partition.data.log
+        partition, log = case.partition, case.partition.log
         await self._controller.wait_current()
-        discard = partial(log.maintenance.discard_uncompacted, partition.model.deletions.removed)
+        discard = partial(log.maintenance.discard_uncompacted, partition.metadata.deletions.removed)
         offsets, kept = await self._in_thread(partition, discard)
         for offset in offsets:
             case.findings.setdefault(offset, _SegmentDamage(finder))
@@ -339,15 +339,15 @@ class DamagedLogRepairer:
         given_up: OffsetRanges,
     ) -> list[DamagedLogRange]:
         """Write what was fetched or given up into the segment with `offset`, and return the damage left."""
-        log = partition.data.log
+        log = partition.log
         copied = [*fetched.copied, *(given_up_range(*each, log.epochs) for each in given_up)]
         needs_no_message = any(each.first_offset == each.next_offset for each in damage)
-        if not copied and not (needs_no_message and len(partition.model.replicas) > 1):
+        if not copied and not (needs_no_message and len(partition.metadata.replicas) > 1):
             return damage
         copied.sort(key=lambda each: (each.first, each.next_offset))
         left = await self._in_thread(partition, partial(log.maintenance.fill, offset, copied))
         ids = await trio.to_thread.run_sync(log.ids_of, fetched.copied)
-        log.known.merge_ids(ids, partition.model.purged, log.next_offset)
+        log.deduplication.merge_ids(ids, partition.metadata.purged, log.next_offset)
         self._log_repaired(partition, damage, left, fetched, given_up)
         return left
 
@@ -355,8 +355,8 @@ class DamagedLogRepairer:
         self, partition: RepairableReplica, holes: OffsetRanges, fetched: HoleFetcher
     ) -> OffsetRanges:
         """Have the cluster give up the accepted losses among `holes` if it may, and return those offsets."""
-        state, stream, model = self._controller.state, partition.stream, partition.model
-        accepted = overlap(partition.data.log.promised.accepted, without(holes, fetched.ranges))
+        state, stream, metadata = self._controller.state, partition.stream, partition.metadata
+        accepted = overlap(partition.log.promised.accepted, without(holes, fetched.ranges))
         if not accepted or not fetched.has_asked_for_all:
             return ()
         # Earlier releases refuse for as long as they are out of sync, which the hole itself may cause.
@@ -367,7 +367,7 @@ class DamagedLogRepairer:
             return ()
         for each in accepted:
             operation = GiveUpOffsetsOperation(
-                stream.name, stream.stream_id, model.id, *each, model.leader_epoch
+                stream.name, stream.stream_id, metadata.id, *each, metadata.leader_epoch
             )
             if not state.permits(operation):
                 logger.warning(
@@ -396,7 +396,7 @@ class DamagedLogRepairer:
     def _log(self, case: _PartitionRepairState, damage: DamagedLogRange, finder: str) -> None:
         """Log and count damage, once."""
         key = damage.path.name, damage.first_offset, damage.next_offset
-        if key not in case.logged and not 0 < damage.next_offset <= case.partition.data.log.doubtful_end:
+        if key not in case.logged and not 0 < damage.next_offset <= case.partition.log.doubtful_end:
             case.logged.add(key)
             self.found[finder] += 1
             logger.error("%s: %s", case.partition, damage)
@@ -417,7 +417,7 @@ class DamagedLogRepairer:
             each for each in damage if not _overlap(each, left) and not overlap(given_up, _ranges([each]))
         ]
         self.repaired_ranges += len(repaired)
-        skipped = sum(following - first for first, following in given_up)
+        skipped = sum(next_offset - first for first, next_offset in given_up)
         self.repaired_offsets += max(0, _size(damage) - _size(left) - skipped)
         for each in repaired:
             what = "damage that affected no message is"
@@ -442,7 +442,7 @@ class DamagedLogRepairer:
             )
         advice = ""
         if lost or unanswered:
-            directory = partition.data.log.directory
+            directory = partition.log.directory
             advice = (
                 f"{'' if lost else 'if that lasts, '}stop {self._broker}, and either restore its files or "
                 f"give these messages up with `liftbridge log repair {directory} --accept-loss`"
@@ -472,6 +472,6 @@ def _overlap(damage: DamagedLogRange, others: Iterable[DamagedLogRange]) -> bool
 
 def _named(ranges: OffsetRanges) -> str:
     """Format the first `MAX_NAMED` ranges for a message."""
-    names = [f"{first} to {following - 1}" for first, following in ranges[:MAX_NAMED]]
+    names = [f"{first} to {next_offset - 1}" for first, next_offset in ranges[:MAX_NAMED]]
     more = f" and {len(ranges) - MAX_NAMED} more ranges" if len(ranges) > MAX_NAMED else ""
     return ", ".join(names) + more

@@ -49,7 +49,7 @@ class ReplicatedLog(Protocol):
     """The log of a replica, as replication uses it (`broker/partitions/replica/replica_log.py`)."""
 
     stream: StreamRecord
-    model: PartitionRecord
+    metadata: PartitionRecord
     high_watermark: int
     erasures_before: int
 
@@ -80,11 +80,14 @@ class RepairableReplica(Protocol):
     """A replica, as repairs use it (`broker/partitions/replica/partition.py`)."""
 
     stream: StreamRecord
-    model: PartitionRecord
+    metadata: PartitionRecord
     ready: trio.Event
 
     @property
-    def data(self) -> ReplicatedLog: ...
+    def log(self) -> Log: ...
+
+    @property
+    def replica_log(self) -> ReplicatedLog: ...
 
     @property
     def readable(self) -> bool:
@@ -103,7 +106,7 @@ class RepairableReplica(Protocol):
 
 
 def key_of(partition: ReplicatedLog | RepairableReplica) -> PartitionKey:
-    return partition.stream.stream_id, partition.model.id
+    return partition.stream.stream_id, partition.metadata.id
 
 
 class isolated:  # noqa: N801 (used like a function; a generator takes four times as long)

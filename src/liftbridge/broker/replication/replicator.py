@@ -125,23 +125,23 @@ class PartitionReplicator:
 
     def follow(self, partition: ReplicatedLog) -> ReplicaFetcher:
         """Start to follow the current leader of a partition."""
-        model = partition.model
+        metadata = partition.metadata
         epoch = self.broker_epoch
         if epoch != self._sessions_epoch:
             self._sessions_epoch, self._sessions = epoch, sessions_of(epoch)
         machine = FollowerStateMachine(
             self.broker,
             epoch,
-            model,
+            metadata,
             partition.log,
             high_watermark=partition.high_watermark,
             sessions=self._sessions,
         )
-        fetcher = ReplicaFetcher(self, partition, machine, model.leader, epoch)
-        upstream = self._upstreams.get(model.leader)
+        fetcher = ReplicaFetcher(self, partition, machine, metadata.leader, epoch)
+        upstream = self._upstreams.get(metadata.leader)
         if upstream is None:
-            upstream = self._upstreams[model.leader] = _PerLeaderFetcherGroup()
-            self.spawn(partial(self._follow, model.leader, upstream))
+            upstream = self._upstreams[metadata.leader] = _PerLeaderFetcherGroup()
+            self.spawn(partial(self._follow, metadata.leader, upstream))
         upstream.fetchers[fetcher.key] = fetcher
         fetcher.connected(upstream.link)
         return fetcher
@@ -360,14 +360,14 @@ class PartitionReplicator:
 
     # -- for partitions
 
-    def is_replaceable(self, model: PartitionRecord) -> bool:
+    def is_replaceable(self, metadata: PartitionRecord) -> bool:
         """Whether a local log may be discarded: no election relies on it, and another one is complete."""
-        others = model.leader not in ("", self.broker) and not model.is_candidate(self.broker)
-        return others and held_elsewhere(model, self._controller.state.brokers, self.broker)
+        others = metadata.leader not in ("", self.broker) and not metadata.is_candidate(self.broker)
+        return others and held_elsewhere(metadata, self._controller.state.brokers, self.broker)
 
     def withdraw(self, partition: ReplicatedLog, *, lost: bool) -> None:
         """Ask the controller to take this unusable replica out of service, so that another one leads."""
-        if len(partition.model.replicas) > 1 and self.broker_epoch:
+        if len(partition.metadata.replicas) > 1 and self.broker_epoch:
             self.spawn(partial(self._withdraw, partition, lost))
 
     async def _withdraw(self, partition: ReplicatedLog, lost: bool) -> None:

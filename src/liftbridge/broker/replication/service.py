@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
 from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator, Spend
@@ -31,15 +31,15 @@ class ReplicationService(BaseServerService):
     """The service that owns the replicator, held messages, log repair and stalled-leader detection."""
 
     def __init__(self, services: ServiceRegistry) -> None:
-        config, connections, metadata = (
+        config, connections, cluster_service = (
             services.config.clustering,
             services[ConnectionService],
-            services[MetadataService],
+            services[ClusterService],
         )
-        cluster = metadata.cluster
-        self._metadata = metadata
+        cluster = cluster_service.cluster
+        self._cluster_service = cluster_service
         self.replicator = PartitionReplicator(
-            metadata.controller,
+            cluster_service.controller,
             cluster.peers,
             cluster.lease,
             cluster.broker_epoch,
@@ -48,13 +48,13 @@ class ReplicationService(BaseServerService):
             fill_rate=config.replica_fill_max_rate,
         )
         self.held_messages = LeaderHandoverBuffer(
-            metadata.controller,
+            cluster_service.controller,
             connections.streams,
             connections.acks,
             cluster.requests,
             cluster.timeouts,
         )
-        self.repairer = DamagedLogRepairer(cluster.requests, metadata.controller)
+        self.repairer = DamagedLogRepairer(cluster.requests, cluster_service.controller)
         self.stalled_leaders = StalledLeaderDetector(
             self.replicator.fetchers,
             self._eligible,
@@ -75,8 +75,8 @@ class ReplicationService(BaseServerService):
         self.tasks.start_soon(self.stalled_leaders.run)
 
     def _eligible(self) -> set[PartitionKey] | None:
-        cluster, controller = self._metadata.cluster, self._metadata.controller
-        if not (cluster.runs and cluster.sessions.active):
+        cluster, controller = self._cluster_service.cluster, self._cluster_service.controller
+        if not (cluster.is_running and cluster.sessions.active):
             return None
         return {
             (stream.stream_id, partition.id)
@@ -95,7 +95,10 @@ class ReplicationService(BaseServerService):
             spend: a rate limiter that is called with the number of bytes read for a comparison, and may
                 block.
         """
-        requests, damaged = self._metadata.cluster.requests, partial(self.repairer.report, finder="replica")
+        requests, damaged = (
+            self._cluster_service.cluster.requests,
+            partial(self.repairer.report, finder="replica"),
+        )
         requests.serve(READ_RANGE, LogRepairRequestHandler(find, damaged).answer)
         return ReplicaRangeComparator(requests, find, spend, damaged)
 

@@ -50,21 +50,21 @@ class CurrentValueComparator:
 
         `spend` is called in a worker thread with the size of each scan, and may block.
         """
-        log, own, is_known = replica.data.log, self._requests.own, True
+        log, own, is_known = replica.log, self._requests.own, True
         records = log.segments.active.count + sum(each.summary.count for each in log.segments.sealed)
         parts = min(records * BYTES_PER_KEY // log.options.compact_memory_bytes + 1, MAX_PARTS)
         for part in range(parts):
-            model = replica.model
+            metadata = replica.metadata
             question = CurrentValuesQuestion(
                 partition=encode_key(key_of(replica)),
-                first=max(log.start_offset, model.purged),
-                next=replica.data.high_watermark + 1,
-                erasures=model.erasures.count,
-                now_ns=max(time.time_ns(), model.deletions.expired_ns),
+                first=max(log.start_offset, metadata.purged),
+                next=replica.replica_log.high_watermark + 1,
+                erasures=metadata.erasures.count,
+                now_ns=max(time.time_ns(), metadata.deletions.expired_ns),
                 part=part,
                 parts=parts,
             )
-            responses = await self._requests.ask_all(model.isr, CURRENT_VALUES, question, REQUEST_TIMEOUT)
+            responses = await self._requests.ask_all(metadata.isr, CURRENT_VALUES, question, REQUEST_TIMEOUT)
             await trio.to_thread.run_sync(spend, log.size_bytes)
             answers = {name: each for name, each in answered(responses).items() if each.is_valid}
             if own not in answers:
@@ -72,7 +72,7 @@ class CurrentValueComparator:
             for name, answer in answers.items():
                 if answer.digest != answers[own].digest:
                     return await trio.to_thread.run_sync(_difference, own, answers[own], name, answer)
-            is_known &= len(answers) == len(model.isr)
+            is_known &= len(answers) == len(metadata.isr)
         return "" if is_known else None
 
     async def _answer(self, question: CurrentValuesQuestion) -> CurrentValuesAnswer:
@@ -81,7 +81,7 @@ class CurrentValueComparator:
             return CurrentValuesAnswer()
         arguments = range(question.first, question.next), question.now_ns, question.part, question.parts
         with suppress(OSError, LogError):  # the check of the segments reports damage
-            scan = replica.data.log.reader.current_offsets
+            scan = replica.log.reader.current_offsets
             offsets = await trio.to_thread.run_sync(scan, *arguments, limiter=self._scans)
             return CurrentValuesAnswer(
                 is_valid=_is_comparable(replica, question),
@@ -95,12 +95,12 @@ class CurrentValueComparator:
 def _is_comparable(replica: RepairableReplica, question: CurrentValuesQuestion) -> bool:
     if not replica.readable:
         return False
-    log, model = replica.data.log, replica.model
+    log, metadata = replica.log, replica.metadata
     return (
         log.start_offset <= question.first
         and log.compacted_end <= question.next <= log.next_offset
-        and model.erasures.count == question.erasures
-        and model.deletions.expired_ns <= question.now_ns
+        and metadata.erasures.count == question.erasures
+        and metadata.deletions.expired_ns <= question.now_ns
     )
 
 

@@ -102,12 +102,12 @@ def finding_as_text(finding: InspectionFinding, directory: Path) -> str:
     return f"{'damage' if finding.damage else 'note'} [{finding.kind}] {', '.join(where)}: {finding.text}"
 
 
-def _offsets(first: int, following: int | None) -> str:
-    if following is None:
+def _offsets(first: int, next_offset: int | None) -> str:
+    if next_offset is None:
         return f"offsets from {first} on"
-    if following <= first:
+    if next_offset <= first:
         return f"at offset {first}"
-    return f"offset {first}" if following == first + 1 else f"offsets {first} to {following - 1}"
+    return f"offset {first}" if next_offset == first + 1 else f"offsets {first} to {next_offset - 1}"
 
 
 # ---- segments, batches, records ----

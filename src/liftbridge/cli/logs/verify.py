@@ -139,10 +139,10 @@ def _print_partition(
 
 def _summary(inspector: LogInspector) -> Iterator[str]:
     totals = inspector.totals
-    start, following = inspector.start_offset, inspector.next_offset
-    offsets = f"offsets {start} to {'unknown' if following is None else following - 1}"
-    if following == start:
-        offsets = f"no messages, {following or 0} is the next offset"
+    start, next_offset = inspector.start_offset, inspector.next_offset
+    offsets = f"offsets {start} to {'unknown' if next_offset is None else next_offset - 1}"
+    if next_offset == start:
+        offsets = f"no messages, {next_offset or 0} is the next offset"
     yield (
         f"{offsets}; {counted(totals.records, 'message')} in {counted(totals.batches, 'batch')}, "
         f"{counted(totals.segments, 'segment')}, {size_as_text(totals.size_bytes)}"

@@ -619,7 +619,7 @@ class Consumer:
                 if fresh or end >= 0:
                     await self._sender.send((owned, fresh, end))
 
-    async def _rewind(self, owned: _AssignedPartition, following: int) -> int:
+    async def _rewind(self, owned: _AssignedPartition, next_offset: int) -> int:
         """Rewind the group's cursor to the offset at which a truncated log continues.
 
         Returns the offset after which reading continues, or FROM_OLDEST.
@@ -632,9 +632,9 @@ class Consumer:
             owned.partition,
             owned.stream,
             self.group,
-            following,
+            next_offset,
         )
-        owned.position.handled = following - 1 if following else FROM_OLDEST
+        owned.position.handled = next_offset - 1 if next_offset else FROM_OLDEST
         await self._store(owned)
         return owned.position.stored
 

@@ -78,7 +78,7 @@ QUEUES_LEVEL = 4
 # From this level on, streams may be mirrors.
 MIRRORS_LEVEL = 4
 # From this level on, mirrors copy their sources' settings and consumer state, and queues can be imported.
-FOLLOWING_LEVEL = 5
+STREAM_STATE_LEVEL = 5
 # From this level on, the metadata has the machine and the fitness of each broker.
 TOPOLOGY_LEVEL = 6
 # From this level on, every server keeps a manifest, and the cluster can give up lost offsets.
@@ -131,7 +131,7 @@ def level_of(operation: Operation) -> int:
         return max(KEY_FENCE_LEVEL, _level_of_settings(operation))
     # Settings up to level 5 do not count in every operation, and released levels cannot be corrected.
     of_settings = _level_of_settings(operation)
-    if of_settings > FOLLOWING_LEVEL:
+    if of_settings > STREAM_STATE_LEVEL:
         return of_settings
     if isinstance(operation, FinishUpgradeOperation):
         return operation.level
@@ -142,9 +142,9 @@ def level_of(operation: Operation) -> int:
     if isinstance(operation, SyncMirrorSettingsOperation) or (
         isinstance(operation, PromoteMirrorOperation) and operation.state_ns
     ):
-        return FOLLOWING_LEVEL
+        return STREAM_STATE_LEVEL
     if isinstance(operation, CreateStreamOperation) and operation.mirror:
-        return FOLLOWING_LEVEL if operation.mirror.followed else MIRRORS_LEVEL
+        return STREAM_STATE_LEVEL if operation.mirror.followed else MIRRORS_LEVEL
     if isinstance(operation, MirrorOperation):
         return MIRRORS_LEVEL
     if isinstance(operation, RegisterBrokerOperation) and operation.returns:

@@ -249,7 +249,7 @@ class MirrorRecord:
         stopped: whether a promotion has begun. Nothing is copied from then on.
         checks: the results of comparisons with the source, ordered by partition id.
         followed: the state other than messages that was copied from the source. None until the cluster has
-            feature level `FOLLOWING_LEVEL` and has connected to the source.
+            feature level `STREAM_STATE_LEVEL` and has connected to the source.
     """
 
     source: str

@@ -3,7 +3,7 @@
 `leases.py` has the other half, the bookkeeping of workers and results. The caller does all I/O. It passes on
 worker requests, reads the range returned by `wanted` and hands it to `offer`, stores the result of
 `begin_write`, stores dead letters for the jobs returned by `dying`, and calls `tick` regularly. After each
-step it sends responses to the calls in `news`.
+step it sends responses to the calls in `updates`.
 
 Invariants:
 - A job's dead letter is written only after the stored queue state marks the job for dead-lettering.
@@ -134,7 +134,7 @@ class QueueStateMachine(JobLeaseTracker):
     def offer(
         self,
         first: int,
-        following: int,
+        next_offset: int,
         offsets: list[int],
         dues: Mapping[int, int | str],
         now: ClockReading,
@@ -143,7 +143,7 @@ class QueueStateMachine(JobLeaseTracker):
         """Assign the messages of a read to workers. The queue may have changed since `wanted` was called.
 
         Arguments:
-            first, following: the range that was read.
+            first, next_offset: the range that was read.
             offsets: the offsets of all messages in the range, in ascending order.
             dues: the result of `delays.due_time` for each message with a delay header.
             keys: in an ordered queue, the hash of each message's key, or NO_KEY.
@@ -151,22 +151,22 @@ class QueueStateMachine(JobLeaseTracker):
         jobs, order = self._jobs, self._order
         if order.unidentified:
             if self._delivers:
-                self._identify(first, following, dict(zip(offsets, keys, strict=True)))
+                self._identify(first, next_offset, dict(zip(offsets, keys, strict=True)))
             return []
-        if order.unlined and first <= order.unlined[0] < following and self._delivers:
-            self._rebuild_lines(following, dict(zip(offsets, keys, strict=True)))
+        if order.unlined and first <= order.unlined[0] < next_offset and self._delivers:
+            self._rebuild_lines(next_offset, dict(zip(offsets, keys, strict=True)))
         if dues and self.state.ordered:
-            self._apply_late_delays(between(jobs.ready, first, following), dues, now)
-        if self._taken_back and not self._taken_back.keys().isdisjoint(self.to_read(first, following)):
+            self._apply_late_delays(between(jobs.ready, first, next_offset), dues, now)
+        if self._taken_back and not self._taken_back.keys().isdisjoint(self.to_read(first, next_offset)):
             # A new leader would let the previous worker keep the job, beside the one that gets it now.
             self.store_before_delivering()
         room = self._room()
-        if jobs.suspects and (shares := self._offer_suspects(first, following, offsets)) is not None:
+        if jobs.suspects and (shares := self._offer_suspects(first, next_offset, offsets)) is not None:
             return shares
         if (span := self.state.spans.starting_at(first)) is not None:
-            self.unpack(span, following, dues, now.wall + LEAD_TIME, now)
+            self.unpack(span, next_offset, dues, now.wall + LEAD_TIME, now)
             return []
-        begin, stop = bisect_left(jobs.ready, first), bisect_left(jobs.ready, following)
+        begin, stop = bisect_left(jobs.ready, first), bisect_left(jobs.ready, next_offset)
         if begin < stop:
             if missing := set(jobs.ready[begin:stop]).difference(offsets):
                 self._note_removed(missing)
@@ -178,20 +178,20 @@ class QueueStateMachine(JobLeaseTracker):
             return self._assign(chosen, redelivery=redelivery)
         if first != self.state.next or not room or order.unlined:
             return []
-        chosen = self._open_new_jobs(following, offsets, keys, dues, room, now)
+        chosen = self._open_new_jobs(next_offset, offsets, keys, dues, room, now)
         self._read_factor = 1 if chosen else min(self._read_factor * 4, 4096)
         if not self._delivers:  # the read has skipped removed jobs of an ordered queue
             self._open_ready(chosen)
             return []
         return self._assign(chosen, redelivery=False)
 
-    def _offer_suspects(self, first: int, following: int, offsets: list[int]) -> list[JobAssignment] | None:
+    def _offer_suspects(self, first: int, next_offset: int, offsets: list[int]) -> list[JobAssignment] | None:
         """Assign jobs that are suspected of crashing workers to an isolated worker.
 
         Returns None if the range that was read has no suspect that an isolated worker can take now.
         """
         batch = self.isolation.next_batch(self.written) if self._delivers else None
-        if batch is None or not (asked := between(batch[1], first, following)):
+        if batch is None or not (asked := between(batch[1], first, next_offset)):
             return None
         trial, missing = batch[0], set(asked).difference(offsets)
         self._note_removed(missing)
@@ -206,13 +206,13 @@ class QueueStateMachine(JobLeaseTracker):
     def unpack(
         self,
         span: DelayedJobOffsetRange,
-        following: int,
+        next_offset: int,
         dues: Mapping[int, int | str],
         until: int,
         now: ClockReading,
     ) -> None:
         """Load the jobs due by `until` from a span (a range of delayed jobs) that was just read again."""
-        taken, missing = self.state.spans.take(span, following, dues, until)
+        taken, missing = self.state.spans.take(span, next_offset, dues, until)
         self._count_removed(missing, lost=missing if self._purged <= span.first < self._begin else 0)
         due_now = {offset for offset, due in taken.items() if due <= now.wall}
         self._open_ready(due_now)
@@ -225,7 +225,7 @@ class QueueStateMachine(JobLeaseTracker):
 
     def _open_new_jobs(
         self,
-        following: int,
+        next_offset: int,
         offsets: list[int],
         keys: Sequence[int],
         dues: Mapping[int, int | str],
@@ -268,25 +268,25 @@ class QueueStateMachine(JobLeaseTracker):
         jobs.plain.update(chosen)
         self.urgent = self.urgent or self._order.awaits_write
         self._count_removed(
-            self.advance(offsets[count] if count < len(offsets) else following, count), lost=0
+            self.advance(offsets[count] if count < len(offsets) else next_offset, count), lost=0
         )
         return chosen
 
-    def advance(self, following: int, read: int) -> int:
-        """Advance the read position to `following`, and return how many jobs were passed over unread.
+    def advance(self, next_offset: int, read: int) -> int:
+        """Advance the read position to `next_offset`, and return how many jobs were passed over unread.
 
         `read` is the number of messages that were actually read on the way.
         """
         state = self.state
-        skipped = following - state.next - read
+        skipped = next_offset - state.next - read
         if skipped:
-            known = {offset for offset in state.ahead if offset < following}
+            known = {offset for offset in state.ahead if offset < next_offset}
             state.ahead -= known
             absent = min(state.absent, skipped - len(known))
             state.absent -= absent
             skipped -= len(known) + absent
-        self.changed |= following != state.next
-        state.next = following
+        self.changed |= next_offset != state.next
+        state.next = next_offset
         return skipped
 
     def _assign(self, offsets: list[int], *, redelivery: bool) -> list[JobAssignment]:
@@ -330,12 +330,12 @@ class QueueStateMachine(JobLeaseTracker):
         self._unordered &= held
         return sorted(held - self._unordered) if held else self._order.unidentified[:KEYS_PER_READ]
 
-    def _identify(self, first: int, following: int, keys: Mapping[int, int]) -> None:
+    def _identify(self, first: int, next_offset: int, keys: Mapping[int, int]) -> None:
         """Make the unidentified jobs of a read the owners of their keys, or park them."""
         jobs, order, unread = self._jobs, self._order, self._next_unidentified()
         if not unread or unread[0] < first:
             return
-        found = between(unread, first, following)
+        found = between(unread, first, next_offset)
         others = {each for each in found if each not in keys or not order.acquire(each, keys[each])}
         self._unordered |= others & self._held_unidentified()
         remove_sorted(order.unidentified, set(found) - self._unordered)
@@ -345,8 +345,8 @@ class QueueStateMachine(JobLeaseTracker):
             order.park(offset, keys[offset])
         self._note_removed(waiting - keys.keys())
 
-    def _rebuild_lines(self, following: int, keys: Mapping[int, int]) -> None:
-        free, missing = self._order.rebuild_lines(following, keys)
+    def _rebuild_lines(self, next_offset: int, keys: Mapping[int, int]) -> None:
+        free, missing = self._order.rebuild_lines(next_offset, keys)
         self._open_ready(free)
         self._count_removed(len(missing), lost=0)
         self.urgent = self.urgent or self._order.awaits_write
@@ -507,11 +507,11 @@ class QueueStateMachine(JobLeaseTracker):
         self._dead_changed = self.changed = True
         return len(revived)
 
-    def skip_letters(self, following: int) -> None:
-        """Mark all dead letters below the offset `following` as handled: their jobs are no longer dead."""
+    def skip_letters(self, next_offset: int) -> None:
+        """Mark all dead letters below the offset `next_offset` as handled: their jobs are no longer dead."""
         letters = self.state.letters
-        letters.first = following
-        letters.settled = {offset for offset in letters.settled if offset >= following}
+        letters.first = next_offset
+        letters.settled = {offset for offset in letters.settled if offset >= next_offset}
         self._dead_changed = self.changed = True
 
     def settle_letters(self, offsets: Iterable[int], dropped: int = 0) -> None:

@@ -50,7 +50,7 @@ class JobLeaseTracker:
 
     Attributes:
         end: the offset after the last committed message. The caller keeps it current.
-        news: the calls that need a status update or have ended. The caller clears it.
+        updates: the calls that need a status update or have ended. The caller clears it.
         changed: whether the state has changes to store.
         urgent: whether someone is waiting for those changes to be stored.
         begun, written: the numbers of the last write that was started, and of the last one that completed.
@@ -61,7 +61,7 @@ class JobLeaseTracker:
         self.max_open = max_open
         self.end = end
         self.isolation = PoisonJobIsolator(state, self._note_room, now.steady)
-        self.news: dict[WorkerCallState, None] = {}
+        self.updates: dict[WorkerCallState, None] = {}
         self.changed = self.urgent = False
         self.begun = self.written = 0
         self._jobs, self._counts, self._workers = state.jobs, state.counts, state.workers
@@ -105,7 +105,7 @@ class JobLeaseTracker:
         settings = self.state.settings
         for name in vars(settings):
             setattr(settings, name, getattr(request, name) or getattr(settings, name))
-        self.news[call] = None
+        self.updates[call] = None
         self.changed = True
         return call
 
@@ -151,7 +151,7 @@ class JobLeaseTracker:
         if request.HasField("credit"):
             call.credit = request.credit
         if request.extend or call.lost:
-            self.news[call] = None
+            self.updates[call] = None
         self._note_room(worker)
 
     def block(self, call: WorkerCallState, *, blocked: bool) -> None:
@@ -188,7 +188,7 @@ class JobLeaseTracker:
                 worker.lost_reserve = not worker.reserve <= worker.flagged
                 if worker.call is not None and worker.reserve:
                     worker.call.lost |= worker.reserve
-                    self.news[worker.call] = None
+                    self.updates[worker.call] = None
                 self._end_reserve(worker, keep=worker.started)
                 worker.active = False
                 self._workers_changed = self.changed = True
@@ -232,7 +232,7 @@ class JobLeaseTracker:
     def _end_call(self, worker: WorkerState, reason: str) -> None:
         if (call := worker.call) is not None:
             call.ended = reason
-            self.news[call] = None
+            self.updates[call] = None
             self.disconnect(call)
 
     def _end_reserve(self, worker: WorkerState, keep: set[int]) -> None:
@@ -272,7 +272,7 @@ class JobLeaseTracker:
                 worker.started -= held
                 if worker.call is not None:
                     worker.call.lost |= held
-                    self.news[worker.call] = None
+                    self.updates[worker.call] = None
                 self._note_room(worker)
         for offset in self._jobs.dying.keys() & offsets:
             del self._jobs.dying[offset]
@@ -511,7 +511,7 @@ class JobLeaseTracker:
         self.written, self._results_writing = self.begun, 0
         for call, sequence in self._confirming.items():
             call.confirmed = sequence
-            self.news[call] = None
+            self.updates[call] = None
         self._confirming = {}
         self._taken_back = {job: write for job, write in self._taken_back.items() if write > self.written}
         self._pass_keys()

@@ -129,17 +129,17 @@ class DelayedJobRangeIndex:
         return None
 
     def take(
-        self, span: DelayedJobOffsetRange, following: int, dues: Mapping[int, int | str], until: int
+        self, span: DelayedJobOffsetRange, next_offset: int, dues: Mapping[int, int | str], until: int
     ) -> tuple[dict[int, int], int]:
         """Remove the jobs that are due by `until`, and a few later ones, from a span.
 
         Arguments:
-            following: the offset up to which the span was read. The rest becomes a span of its own.
+            next_offset: the offset up to which the span was read. The rest becomes a span of its own.
             dues: the result of `delays.due_time` for the messages that were read.
 
         Returns the removed jobs with their due times, and the number of jobs whose messages are gone.
         """
-        stop = min(following, span.end)
+        stop = min(next_offset, span.end)
         found = {
             offset: due
             for offset, due in dues.items()

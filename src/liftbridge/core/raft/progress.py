@@ -65,18 +65,18 @@ class RaftFollowerProgress:
     responsive: bool = False
     _chunk_at_heartbeat: int = 0
 
-    def probe(self, sequence: int, following: int) -> None:
-        """Switch to probing for the last entry that both logs share, starting with index `following`.
+    def probe(self, sequence: int, next_index: int) -> None:
+        """Switch to probing for the last entry that both logs share, starting with index `next_index`.
 
         `sequence` is the sequence number of the next message to the follower.
         """
         self._enter(ReplicationMode.PROBE, sequence)
-        self.next = max(following, self.match + 1)
+        self.next = max(next_index, self.match + 1)
 
-    def lost(self, sequence: int, following: int) -> None:
-        """Forget the match index of a follower that has lost entries, and probe from `following` on."""
+    def lost(self, sequence: int, next_index: int) -> None:
+        """Forget the match index of a follower that has lost entries, and probe from `next_index` on."""
         self.match = 0
-        self.probe(sequence, following)
+        self.probe(sequence, next_index)
 
     def replicate(self, sequence: int) -> None:
         """Switch to pipelined replication: send the entries after `match` without waiting for replies."""

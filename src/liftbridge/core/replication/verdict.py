@@ -131,7 +131,7 @@ def election_position(log: LogView, committed: int, verdict: Verdict) -> LogEndP
     if holes and holes[-1][1] == end > committed and not verdict.claims_hole:
         end = max(holes[-1][0], committed)
         epoch = epoch_before(log.epochs, end + 1)
-    damaged = sum(following - first for first, following in overlap(holes, [(0, end)])) if holes else 0
+    damaged = sum(next_offset - first for first, next_offset in overlap(holes, [(0, end)])) if holes else 0
     return LogEndPosition(epoch, end, min(end, log.synced_offset), False, damaged, verdict.awaits)
 
 

@@ -53,7 +53,7 @@ def message_digests(LogSegment segment not None, int64_t first, int64_t limit, s
     cdef const uint8_t* records
     cdef uint64_t position
     cdef size_t taken = 0
-    cdef int64_t following = first
+    cdef int64_t next_offset = first
     cdef _SegmentReadContext bodies = _SegmentReadContext(segment.codec)
     if limit > segment.next_offset:
         limit = segment.next_offset
@@ -67,7 +67,7 @@ def message_digests(LogSegment segment not None, int64_t first, int64_t limit, s
     position = segment._begin_at(&w, segment._entry_at(first))
     try:
         with nogil:
-            while position < segment.end and following < limit and taken < max_bytes:
+            while position < segment.end and next_offset < limit and taken < max_bytes:
                 batch = window_batch(&w, position, &info)
                 if batch == NULL or not window_follows(&w, position, &info):
                     break
@@ -84,14 +84,14 @@ def message_digests(LogSegment segment not None, int64_t first, int64_t limit, s
                     if digests_add(&digests, &found) < 0:
                         w.error = ENOMEM
                         break
-                    following = min(batch_next(&info), limit)
+                    next_offset = min(batch_next(&info), limit)
                     taken += info.length
                 position += info.length
         if w.reason != NULL or w.error:
             _raise_for(&w, segment.path)
         if position >= segment.end:
-            following = limit
-        return PyBytes_FromStringAndSize(<char*>digests.entries, digests.count * sizeof(message_digest)), following
+            next_offset = limit
+        return PyBytes_FromStringAndSize(<char*>digests.entries, digests.count * sizeof(message_digest)), next_offset
     finally:
         free(w.data)
         free(found.refs)

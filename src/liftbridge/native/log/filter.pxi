@@ -47,8 +47,8 @@ cdef class RecordFilter(FilterRules):
         self.state.cost = self.passed = 0
         self.first = -1
 
-    cdef void _note(self, const record_list* found, int64_t following, bint reverse) noexcept:
-        """Record the statistics of a read that returned `found` and continues at offset `following`."""
+    cdef void _note(self, const record_list* found, int64_t next_offset, bint reverse) noexcept:
+        """Record the statistics of a read that returned `found` and continues at offset `next_offset`."""
         cdef const record_ref* last
         self.passed = found.count
         if self.state.cost:
@@ -58,5 +58,5 @@ cdef class RecordFilter(FilterRules):
             self.previous = record_previous(&found.refs[0])
             last = &found.refs[0 if reverse else found.count - 1]
             # The read stopped at this record, possibly mid-batch, so use its timestamp rather than the batch's.
-            if following == last.offset + (-1 if reverse else 1):
+            if next_offset == last.offset + (-1 if reverse else 1):
                 self.timestamp = record_timestamp(last)

@@ -171,7 +171,7 @@ cdef class DeduplicationState:
         info.base_offset = offset
         info.count = builder.count
         info.raw_length = <uint32_t>(builder.length - BATCH_HEADER)
-        learn_known(self, builder.buf + BATCH_HEADER, &info, BATCH_IDS)
+        load_deduplication(self, builder.buf + BATCH_HEADER, &info, BATCH_IDS)
         builder.attributes |= BATCH_IDS
 
     def expire(self, int64_t now):
@@ -217,7 +217,7 @@ cdef class DeduplicationState:
         producers_pass(<known_producers*> self.producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), now)
 
 
-cdef int learn_known(
+cdef int load_deduplication(
     DeduplicationState known, const uint8_t* records, const batch_info* info, uint16_t kinds,
 ) except -1:
     """Record the ids and producer numbers of a checked batch, as selected by `kinds` (BATCH_IDS, BATCH_NUMBERS).

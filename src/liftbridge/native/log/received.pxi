@@ -140,7 +140,7 @@ cdef class ReceivedBatches:
             if keys is not None:
                 keys_step(<key_table*> keys.table, records, info, KEYS_NOTE)
             if info.attributes & kinds:
-                learn_known(known, records, info, kinds)
+                load_deduplication(known, records, info, kinds)
 
     def fingerprints(self, size_t first, opener):
         """Return the offsets and hashes of the unawaited messages in the batches from number `first` on.

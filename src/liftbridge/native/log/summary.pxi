@@ -36,14 +36,14 @@ def chunk_at(LogSegment segment not None, int64_t offset, uint64_t size):
     assert segment.index_count and not segment.holes
     cdef uint64_t number = segment.index[segment._entry_at(offset)].position // size
     cdef size_t first = first_entry_from(segment, number * size)
-    cdef size_t following = first_entry_from(segment, (number + 1) * size)
-    cdef bint is_last = following == segment.index_count
+    cdef size_t next_entry = first_entry_from(segment, (number + 1) * size)
+    cdef bint is_last = next_entry == segment.index_count
     return (
         number,
         segment.base_offset + (segment.index[first].relative if first else 0),
         segment.index[first].position,
-        segment.next_offset if is_last else segment.base_offset + segment.index[following].relative,
-        segment.end if is_last else segment.index[following].position,
+        segment.next_offset if is_last else segment.base_offset + segment.index[next_entry].relative,
+        segment.end if is_last else segment.index[next_entry].position,
     )
 
 

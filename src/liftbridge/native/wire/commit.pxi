@@ -36,7 +36,7 @@ cdef class BatchCommitter:
     cdef bint batch_waits  # whether the role's timer will call `append`
     cdef object space, ingest, acks, clock
     # The metadata objects that were last read, and the values derived from them.
-    cdef object model, stream
+    cdef object metadata, stream
     cdef uint64_t epoch
     cdef bint enough_in_sync
     # Ack latency is sampled for one batch at a time, from the socket read that received it until its last ack.
@@ -63,10 +63,10 @@ cdef class BatchCommitter:
     cdef inline int read_metadata(self) except -1:
         """Refresh the values derived from metadata. Metadata is immutable, so comparing identities detects a change."""
         cdef ReplicaProgress replica = self.replica
-        if replica.model is not self.model or replica.stream is not self.stream:
-            self.epoch = replica.model.leader_epoch
-            self.enough_in_sync = len(replica.model.isr) >= replica.model.required_isr(replica.stream.guarantees)
-            self.model, self.stream = replica.model, replica.stream
+        if replica.metadata is not self.metadata or replica.stream is not self.stream:
+            self.epoch = replica.metadata.leader_epoch
+            self.enough_in_sync = len(replica.metadata.isr) >= replica.metadata.required_isr(replica.stream.guarantees)
+            self.metadata, self.stream = replica.metadata, replica.stream
         return 0
 
     def admits(self) -> bool:

@@ -10,7 +10,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef bytes subjects  # in the form that `subject_of_key` takes
     cdef const char* subjects_data
     cdef SubscriptionSink router
-    cdef DeduplicationState known
+    cdef DeduplicationState deduplication
     cdef public DirectPublishState path
     cdef public StandbyBuffer standby  # is offered each message first (standby.pxi)
     cdef public object on_unawaited  # is called once, for the next unawaited message that is stored

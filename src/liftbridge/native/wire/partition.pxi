@@ -50,7 +50,7 @@ cdef class PartitionSink(SubscriptionSink):
         max_message_bytes: the largest accepted NATS payload.
         check_offsets: a message is stored only at the offset that it expects (optimistic concurrency control).
         router: gets the acks for publish calls on this server.
-        known: the log's deduplication state. A message with a known id is not stored again. Its ack carries the offset
+        deduplication: the log's deduplication state. A message with a known id is not stored again. Its ack carries the offset
             of the original, and waits until all earlier messages are committed.
         json_name: the JSON-encoded stream name, or empty. If set, plain messages with a reply subject get
             JetStream-style acks, and their conditions are checked (jetstream.pxi).
@@ -79,7 +79,7 @@ cdef class PartitionSink(SubscriptionSink):
         self, owner, *, bytes stream, bytes base_subject, BatchBuilder builder, int64_t next_offset,
         int64_t last_timestamp, size_t max_message_bytes, uint32_t batch_max_messages, bint check_offsets,
         size_t max_ack_bytes=1048576, SubscriptionSink router=None, ReceiveCounters counts=None, bytes internal=b"",
-        DeduplicationState known=None, bytes json_name=b"", bytes mark=None,
+        DeduplicationState deduplication=None, bytes json_name=b"", bytes mark=None,
     ):
         if batch_max_messages < 1:
             raise ValueError(f"batch_max_messages is {batch_max_messages}; it must be at least 1")
@@ -102,7 +102,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.batch_max_messages = batch_max_messages
         self.check_offsets = check_offsets
         self.counts = ReceiveCounters() if counts is None else counts
-        self.known = DeduplicationState() if known is None else known
+        self.deduplication = DeduplicationState() if deduplication is None else deduplication
         self.json_name = json_name
         if mark is not None:
             assert len(mark) == MARKED_START, "a mark is the result of copy_mark"
@@ -425,7 +425,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef bint answer_by_id(self, IncomingMessage* message) except -1 nogil:
         """Ack a message as a duplicate if its id is known, and return whether it is."""
         cdef int64_t first
-        if not self.known.window or not self.headers.length:
+        if not self.deduplication.window or not self.headers.length:
             return False
         first = self.find_id(message, self.id_key_length(message))
         if first == NEW_ID and self.keyed and not message.envelope.append.events:
@@ -446,7 +446,7 @@ cdef class PartitionSink(SubscriptionSink):
         if self.readonly or self.keeping or (self.path is not None and not self.path.copies.enabled):
             numbered.producer = 0
             return False
-        place = self.known.find_number(numbered.producer, numbered.number)
+        place = self.deduplication.find_number(numbered.producer, numbered.number)
         if place >= 0:
             self.add_duplicate(message, place, False)
             return True
@@ -497,7 +497,7 @@ cdef class PartitionSink(SubscriptionSink):
             if delay.delay and not self.is_for_another(envelope):
                 self.counts.delayed(delay, message.offset, now)
         if producer:
-            self.known.add_number(producer, place, message.offset, now)
+            self.deduplication.add_number(producer, place, message.offset, now)
         if message.has_new_id:
             self.add_id(message)
         return 0
@@ -533,13 +533,13 @@ cdef class PartitionSink(SubscriptionSink):
         return max(message.envelope.key_length, 0) if self.keyed else 0
 
     cdef inline int64_t find_id(self, const IncomingMessage* message, size_t key_length) noexcept nogil:
-        return self.known.find(
+        return self.deduplication.find(
             self.headers.data, self.headers.length, message.envelope.key, key_length, message.timestamp,
         )
 
     cdef int add_id(self, IncomingMessage* message) except -1 nogil:
         self.builder.attributes |= ATTRIBUTE_IDS
-        self.known.add(
+        self.deduplication.add(
             self.headers.data, self.headers.length, message.envelope.key, self.id_key_length(message), message.offset,
             message.timestamp,
         )
@@ -605,7 +605,7 @@ cdef class PartitionSink(SubscriptionSink):
                 return out_of_memory()
             if number + 1 == envelope.append.events:
                 break
-            if self.known.window and self.find_id(message, 0) != NO_ID:
+            if self.deduplication.window and self.find_id(message, 0) != NO_ID:
                 self.add_id(message)
             if self.keyed:
                 put(&self.headers, b"\x90\x46\x01", 3)  # Message.continued
@@ -623,7 +623,7 @@ cdef class PartitionSink(SubscriptionSink):
 
     cdef int check_conditions(self, PublishConditions* conditions, int64_t offset) noexcept nogil:
         """Check a JetStream publisher's `Nats-Expected-` headers against the last stored message, at `offset - 1`."""
-        if conditions.message_id.value_length and not self.known.window:
+        if conditions.message_id.value_length and not self.deduplication.window:
             conditions.unsupported = conditions.message_id
         if conditions.unsupported.value_length:
             conditions.named = conditions.unsupported.name
@@ -631,10 +631,10 @@ cdef class PartitionSink(SubscriptionSink):
             return UNSUPPORTED_HEADER
         if conditions.sequence.value_length and header_number(&conditions.sequence) != offset:
             return WRONG_SEQUENCE
-        if conditions.message_id.value_length and not self.known.precede(
+        if conditions.message_id.value_length and not self.deduplication.precede(
             conditions.message_id.value, conditions.message_id.value_length, offset
         ):
-            conditions.named = self.known.newest(offset, &conditions.named_length)
+            conditions.named = self.deduplication.newest(offset, &conditions.named_length)
             return WRONG_ID
         return ACK_OK
 
@@ -654,7 +654,7 @@ cdef class PartitionSink(SubscriptionSink):
         if place == NUMBER_PASSED:
             return &NUMBER_IN_DOUBT
         if place == NUMBER_UNKNOWN and numbered.age:  # only a resent message can be a duplicate
-            if not self.known.knows_since(now - <int64_t> numbered.age * 1000000):
+            if not self.deduplication.knows_since(now - <int64_t> numbered.age * 1000000):
                 return &NUMBER_IN_DOUBT
         # Accept a gap in the numbers if the producer has no older unacked message, because it will never resend the
         # missing ones. They were either acked and then lost, or abandoned.
@@ -664,7 +664,7 @@ cdef class PartitionSink(SubscriptionSink):
         """Record that this sequence number will never be stored, so that later messages do not wait for it."""
         cdef const ProducerNumber* numbered = &message.envelope.numbered
         if numbered.producer:
-            self.known.pass_number(numbered.producer, number_place(numbered), message.timestamp)
+            self.deduplication.pass_number(numbered.producer, number_place(numbered), message.timestamp)
 
     cdef int add_duplicate(self, const IncomingMessage* message, int64_t first, bint by_id) except -1 nogil:
         """Ack a duplicate of the message at offset `first`. The ack gets the duplicate flag only if the message id
@@ -744,7 +744,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.leader_acks.refuse(self.batch_offset, self.acks, &self.closed, now)
         self.commit_acks.refuse(self.batch_offset, self.acks, &self.closed, now)
         self.conflicts.refuse(self.batch_offset, self.acks, &self.closed, now)
-        self.known.truncate(self.batch_offset)
+        self.deduplication.truncate(self.batch_offset)
         self.builder.reset()
 
     def refuse_waiting(self, int64_t now) -> None:
@@ -759,7 +759,7 @@ cdef class PartitionSink(SubscriptionSink):
 
     def detach_deduplication(self) -> None:
         """Stop using the log's deduplication state, because another role has taken over the log."""
-        self.known = DeduplicationState()
+        self.deduplication = DeduplicationState()
 
     def refusals(self) -> bytes:
         """Return the negative acks since the last call, as NATS protocol bytes."""

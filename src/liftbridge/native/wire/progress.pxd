@@ -47,7 +47,7 @@ cdef class DurationHistogram:
 
 cdef class ReplicaProgress:
     cdef public object stream
-    cdef public object model
+    cdef public object metadata
     cdef public object role
     cdef public int64_t high_watermark
     cdef public double active_at

@@ -183,8 +183,8 @@ class SimulatedQueueLeader:
             keys = [_key_of(offset) for offset in offsets]
             for call, part, deliveries in core.offer(*wanted, offsets, dues, now, keys):
                 self._respond(call, leased, [*zip(part, deliveries or [1] * len(part), strict=True)])
-        news, core.news = core.news, {}
-        for call in news:
+        updates, core.updates = core.updates, {}
+        for call in updates:
             self._respond(call, leased, [])
         if core.changed and core.begun == core.written:
             core.state.log_epoch = log.last_epoch
@@ -201,8 +201,8 @@ class SimulatedQueueLeader:
             connection.down.send(connection.worker.broken, connection)
             return
         lost, call.lost = call.lost, set()
-        news = jobs, lost, call.received if leased else 0, call.confirmed
-        connection.down.send(connection.worker.receive, connection, *news)
+        updates = jobs, lost, call.received if leased else 0, call.confirmed
+        connection.down.send(connection.worker.receive, connection, *updates)
 
     def _store_letters(self, offsets: list[int], since: int) -> None:
         letters = self.queue.letters

@@ -87,25 +87,25 @@ class Standby:
     @property
     def is_usable(self) -> bool:
         """Whether the replicas of the partition listen. One that has just become the only one goes on."""
-        model = self.replica.model
-        is_replicated = len(model.replicas) > 1 or self.subscriptions is not None
-        is_excluded = model.readonly or model.paused or self.replica.stream.group
+        metadata = self.replica.metadata
+        is_replicated = len(metadata.replicas) > 1 or self.subscriptions is not None
+        is_excluded = metadata.readonly or metadata.paused or self.replica.stream.group
         return is_replicated and not is_excluded and self._is_enabled()
 
     def _current_rules(self) -> tuple[object, ...]:
         """Return what determines which messages the partition stores, and as which records."""
         stream, settings = self.replica.stream, self.replica.settings
         return (
-            stream.partition_subjects(self.replica.model.id),
+            stream.partition_subjects(self.replica.metadata.id),
             stream.refuses_misplaced_keys and (len(stream.partitions), stream.settings.key_from_subject),
             settings.nats_acks,
             settings.check_offsets,
-            self.replica.model.readonly_times,
+            self.replica.metadata.readonly_times,
         )
 
     def create_subscriptions(self, sink: PartitionSink) -> NatsSubscriptions:
         """Return subscriptions in a NATS queue group that no other server is in."""
-        group = f"{self.replica.stream.stream_id}.{self.replica.model.id}.{secrets.token_hex(8)}"
+        group = f"{self.replica.stream.stream_id}.{self.replica.metadata.id}.{secrets.token_hex(8)}"
         return self._shared.create(self.replica, sink, group)
 
     def reset(self) -> None:
@@ -119,7 +119,7 @@ class Standby:
         self.complete_listeners.clear()
 
     def report_gap(self, since: int, until: int, reason: str) -> DeliveryGap:
-        partition = self.replica.stream.name, self.replica.model.id
+        partition = self.replica.stream.name, self.replica.metadata.id
         self._gaps.add(gap := DeliveryGap(min(since, until) - GAP_MARGIN, until, reason, partition))
         return gap
 
@@ -128,7 +128,7 @@ class Standby:
     def update(self, *, follows: bool) -> None:
         """Start or stop listening after a change of the metadata, the settings or the role."""
         replica, connection = self.replica, self.replica.services.ingest.connection
-        is_wanted = self.is_usable and replica.model.is_candidate(replica.services.replicator.broker)
+        is_wanted = self.is_usable and replica.metadata.is_candidate(replica.services.replicator.broker)
         if self.subscriptions is not None and (not is_wanted or self._rules != self._current_rules()):
             if not self.is_usable:
                 self._report_discarded()
@@ -147,7 +147,7 @@ class Standby:
             self._rules, self.subscriptions = self._current_rules(), self.create_subscriptions(sink)
             self.subscriptions.start(lambda: None)
             self._hasten()
-        self.state.follow(replica.model.leader_epoch)
+        self.state.follow(replica.metadata.leader_epoch)
 
     def _report_discarded(self) -> None:
         """Report the messages that are older than those which a working leader has yet to replicate."""
@@ -163,7 +163,7 @@ class Standby:
                 self.reset()
 
     def forget_duplicates(self) -> None:
-        self.buffer.forget_duplicates(self.replica.log.known, self.replica.high_watermark + 1)
+        self.buffer.forget_duplicates(self.replica.log.deduplication, self.replica.high_watermark + 1)
 
     def on_messages(self) -> None:
         """Do nothing after a read from NATS, because the buffer has dealt with all messages."""

@@ -22,7 +22,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partitions.handover.standby import Standby
 from liftbridge.broker.partitions.handover.standby_recovery import (
@@ -74,14 +74,14 @@ class StandbyCoordinator:
     def __init__(
         self,
         max_bytes: int,
-        metadata: MetadataService,
+        cluster_service: ClusterService,
         connections: ConnectionService,
         find: Callable[[PartitionKey], PartitionReplica | None],
     ) -> None:
         self.memory = StandbyMemory(max_bytes)
-        self._state = metadata.controller.state
-        self._requests = requests = metadata.cluster.requests
-        self._timeout = metadata.cluster.timeouts.handover_response
+        self._state = cluster_service.controller.state
+        self._requests = requests = cluster_service.cluster.requests
+        self._timeout = cluster_service.cluster.timeouts.handover_response
         self._connection, self._gaps = connections.streams, connections.gaps
         self._connection.on_interrupted = self._interrupt
         self._connection.recovered_sinks = self._recovered_sinks
@@ -91,8 +91,8 @@ class StandbyCoordinator:
         self._running: set[Hashable] = set()
         self._quick_rounds = 0
         self._wakeup = trio.Event()
-        self.drain = CoalescedCall(partial(metadata.nats_paths.drain, self._timeout / 2))
-        self.is_routed_to = metadata.nats_paths.is_routed_to
+        self.drain = CoalescedCall(partial(cluster_service.nats_paths.drain, self._timeout / 2))
+        self.is_routed_to = cluster_service.nats_paths.is_routed_to
         requests.serve(INVITE, self._answer_invitation)
         requests.serve(CHECKPOINT, self._answer_checkpoint)
         requests.serve(FETCH, self._answer_fetch)
@@ -114,7 +114,7 @@ class StandbyCoordinator:
         """Return the standby of a replica, which is new if it had none."""
         if partition not in self._standbys:
             standby = Standby(
-                partition.data, self.memory, self._gaps, self.shared, self.is_enabled, self.hasten
+                partition.replica_log, self.memory, self._gaps, self.shared, self.is_enabled, self.hasten
             )
             self._standbys[partition] = standby
             partition.standby = standby
@@ -198,7 +198,7 @@ class StandbyCoordinator:
             elif standby.subscriptions is not None:
                 state.sample(began, trio.current_time())
                 standby.forget_duplicates()
-                questions[partition.model.leader].append(partition)
+                questions[partition.metadata.leader].append(partition)
         for broker in self._requests.linked():
             if asked := questions.get(broker):
                 tasks.start_soon(
@@ -252,7 +252,7 @@ class StandbyCoordinator:
             return standby_pb2.Held()
         with trio.move_on_after(self._timeout), suppress(NatsUnavailableError):
             await self._connection.flush()
-            while not (_follows(partition, named) and partition.data.written_offset + 1 >= named.end):  # noqa: ASYNC110
+            while not (_follows(partition, named) and partition.replica_log.written_offset + 1 >= named.end):  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
             if standby.state.is_complete:
                 buffer = standby.buffer
@@ -286,7 +286,7 @@ class StandbyCoordinator:
                 self._deactivate(partition)
             return []
         due = flushed - INVITATION_INTERVAL
-        absent = [each for each in partition.model.replicas if standby.listeners.get(each, due) <= due]
+        absent = [each for each in partition.metadata.replicas if standby.listeners.get(each, due) <= due]
         standby.complete_listeners.difference_update(absent)
         return absent
 
@@ -307,12 +307,12 @@ class StandbyCoordinator:
             if partition is None or (role := partition.leader_role) is None or not partition.serves_as_leader:
                 continue
             role.complete_batch()
-            if partition.model.leader_epoch != named.leader_epoch or not (
+            if partition.metadata.leader_epoch != named.leader_epoch or not (
                 role.receives and role.stores_messages
             ):
                 continue
             named.end, named.unneeded = (
-                partition.data.log.next_offset,
+                partition.log.next_offset,
                 role.awaited_in_a_row >= MAX_AWAITED_MESSAGES,
             )
             if not named.unneeded:
@@ -353,9 +353,9 @@ class StandbyCoordinator:
 
 def _report_refusals(partition: PartitionReplica, standby: Standby) -> None:
     """Extend the gap of a leader that is offline, and end that of a replica that refuses nothing now."""
-    role = partition.data.role
+    role = partition.replica_log.role
     if isinstance(role, OfflineRole) and role.refuses and partition.is_named_leader:
-        if not (standby.is_usable or partition.model.readonly):
+        if not (standby.is_usable or partition.metadata.readonly):
             standby.note_refusals(role.problem.since_ns)
     elif isinstance(role, LeaderRole):
         if role.can_write:
@@ -366,5 +366,5 @@ def _report_refusals(partition: PartitionReplica, standby: Standby) -> None:
 
 def _follows(partition: PartitionReplica, named: standby_pb2.Partition) -> bool:
     """Return whether a replica's log is a prefix of the log of the leader that has sent `named`."""
-    is_current = partition.model.leader_epoch == named.leader_epoch
-    return is_current and isinstance(partition.data.role, FollowerRole) and partition.matches_leader
+    is_current = partition.metadata.leader_epoch == named.leader_epoch
+    return is_current and isinstance(partition.replica_log.role, FollowerRole) and partition.matches_leader

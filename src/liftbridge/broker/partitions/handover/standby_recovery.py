@@ -33,9 +33,9 @@ ALIGNMENT_INTERVAL = USUAL_SKEW * 1.05
 
 def describe(standby: Standby) -> standby_pb2.Partition:
     """Return the name and the leader epoch of a partition, for a request or an answer."""
-    stream, model = standby.replica.stream, standby.replica.model
+    stream, metadata = standby.replica.stream, standby.replica.metadata
     return standby_pb2.Partition(
-        stream_id=stream.stream_id.bytes, partition=model.id, leader_epoch=model.leader_epoch
+        stream_id=stream.stream_id.bytes, partition=metadata.id, leader_epoch=metadata.leader_epoch
     )
 
 
@@ -82,7 +82,7 @@ class OutageRecovery:
             raise _InterruptedError
 
     async def _fetch_from_any(self) -> None:
-        for broker in filter(self._replica.model.is_candidate, sorted(self._requests.linked())):
+        for broker in filter(self._replica.metadata.is_candidate, sorted(self._requests.linked())):
             if await self._ask(broker, 0, 0) is not None and await self._fetch_from(broker):
                 return
 
@@ -136,7 +136,7 @@ class OutageRecovery:
     def _end(self) -> None:
         standby, outage = self._standby, self._outage
         standby.outage, self._buffer.mode = None, StandbyMode.STANDBY_LEAD
-        if self._replica.model.readonly:
+        if self._replica.metadata.readonly:
             cause = "it was made readonly meanwhile"
         elif standby.state.is_complete:
             return

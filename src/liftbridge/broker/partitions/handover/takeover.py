@@ -46,13 +46,13 @@ class Takeover:
         self._partition = partition
         self._role = role
         self._standbys = standbys
-        self._services = partition.data.services
-        self._first_offset = partition.data.log.next_offset
+        self._services = partition.replica_log.services
+        self._first_offset = partition.log.next_offset
 
     async def run(self) -> None:
         """Take over. If the role ends meanwhile, the predecessor's messages go to the next leader."""
         partition, role, handover = self._partition, self._role, self._services.held_messages
-        key, held, log = key_of(partition), b"", partition.data.log
+        key, held, log = key_of(partition), b"", partition.log
         newest_epoch, since = epoch_before(log.epochs, log.next_offset), log.last_timestamp
         predecessor, partition.predecessor = partition.predecessor, ""
         try:
@@ -99,7 +99,7 @@ class Takeover:
         partition, role, now = self._partition, self._role, self._services.clock()
         if role.ended:
             return
-        log, outage = partition.data.log, self._outage_until(now, shares_group=shares_group)
+        log, outage = partition.log, self._outage_until(now, shares_group=shares_group)
         if partition.standby is not None or _ends_with_unawaited(log):
             standby = self._standbys.activate(partition)
             self._standbys.hasten()
@@ -124,7 +124,7 @@ class Takeover:
             reason = "its leadership moved across a NATS leaf node or gateway"
         else:
             return
-        if self._partition.model.readonly or self._is_first:
+        if self._partition.metadata.readonly or self._is_first:
             return
         outage = Outage(max(since, self._partition.stream.creation_ns), reason)
         report = partial(self._report, outage, self._services.clock())
@@ -136,23 +136,23 @@ class Takeover:
     @property
     def _is_first(self) -> bool:
         """Whether nothing seems to have been published to the partition yet."""
-        partition, number = self._partition, self._partition.model.id
+        partition, number = self._partition, self._partition.metadata.id
         starts = 0, *partition.stream.promoted_at[number : number + 1]
         return partition.standby is None and self._first_offset in starts
 
     def _outage_until(self, now: int, *, shares_group: bool) -> Outage:
-        stream, model, log = self._partition.stream, self._partition.model, self._partition.data.log
-        closed_until = max(model.pause_times.latest_ns, model.readonly_times.latest_ns)
+        stream, metadata, log = self._partition.stream, self._partition.metadata, self._partition.log
+        closed_until = max(metadata.pause_times.latest_ns, metadata.readonly_times.latest_ns)
         is_resumed = closed_until > max(log.last_timestamp, now - RESUME_NS)
         has_receiver = shares_group or stream.group  # the predecessor, or another stream of the group
-        is_harmless = has_receiver or model.readonly or is_resumed or self._is_first
+        is_harmless = has_receiver or metadata.readonly or is_resumed or self._is_first
         reason = "" if is_harmless else "the partition had no leader"
         return Outage(max(log.last_timestamp, closed_until, stream.creation_ns), reason)
 
     def _report(self, outage: Outage, end: int) -> None:
         standby = self._standbys.activate(self._partition)
         if outage.reason:
-            is_alone = len(self._partition.model.replicas) == 1
+            is_alone = len(self._partition.metadata.replicas) == 1
             cause = "it has only one replica" if is_alone else "no other replica was listening"
             end += GAP_MARGIN  # for NATS to learn of the subscriptions
             standby.report_gap(outage.since, end, f"{outage.reason}, and {cause}")

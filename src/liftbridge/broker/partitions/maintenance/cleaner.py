@@ -136,9 +136,13 @@ class LogCleaner:
         if partition not in self._entries:
             entry = self._entries[partition] = _PartitionCleaningState(partition)
             # A bound method needs half the memory of `functools.partial`, and every replica has one.
-            partition.data.on_segment_full = MethodType(self._on_segment_full, partition)
+            partition.replica_log.on_segment_full = MethodType(self._on_segment_full, partition)
             self._schedule(entry, random.random() * _interval(partition))  # noqa: S311 # jitter
-        if partition.data.is_open and (keys := partition.data.log.keys) is not None and not keys.is_complete:
+        if (
+            partition.replica_log.is_open
+            and (keys := partition.log.keys) is not None
+            and not keys.is_complete
+        ):
             self.hasten(partition)  # the job reports any damage, which is then repaired
 
     def _on_segment_full(self, partition: PartitionReplica) -> None:
@@ -168,7 +172,7 @@ class LogCleaner:
         entry = self._entries.get(partition)
         if entry is not None:
             entry.discarded = True
-            partition.data.on_segment_full = None
+            partition.replica_log.on_segment_full = None
             if entry.idle is None:
                 self._forget(entry)
 
@@ -217,7 +221,7 @@ class LogCleaner:
         if (
             entry.retry_delay < delay
             and _has_urgent_size_limit(partition)
-            and partition.data.log.maintenance.exceeds_limits()
+            and partition.log.maintenance.exceeds_limits()
         ):
             self._push(entry, trio.current_time() + entry.retry_delay)
             entry.retry_delay *= 2
@@ -259,7 +263,7 @@ class LogCleaner:
                 if removes:
                     await self._retain(entry)
                 await self._index_keys(partition)
-                partition.data.shrink_buffers()
+                partition.replica_log.shrink_buffers()
             if entry.discarded:
                 continue
             if partition.settings.log.compact and partition.state in _CLEANED:
@@ -285,9 +289,9 @@ class LogCleaner:
         """Return a blocking function that removes old segments and counts them, or None if there are none."""
         if partition.state not in _CLEANED:
             return None
-        log, committed = partition.data.log.maintenance, partition.data.high_watermark + 1
+        log, committed = partition.log.maintenance, partition.replica_log.high_watermark + 1
         # Purged messages are already unreadable. This removes the segments that contain nothing else.
-        start = min(partition.model.purged, committed)
+        start = min(partition.metadata.purged, committed)
         now, lead = self._clock(), self._clock_lead()
         retains = partition.state is ReplicaState.LEADING and log.needs_retention(now)
         if partition.state is ReplicaState.FOLLOWING:
@@ -311,7 +315,7 @@ class LogCleaner:
         except LogClosedError:
             return  # the partition was closed
         except LogError as error:
-            partition.data.fail(f"the log failed: {error}")
+            partition.replica_log.fail(f"the log failed: {error}")
         except OSError as error:
             logger.error("%s: retention failed and will be repeated: %s", partition, error)  # noqa: TRY400
         else:
@@ -322,15 +326,15 @@ class LogCleaner:
                 partition.leader_role.followers.offer()  # send the new start offset even if the log is idle
 
     async def _index_keys(self, partition: PartitionReplica) -> None:
-        if partition.state not in _CLEANED or not partition.data.log.maintenance.has_outdated_keys():
+        if partition.state not in _CLEANED or not partition.log.maintenance.has_outdated_keys():
             return
         try:
-            index = partition.data.log.maintenance.index_keys
+            index = partition.log.maintenance.index_keys
             damaged = await trio.to_thread.run_sync(index, limiter=self._removers)
         except LogClosedError:
             return
         except (OSError, LogError) as error:
-            partition.data.fail(f"the index of keys cannot be built: {error}")
+            partition.replica_log.fail(f"the index of keys cannot be built: {error}")
         else:
             for offset in damaged:
                 partition.report_damage(offset, "cleaner")
@@ -385,14 +389,14 @@ class LogCleaner:
 
     async def _compact(self, entry: _PartitionCleaningState) -> CompactionResult | None:
         """Run one compaction pass, and return its result if it has succeeded."""
-        partition, agreed = entry.partition, entry.partition.model.deletions
+        partition, agreed = entry.partition, entry.partition.metadata.deletions
         if partition.state not in _CLEANED or not partition.settings.log.compact:
             return None
-        log = partition.data.log
+        log = partition.log
         compact = partial(
             log.maintenance.compact,
             self._clock(),
-            partition.data.high_watermark + 1,
+            partition.replica_log.high_watermark + 1,
             self._throttle,
             removal=DeletionRemoval(agreed.removed, agreed.expired_ns),
             required=log.segments.active.base_offset
@@ -404,14 +408,14 @@ class LogCleaner:
         except (LogClosedError, CleaningStoppedError):
             return None  # the partition was closed, or the server stops
         except LogError as error:
-            partition.data.fail(f"the log failed: {error}")
+            partition.replica_log.fail(f"the log failed: {error}")
         except OSError as error:
             logger.error("%s: compaction failed and will be repeated: %s", partition, error)  # noqa: TRY400
         else:
             for offset in done.damaged:
                 partition.report_damage(offset, "cleaner")
             if done.records_removed:
-                partition.data.messages_changed()
+                partition.replica_log.on_messages_changed()
                 text = "%s: compaction removed %d messages; %d segments became %d"
                 if done.unfinished:
                     text += "; it continues, because the keys exceed streams.compact.memory"
@@ -425,7 +429,7 @@ def _has_urgent_size_limit(partition: PartitionReplica) -> bool:
     messages, and it is larger than SMALL_SEGMENT_BYTES."""
     options = partition.settings.log
     limited = bool(options.retention_max_bytes or options.retention_max_messages)
-    return limited and partition.state in _CLEANED and partition.data.log.size_bytes > SMALL_SEGMENT_BYTES
+    return limited and partition.state in _CLEANED and partition.log.size_bytes > SMALL_SEGMENT_BYTES
 
 
 def _interval(partition: PartitionReplica) -> float:

@@ -33,7 +33,11 @@ class CommitRecorder:
     async def run(self) -> None:
         while True:
             await trio.sleep_until(next_check(RECORD_INTERVAL))
-            changed = [each for each in self._replicas if each.data.high_watermark != each.data.recorded]
+            changed = [
+                each
+                for each in self._replicas
+                if each.replica_log.high_watermark != each.replica_log.recorded
+            ]
             async for replica in in_slices(changed):
                 replica.record_commit()
             await self.flush()

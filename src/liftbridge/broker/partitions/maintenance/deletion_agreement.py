@@ -59,24 +59,24 @@ class DeletionCoordinator:
 
     async def advance(self, partition: PartitionReplica, deletions_end: int) -> None:
         """Take the next step if all replicas allow it. Otherwise the next cleaning tries again."""
-        stream, model, now = partition.stream, partition.model, self._clock()
-        key, before = (stream.stream_id, model.id), model.deletions
+        stream, metadata, now = partition.stream, partition.metadata, self._clock()
+        key, before = (stream.stream_id, metadata.id), metadata.deletions
         self._held_back.discard(key)
         # A jump of this machine's clock does not count as time that has passed.
-        history = partition.data.services.log_resources.clock.history
+        history = partition.replica_log.services.log_resources.clock.history
         retention = now - history.smallest_since(now - partition.settings.log.tombstone_retention_ns)
-        own = CompactionReport(partition.data.high_watermark + 1, now)
+        own = CompactionReport(partition.replica_log.high_watermark + 1, now)
         wanted = next_agreement(before, deletions_end, [own], retention)
         if wanted is None or not self._controller.state.in_effect(DELETIONS_LEVEL):
             return
-        if len(model.isr) < len(model.replicas):
+        if len(metadata.isr) < len(metadata.replicas):
             self._held_back.add(key)
             return
         question = internal_pb2.CompactionQuestion(partition=encode_key(key), wanted=wanted.clean)
         with trio.move_on_after(STEP_TIMEOUT), suppress(MetadataError):
-            responses = await self._requests.ask_all(model.replicas, COMPACTION, question)
+            responses = await self._requests.ask_all(metadata.replicas, COMPACTION, question)
             reports = [CompactionReport(each.clean, each.now_ns) for each in answered(responses).values()]
-            if len(reports) < len(model.replicas):
+            if len(reports) < len(metadata.replicas):
                 return
             if len(reports) == 1:  # the other servers check the clock in place of followers
                 await self._clocks.wait_checked()
@@ -85,13 +85,13 @@ class DeletionCoordinator:
                 limit = max(before.expired_ns, announced_until(partition))
                 step = step._replace(expired_ns=min(step.expired_ns, limit))
                 await self._controller.propose(
-                    AgreeOnDeletionsOperation(stream.name, *key, model.leader_epoch, step)
+                    AgreeOnDeletionsOperation(stream.name, *key, metadata.leader_epoch, step)
                 )
 
     async def _answer(self, question: internal_pb2.CompactionQuestion) -> internal_pb2.CompactionAnswer:
         partition, clean = self._find(decode_key(question.partition)), 0
         if partition is not None and partition.readable:
-            log, committed = partition.data.log, partition.data.high_watermark + 1
+            log, committed = partition.log, partition.replica_log.high_watermark + 1
             if not log.options.compact:
                 clean = committed  # this server is configured to keep the deletions
             else:
@@ -107,8 +107,8 @@ class DeletionCoordinator:
         waiting, away = [], set[str]()
         self._held_back = set(filter(self._find, self._held_back))
         for partition in filter(None, map(self._find, self._held_back)):
-            model = partition.model
-            absent = {*model.replicas} - {*model.isr, *model.adding}
+            metadata = partition.metadata
+            absent = {*metadata.replicas} - {*metadata.isr, *metadata.adding}
             if absent and partition.leader_role is not None:
                 waiting.append(str(partition))
                 away |= absent

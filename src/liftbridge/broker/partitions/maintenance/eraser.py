@@ -104,7 +104,7 @@ class LogEraser:
     def add(self, partition: PartitionReplica) -> None:
         """Start applying the erasures that the metadata lists for a partition, until the
         partition is closed."""
-        if partition.model.erasures.offsets or partition.model.erasures.given_up:
+        if partition.metadata.erasures.offsets or partition.metadata.erasures.given_up:
             self._partitions.setdefault(partition, None)
             self._wake.set()
 
@@ -130,9 +130,9 @@ class LogEraser:
 
     def state(self, partition: PartitionReplica, offsets: Collection[int]) -> tuple[bool, str]:
         """Return whether the offsets are gone from all files and, if not, the reason for any delay."""
-        progress, erasures = self._progress(partition), partition.model.erasures
+        progress, erasures = self._progress(partition), partition.metadata.erasures
         if progress is None:
-            return False, partition.reason
+            return False, partition.offline_reason
         if progress.confirmed is None or progress.confirmed < erasures.forgotten:
             return False, progress.hindrance
         left = set(offsets).intersection(erasures.offsets) - progress.gone
@@ -175,17 +175,22 @@ class LogEraser:
 
     def _progress(self, partition: PartitionReplica) -> _ErasureProgress | None:
         """Return the progress of a partition. None if it has no erasures, or no usable log."""
-        data = partition.data
+        replica_log = partition.replica_log
         ended = partition.closing or partition.state in (ReplicaState.DELETED, ReplicaState.MOVED)
-        if partition not in self._partitions or ended or not data.is_open or partition.offline is not None:
+        if (
+            partition not in self._partitions
+            or ended
+            or not replica_log.is_open
+            or partition.offline_role is not None
+        ):
             return None
-        log, progress = data.log, self._partitions[partition]
+        log, progress = replica_log.log, self._partitions[partition]
         if progress is None or progress.log is not log or progress.replacements != log.replacements:
             progress = self._partitions[partition] = _ErasureProgress(log, log.replacements)
         return progress
 
     async def _attempt(self, partition: PartitionReplica, progress: _ErasureProgress) -> None:
-        erasures, hindrance = partition.model.erasures, ""
+        erasures, hindrance = partition.metadata.erasures, ""
         try:
             async with self._threads:
                 if self._progress(partition) is progress:
@@ -195,7 +200,7 @@ class LogEraser:
         except (OSError, LogError) as error:
             hindrance = str(error)
             if progress.log.failed is not None:
-                partition.data.fail(f"the log failed: {error}")
+                partition.replica_log.fail(f"the log failed: {error}")
             elif hindrance != progress.hindrance:
                 logger.error("%s: erasing messages failed and will be repeated: %s", partition, error)  # noqa: TRY400
         except Exception as error:  # a bug must not affect other partitions
@@ -220,10 +225,10 @@ class LogEraser:
         log, hindrance = progress.log, ""
         if progress.confirmed is None:
             progress.confirmed = await trio.to_thread.run_sync(read_completed, log.directory)
-        erasures = partition.model.erasures
-        if max(progress.confirmed, partition.data.erasures_before) < erasures.forgotten:
+        erasures = partition.metadata.erasures
+        if max(progress.confirmed, partition.replica_log.erasures_before) < erasures.forgotten:
             if partition.successors:
-                partition.data.replace_log(OLD_COPY)
+                partition.replica_log.replace_log(OLD_COPY)
             if partition.leader_role is None:
                 return OLD_COPY
             logger.error("%s: %s; no other replica is in sync, so erase them again", partition, OLD_COPY)
@@ -241,7 +246,7 @@ class LogEraser:
                 )
         await self._remove_given_up(partition, progress)
         complete = _complete(partition, progress)
-        if complete > progress.confirmed and partition.model.erasures.forgotten == erasures.forgotten:
+        if complete > progress.confirmed and partition.metadata.erasures.forgotten == erasures.forgotten:
             await trio.to_thread.run_sync(note_completed, log.directory, complete)
             progress.confirmed = complete
         return hindrance
@@ -251,7 +256,7 @@ class LogEraser:
             remove = partial(progress.log.maintenance.give_up, *each, self._throttle)
             try:
                 for kept in await trio.to_thread.run_sync(remove):
-                    partition.data.messages_changed()
+                    partition.replica_log.on_messages_changed()
                     logger.warning(KEPT_ASIDE, partition, "messages that the cluster has given up", kept)
             except CorruptBatchError as error:
                 partition.report_damage(int(Path(error.path).stem), "cleaner")
@@ -260,21 +265,21 @@ class LogEraser:
 
 def _reached_given_up(partition: PartitionReplica, progress: _ErasureProgress) -> list[tuple[int, int]]:
     """Return the ranges that are given up and may be in the log. It would copy later ones from its leader."""
-    ranges, end = partition.model.erasures.given_up, progress.log.next_offset
+    ranges, end = partition.metadata.erasures.given_up, progress.log.next_offset
     return [each for each in ranges if each[1] <= end and each not in progress.given_up]
 
 
 def _complete(partition: PartitionReplica, progress: _ErasureProgress) -> int:
     """Return the number of completed erasures. Old erasures that were dropped from the metadata count as
     completed."""
-    erasures, committed = partition.model.erasures, partition.data.high_watermark
+    erasures, committed = partition.metadata.erasures, partition.replica_log.high_watermark
     complete = takewhile(lambda each: each in progress.gone and each <= committed, erasures.offsets)
     return erasures.forgotten + sum(1 for _ in complete)
 
 
 def _is_due(partition: PartitionReplica, progress: _ErasureProgress) -> bool:
     """Return whether another erasure attempt could make progress now."""
-    erasures = partition.model.erasures
+    erasures = partition.metadata.erasures
     if progress.attempted is not erasures:
         return True
     if progress.hindrance:

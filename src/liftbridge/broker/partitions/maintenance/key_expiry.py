@@ -101,13 +101,13 @@ class KeyExpirer:
 
     def _set_margin(self, partition: PartitionReplica, table: KeyTable) -> None:
         """Let conditions treat a key as deleted before its tombstone, as far as the clock can be trusted."""
-        errors = partition.data.services.log_resources.clock.history.errors
+        errors = partition.replica_log.services.log_resources.clock.history.errors
         jump = max([0, *(each.behind for each in errors if each.certain)])
         table.expiry_margin = self._clocks.lead_ns + jump if self._is_clock_verified(partition) else INT64_MAX
 
     def _is_clock_verified(self, partition: PartitionReplica) -> bool:
-        model, compared = partition.model, self._clocks.compared
-        return compared.issuperset(model.isr) and (len(compared) > 1 or self._is_only_server())
+        metadata, compared = partition.metadata, self._clocks.compared
+        return compared.issuperset(metadata.isr) and (len(compared) > 1 or self._is_only_server())
 
     async def _expire(self, partition: PartitionReplica, leader: LeaderRole, table: KeyTable) -> None:
         try:
@@ -147,7 +147,7 @@ class KeyExpirer:
             expired = list(filter(is_placeholder, messages))
             unexpired += len(messages) - len(expired)
             self._append_tombstones(partition, leader, table, expired)
-            if partition.data.log.next_offset - partition.data.high_watermark > MAX_UNCOMMITTED:
+            if partition.log.next_offset - partition.replica_log.high_watermark > MAX_UNCOMMITTED:
                 await leader.wait_committed()
             await trio.lowlevel.checkpoint()
         return unexpired
@@ -155,7 +155,7 @@ class KeyExpirer:
     def _append_tombstones(
         self, partition: PartitionReplica, leader: LeaderRole, table: KeyTable, expired: list[api_pb2.Message]
     ) -> None:
-        log, builder, now = partition.data.log, BatchBuilder(), self._clock()
+        log, builder, now = partition.log, BatchBuilder(), self._clock()
         builder.linked = True
         for message in expired:
             if table.newest(message.key) != message.offset:
@@ -179,8 +179,8 @@ def announced_until(partition: PartitionReplica) -> int:
 
 def _table_of(partition: PartitionReplica) -> KeyTable | None:
     """Return the key table of a partition whose expired keys this server has to delete, otherwise None."""
-    leads = partition.leader_role is not None and partition.data.is_open and not partition.closing
-    return partition.data.log.keys if leads and partition.settings.log.deletes_expired_keys else None
+    leads = partition.leader_role is not None and partition.replica_log.is_open and not partition.closing
+    return partition.log.keys if leads and partition.settings.log.deletes_expired_keys else None
 
 
 def _may_append(partition: PartitionReplica, leader: LeaderRole, table: KeyTable) -> bool:

@@ -67,7 +67,7 @@ def problems_of_delays(partitions: Iterable[PartitionReplica]) -> Iterator[Serve
     now = time.time_ns()
     for partition in partitions:
         delays = partition.counts.delays
-        is_pending = now < delays.until and delays.offset >= partition.model.purged
+        is_pending = now < delays.until and delays.offset >= partition.metadata.purged
         if is_pending and (problem := delay_beyond_retention(partition, delays.longest)):
             yield problem
         if now < delays.expiring_until:

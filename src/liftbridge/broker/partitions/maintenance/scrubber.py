@@ -115,7 +115,7 @@ class LogScrubber:
         try:
             while True:
                 async for partition in in_slices(self._partitions):
-                    if _has_open_log(partition) and partition.data.log.segments.sealed:
+                    if _has_open_log(partition) and partition.log.segments.sealed:
                         await self._check(partition)
                         await self._compare_values(partition)
                 self._forget_closed()
@@ -131,7 +131,7 @@ class LogScrubber:
 
     async def _check(self, partition: PartitionReplica) -> None:
         """Check the segments of a partition that are due."""
-        sealed = partition.data.log.segments.sealed
+        sealed = partition.log.segments.sealed
         since = self._clock() - self._interval
         noted = await trio.to_thread.run_sync(lambda: [each.last_check for each in sealed])
         times = [max(time, self._checked.get(each, 0.0)) for each, time in zip(sealed, noted, strict=True)]
@@ -142,7 +142,7 @@ class LogScrubber:
         for segment, checked in zip(sealed, times, strict=True):
             if checked > since:
                 continue
-            if not _has_open_log(partition) or segment not in partition.data.log.segments.sealed:
+            if not _has_open_log(partition) or segment not in partition.log.segments.sealed:
                 continue  # the partition was closed, or the segment was removed or replaced
             try:
                 await self._check_one(partition, segment)
@@ -154,12 +154,12 @@ class LogScrubber:
 
     async def _check_one(self, partition: PartitionReplica, segment: SealedSegment) -> None:
         self._checked[segment] = self._clock()
-        check = partial(partition.data.log.reader.check, segment, self._clock(), self._spend)
+        check = partial(partition.log.reader.check, segment, self._clock(), self._spend)
         damage = await trio.to_thread.run_sync(check)
         if damage:
             self.damaged_segments += 1
             partition.report_damage(segment.base_offset, "scrub")
-        elif partition.state is ReplicaState.LEADING and len(partition.model.isr) > 1:
+        elif partition.state is ReplicaState.LEADING and len(partition.metadata.isr) > 1:
             await self._compare(partition, segment)
 
     async def _compare(self, partition: PartitionReplica, segment: SealedSegment) -> None:
@@ -184,7 +184,7 @@ class LogScrubber:
         leader, difference = partition.leader_role, None
         if partition.state is not ReplicaState.LEADING:
             return
-        if not partition.settings.log.compact or len(partition.model.isr) < 2:
+        if not partition.settings.log.compact or len(partition.metadata.isr) < 2:
             difference = ""
         elif self._values_agreed_at.get(partition, 0) <= self._clock() - self._interval:
             with suppress(CleaningStoppedError):
@@ -193,12 +193,12 @@ class LogScrubber:
                 self._values_agreed_at[partition] = self._clock()
         if difference is None or partition.leader_role is not leader:
             return
-        if difference and partition.data.problems.get(PartitionProblemCategory.VALUES) is None:
+        if difference and partition.replica_log.problems.get(PartitionProblemCategory.VALUES) is None:
             logger.error("%s: %s", partition, difference)
         problem = PartitionHealthProblem(
             PartitionProblemCause.REPLICAS_DIFFER, difference, MEND_VALUES, stores=True
         )
-        partition.data.problems.set(PartitionProblemCategory.VALUES, problem if difference else None)
+        partition.replica_log.problems.set(PartitionProblemCategory.VALUES, problem if difference else None)
 
     def _spend(self, size: int) -> None:
         """Count bytes that were read, and block the worker thread as the rate limit requires."""
@@ -209,5 +209,5 @@ class LogScrubber:
 def _has_open_log(partition: PartitionReplica) -> bool:
     """Whether a replica leads or follows, which includes a paused one that has other replicas."""
     if partition.state is ReplicaState.PAUSED:
-        return partition.data.is_open and not partition.closing and partition.offline is None
+        return partition.replica_log.is_open and not partition.closing and partition.offline_role is None
     return partition.state in _CHECKED

@@ -78,7 +78,7 @@ class SharedSubscriptions:
     def is_taken(self, replica: ReplicaLog) -> bool:
         """Return whether a partition's messages still go to a former leader, for its successor."""
         shared = self._current.get(replica.stream.stream_id)
-        return shared is not None and replica.model.id in shared.members
+        return shared is not None and replica.metadata.id in shared.members
 
     def retire(self) -> None:
         """Give replicas new subscriptions from now on, because a link to NATS is broken."""
@@ -132,14 +132,17 @@ class _Member(NatsSubscriptions):
 
     def _join(self) -> _StreamSubscriptions:
         shared = self._shared = self._registry.open(self._replica)
-        before, shared.members[self._replica.model.id] = shared.members.get(self._replica.model.id), self
+        before, shared.members[self._replica.metadata.id] = (
+            shared.members.get(self._replica.metadata.id),
+            self,
+        )
         if before is not None:
             before.release()
         return shared
 
     def _route(self) -> None:
         if self._shared is not None:
-            self._shared.router.set_sink(self._replica.model.id, self.sink)
+            self._shared.router.set_sink(self._replica.metadata.id, self.sink)
             self._is_routed = True
 
     async def _route_new_messages(self) -> None:
@@ -184,7 +187,7 @@ class _Member(NatsSubscriptions):
             await self._shared.subscriptions.wait_changed()
 
     def release(self) -> None:
-        shared, self._shared, number = self._shared, None, self._replica.model.id
+        shared, self._shared, number = self._shared, None, self._replica.metadata.id
         if shared is None:
             return
         shared.router.set_sink(number, None)

@@ -77,7 +77,7 @@ async def current_values(
         due = None if wanted.due is None else start
         return forward(partition, replace(wanted, start=start, stop=stop, due=due), delivery)
 
-    log = partition.data.log
+    log = partition.log
     end = log.next_offset
     async for frames in _values_below(end, partition, request.keys, wanted, delivery.framing):
         yield frames
@@ -102,14 +102,14 @@ async def _values_below(
     scan, offset = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False), wanted.start
     while offset < end:
         check_running(partition, wanted)
-        log = partition.data.log
+        log = partition.log
         # A reader that continues after an interruption may have a value of a key that was deleted since.
         tombstones = wanted.start > 0 or not (log.options.compact and log.options.tombstones)
         window = await _newest_offsets(_key_table(partition), keys, range(offset, end), tombstones=tombstones)
         # A value is left out in favor of a newer one only if no later leader can lack the newer one.
         await wait_committed(partition, log.next_offset - 1, replica=False)
         check_running(partition, wanted)
-        while part := window.part(max(offset, partition.data.start_offset), _OFFSETS_PER_READ):
+        while part := window.part(max(offset, partition.replica_log.start_offset), _OFFSETS_PER_READ):
             wanted.sent.noted = part[0]
             scan.only.keep_offsets(part)
             frames, offset = await read_batch(
@@ -117,7 +117,7 @@ async def _values_below(
             )
             scan.only.keep_offsets(None)
             if frames:
-                partition.data.sent.add(scan.only.passed, len(frames), time.monotonic())
+                partition.replica_log.sent.add(scan.only.passed, len(frames), time.monotonic())
                 yield EncodedGrpcMessages(frames)
             check_running(partition, wanted)
         offset = window.next_offset
@@ -149,7 +149,7 @@ async def _newest_offsets(
 
 def _key_table(partition: PartitionReplica) -> KeyTable:
     """Return the key table of a partition. Raises RpcFailedError unless it knows every key."""
-    if (table := partition.data.log.keys) is None or not table.is_complete:
+    if (table := partition.log.keys) is None or not table.is_complete:
         raise rpc_error(
             Reason.UNAVAILABLE,
             f"the newest messages of {partition} are not known, because its index is being built or its log "

@@ -24,8 +24,8 @@ from liftbridge.broker.partitions.reading.frame_cache import Read
 from liftbridge.broker.partitions.reading.read_limits import read_soon
 from liftbridge.broker.partitions.reading.subscriptions import (
     confirm_leader,
-    ended,
     read_log,
+    unavailable_error,
     wait_committed,
 )
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
@@ -54,12 +54,12 @@ def needs_no_checks(partition: PartitionReplica, request: api_pb2.FetchKeyReques
     """Return whether a request is valid, and this replica leads while no other one could."""
     is_valid = partition.stream.settings.is_keyed and 0 < len(request.key) <= MAX_KEY_BYTES
     leads = partition.serves_as_leader and not partition.cut_off
-    return is_valid and leads and partition.data.followed_at == math.inf
+    return is_valid and leads and partition.replica_log.followed_at == math.inf
 
 
 def newest_offset(partition: PartitionReplica, request: api_pb2.FetchKeyRequest) -> int:
     """Return the offset at which to begin reading a key backwards. It may be uncommitted."""
-    log = partition.data.log
+    log = partition.log
     newest = UNKNOWN_OFFSET if log.keys is None else log.keys.newest(request.key)
     if newest == UNKNOWN_OFFSET:
         newest = log.next_offset - 1
@@ -73,7 +73,7 @@ def read_page(
 
     Raises the errors of `LogReader.read_frames`.
     """
-    log, floor = partition.data.log, max(partition.data.start_offset, request.startOffset)
+    log, floor = partition.log, max(partition.replica_log.start_offset, request.startOffset)
     wanted, reverse = range(floor, offset + 1), request.newestOnly or not request.oldestFirst
     only = RecordFilter(keys=[request.key])
     if request.newestOnly:
@@ -148,21 +148,21 @@ def _is_truncated(
     partition: PartitionReplica, request: api_pb2.FetchKeyRequest, page: _Page, end: int
 ) -> bool | None:
     """Return whether the key had messages between the requested start and a page, or None if unknown."""
-    start, log = max(request.startOffset, 0), partition.data.log
+    start, log = max(request.startOffset, 0), partition.log
     previous = page.previous if page.count or log.keys is None else log.keys.newest(request.key)
     if previous >= end:
         return None  # the key has got a message during the read
     if previous >= 0:
         return previous >= start
     # A key whose messages were all removed leaves no trace.
-    is_whole = previous == -1 and partition.data.start_offset <= start and not log.options.compact
+    is_whole = previous == -1 and partition.replica_log.start_offset <= start and not log.options.compact
     return False if is_whole else None
 
 
 def encode_page(partition: PartitionReplica, page: Read) -> bytes:
     """Prefix a result of `read_page` with its length, and count it as sent."""
     response, count = page
-    partition.data.sent.add(count, len(response), time.monotonic())
+    partition.replica_log.sent.add(count, len(response), time.monotonic())
     return message_frame(response)
 
 
@@ -170,7 +170,7 @@ async def fetch_key(partition: PartitionReplica, request: api_pb2.FetchKeyReques
     """Return the length-prefixed response to a request, if this replica leads. Raises RpcFailedError."""
     await confirm_leader(partition)
     if not partition.serves_as_leader:
-        raise ended(partition)
+        raise unavailable_error(partition)
     offset = newest_offset(partition, request)
     await wait_committed(partition, offset, replica=False)
     read = partial(read_soon, partial(read_page, partition, request, offset))

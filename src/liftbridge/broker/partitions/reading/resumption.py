@@ -32,9 +32,9 @@ async def with_reader_state(
     """Return the range with the state of its reader. Raises RpcFailedError if that cannot continue."""
     if request.reverse:
         return wanted
-    model, stream_id = partition.model, partition.stream.stream_id.int
+    metadata, stream_id = partition.metadata, partition.stream.stream_id.int
     state = ReaderState(
-        model.deletions.clean, stream_id, model.unclean_epoch, _epochs(partition)[-MAX_EPOCHS:]
+        metadata.deletions.clean, stream_id, metadata.unclean_epoch, _epochs(partition)[-MAX_EPOCHS:]
     )
     before = ReaderState.decode(request.readerState)
     if before is None and request.readerState:
@@ -44,12 +44,12 @@ async def with_reader_state(
     if before is not None and (
         not before.stream_id or (before.stream_id == stream_id and _has_start_offset(request))
     ):
-        if before.stream_id and before.unclean_epoch != model.unclean_epoch:
+        if before.stream_id and before.unclean_epoch != metadata.unclean_epoch:
             await _check_offsets(partition, before, request.startOffset)
         state = state._replace(clean_at_start=before.clean_at_start)
         check_deletions(partition, state, request.startOffset)
     elif request.startPosition == api_pb2.LATEST_PER_KEY and not _has_start_offset(request):
-        state = state._replace(clean_at_start=partition.data.high_watermark + 1)
+        state = state._replace(clean_at_start=partition.replica_log.high_watermark + 1)
     return replace(wanted, reader=state)
 
 
@@ -61,7 +61,7 @@ def response_headers(
         return ()
     state = STATE_HEADER, wanted.reader.encode()
     is_new = not request.readerState and _has_start_offset(request)
-    if is_new and request.startOffset < partition.model.deletions.removed:
+    if is_new and request.startOffset < partition.metadata.deletions.removed:
         return state, (DELETIONS_REMOVED_HEADER, "1")
     return (state,)
 
@@ -72,7 +72,7 @@ def _has_start_offset(request: api_pb2.SubscribeRequest) -> bool:
 
 def _epochs(partition: PartitionReplica) -> Epochs:
     """Return the epochs of a log, including that of a single replica that has stored nothing in it yet."""
-    log, epoch = partition.data.log, partition.model.leader_epoch
+    log, epoch = partition.log, partition.metadata.leader_epoch
     if partition.serves_as_leader and log.last_epoch < epoch:
         return (*log.epochs, (epoch, log.next_offset))
     return log.epochs
@@ -80,9 +80,9 @@ def _epochs(partition: PartitionReplica) -> Epochs:
 
 async def _check_offsets(partition: PartitionReplica, before: ReaderState, next_offset: int) -> None:
     """Raise OFFSETS_REUSED if the log has or will have other messages below `next_offset` than the reader."""
-    log = partition.data.log
+    log = partition.log
     agreed = agreed_end(ends_of(before.epochs, next_offset), ends_of(log.epochs, log.next_offset))
-    first = max(agreed, partition.data.start_offset)
+    first = max(agreed, partition.replica_log.start_offset)
     read = partial(trio.to_thread.run_sync, _first_digests, log, first, next_offset)
     if next_offset > log.next_offset or (await read_log(partition, first, read))[0]:
         error = rpc_error(

@@ -130,18 +130,18 @@ async def confirm_leader(partition: PartitionReplica, *, established: bool = Fal
     The replica may learn of its successor meanwhile, so check its state afterwards. With `established`, also
     wait until its high watermark is as high as that of earlier leaders, or fail if it cannot commit.
     """
-    data = partition.data
+    replica_log = partition.replica_log
     if partition.cut_off:
-        raise ended(partition)
+        raise unavailable_error(partition)
     if (
         partition.serves_as_leader
-        and not await data.services.confirmer.confirm([data])
+        and not await replica_log.services.confirmer.confirm([replica_log])
         and partition.serves_as_leader
     ):
         text = f"this server cannot confirm that it still leads {partition}; try again"
         raise rpc_error(Reason.UNAVAILABLE, text)
     if established and partition.serves_as_leader and not partition.established:
-        if len(partition.model.isr) < partition.model.required_isr(partition.stream.guarantees):
+        if len(partition.metadata.isr) < partition.metadata.required_isr(partition.stream.guarantees):
             raise _not_established_error(partition)
         await wait_established(partition)
 
@@ -154,7 +154,7 @@ async def wait_established(partition: PartitionReplica) -> None:
     with trio.move_on_after(ESTABLISH_TIMEOUT):
         while partition.serves_as_leader and not partition.established:
             if partition.cut_off:
-                raise ended(partition)
+                raise unavailable_error(partition)
             await partition.waiters.wait()
         return
     raise _not_established_error(partition)
@@ -170,9 +170,7 @@ def _not_established_error(partition: PartitionReplica) -> RpcFailedError:
 
 def _withholds(partition: PartitionReplica, offset: int) -> bool:
     """Whether a leader has this offset, but cannot tell yet whether an earlier leader has committed it."""
-    return (
-        partition.serves_as_leader and not partition.established and offset < partition.data.log.next_offset
-    )
+    return partition.serves_as_leader and not partition.established and offset < partition.log.next_offset
 
 
 async def resolve(
@@ -184,24 +182,24 @@ async def resolve(
     try:
         start = await _start(partition, request)
         if not _may_be_read(partition, replica=replica):
-            raise ended(partition)
+            raise unavailable_error(partition)
         stop = await _stop(partition, request)
     except (OSError, LogError) as error:  # a search for a timestamp reads the log
         if partition.state not in (ReplicaState.LEADING, ReplicaState.FOLLOWING):
-            raise ended(partition) from error
+            raise unavailable_error(partition) from error
         raise _unreadable_error(partition, "to find a timestamp", error) from error
     if request.newestOnly:
-        await wait_committed(partition, min(start, partition.data.newest_offset), replica=replica)
+        await wait_committed(partition, min(start, partition.replica_log.newest_offset), replica=replica)
     due = None
     if report_gaps:
         due = start
         if request.startPosition == api_pb2.OFFSET:
             due = min(start, max(0, request.startOffset))
-    readonly_end = partition.sealed and request.stopPosition == api_pb2.STOP_ON_CANCEL
+    readonly_end = partition.is_final and request.stopPosition == api_pb2.STOP_ON_CANCEL
     if request.reverse:
         return replace(_reversed(partition, start, stop), replica=replica, scan=scan)
     if readonly_end:
-        stop = partition.data.newest_offset
+        stop = partition.replica_log.newest_offset
         return SubscriptionRange(
             start,
             stop,
@@ -213,7 +211,7 @@ async def resolve(
             scan=scan,
         )
     if stop is not None and request.forCopy:
-        stop = max(stop, partition.data.log.compacted_end - 1)
+        stop = max(stop, partition.log.compacted_end - 1)
     if stop is not None and stop < start:
         raise rpc_error(
             Reason.EMPTY_RANGE, f"the subscription would stop at {stop}, before it starts at {start}"
@@ -230,34 +228,34 @@ async def wait_committed(partition: PartitionReplica, offset: int, *, replica: b
     ack policy LEADER, or by a former leader whose high watermark was further ahead.
     """
     while _may_be_read(partition, replica=replica):
-        if partition.data.high_watermark >= offset:
+        if partition.replica_log.high_watermark >= offset:
             return
         await (wait_established(partition) if _withholds(partition, offset) else partition.waiters.wait())
-    raise ended(partition)
+    raise unavailable_error(partition)
 
 
 async def _start(partition: PartitionReplica, request: api_pb2.SubscribeRequest) -> int:
-    newest = partition.data.newest_offset
+    newest = partition.replica_log.newest_offset
     position = request.startPosition
     if position == api_pb2.NEW_ONLY:
-        start = partition.data.log.next_offset
+        start = partition.log.next_offset
     elif position == api_pb2.OFFSET:
         start = request.startOffset
     elif position == api_pb2.EARLIEST:
-        start = partition.data.oldest_offset
+        start = partition.replica_log.oldest_offset
     elif position == api_pb2.LATEST:
-        start, erased = newest, set(partition.model.erasures.offsets)
+        start, erased = newest, set(partition.metadata.erasures.offsets)
         while start in erased:
             start -= 1
     elif position == api_pb2.TIMESTAMP:
-        start = await _search(partition, partition.data.log.reader.offset_at_or_after, request.startTimestamp)
+        start = await _search(partition, partition.log.reader.offset_at_or_after, request.startTimestamp)
     else:
         raise rpc_error(Reason.INVALID_ARGUMENT, f"unknown start position {position}")
     # Clamp the start offset to the bounds of the log. The exception is an explicit offset that is read from a
     # follower: the follower may be lagging, so the subscription waits for that offset.
     if not (position == api_pb2.OFFSET and request.readISRReplica):
-        start = min(start, partition.data.log.next_offset)
-    return max(0, partition.data.start_offset, start)
+        start = min(start, partition.log.next_offset)
+    return max(0, partition.replica_log.start_offset, start)
 
 
 async def _stop(partition: PartitionReplica, request: api_pb2.SubscribeRequest) -> int | None:
@@ -267,12 +265,12 @@ async def _stop(partition: PartitionReplica, request: api_pb2.SubscribeRequest) 
     if position == api_pb2.STOP_OFFSET:
         return None if request.stopOffset == -1 else request.stopOffset
     if position == api_pb2.STOP_LATEST:
-        if partition.data.newest_offset == -1:
+        if partition.replica_log.newest_offset == -1:
             raise rpc_error(Reason.STOP_REACHED, "the partition is empty")
-        return partition.data.newest_offset
+        return partition.replica_log.newest_offset
     if position == api_pb2.STOP_TIMESTAMP:
-        stop = await _search(partition, partition.data.log.reader.offset_at_or_before, request.stopTimestamp)
-        if stop < partition.data.start_offset:
+        stop = await _search(partition, partition.log.reader.offset_at_or_before, request.stopTimestamp)
+        if stop < partition.replica_log.start_offset:
             raise rpc_error(
                 Reason.EMPTY_RANGE, "the stop timestamp is before the first message", Reason.INTERNAL
             )
@@ -298,15 +296,15 @@ async def _search(partition: PartitionReplica, search: _TimestampSearch, timesta
 
 
 def _reversed(partition: PartitionReplica, start: int, stop: int | None) -> SubscriptionRange:
-    start = min(start, partition.data.high_watermark)
+    start = min(start, partition.replica_log.high_watermark)
     if stop is not None and stop > start:
         raise rpc_error(
             Reason.EMPTY_RANGE,
             f"a reverse subscription would stop at {stop}, before it reaches its start at {start}",
         )
-    floor = max(partition.data.oldest_offset, 0 if stop is None else stop)
+    floor = max(partition.replica_log.oldest_offset, 0 if stop is None else stop)
     return SubscriptionRange(
-        start, floor, reverse=True, is_empty=start < floor or partition.data.oldest_offset == -1
+        start, floor, reverse=True, is_empty=start < floor or partition.replica_log.oldest_offset == -1
     )
 
 
@@ -367,22 +365,22 @@ async def forward(
         wanted.sent.noted = offset
         if scan is not None and scan.deadline <= trio.current_time():
             yield EncodedGrpcMessages(scan.report())
-        if wanted.for_copy and wanted.stop is not None and partition.data.is_open:
-            wanted = replace(wanted, stop=max(wanted.stop, partition.data.log.compacted_end - 1))
+        if wanted.for_copy and wanted.stop is not None and partition.replica_log.is_open:
+            wanted = replace(wanted, stop=max(wanted.stop, partition.log.compacted_end - 1))
         if wanted.stop is not None and offset > wanted.stop:
             return
         check_running(partition, wanted)
-        log, begin = partition.data.log, _begin(partition)
+        log, begin = partition.log, _begin(partition)
         if offset < begin:
             offset = begin if wanted.stop is None else min(begin, wanted.stop + 1)
             if wanted.due is not None:
                 yield _gap(offset, scan)
             continue
-        limit = partition.data.high_watermark + 1
+        limit = partition.replica_log.high_watermark + 1
         if wanted.stop is not None:
             limit = min(limit, wanted.stop + 1)
         if offset >= limit:
-            if partition.sealed and offset > partition.data.written_offset:
+            if partition.is_final and offset > partition.replica_log.written_offset:
                 raise _readonly_end_error()
             if _withholds(partition, offset):
                 await wait_established(partition)
@@ -396,7 +394,7 @@ async def forward(
         first = offset
         read = partial(read_batch, partition, offset, limit, scan, reverse=False, framing=delivery.framing)
         if scan is None and _shareable(partition, offset):
-            content = partition.data.log_version, delivery.framing
+            content = partition.replica_log.log_version, delivery.framing
             data, next_offset = await delivery.cache.read(content, offset, limit, read)
         else:
             data, next_offset = await read()
@@ -409,9 +407,9 @@ async def forward(
                 first = begin
         offset = next_offset
         if scan is not None:
-            scan.note(first, offset, len(data), partition.data.sent)
+            scan.note(first, offset, len(data), partition.replica_log.sent)
         elif data:
-            partition.data.sent.add(offset - first, len(data), time.monotonic())
+            partition.replica_log.sent.add(offset - first, len(data), time.monotonic())
         if data:
             yield EncodedGrpcMessages(data)
 
@@ -439,7 +437,7 @@ async def _wait_filtered(
 
 def _begin(partition: PartitionReplica) -> int:
     """Return the first offset that may be delivered. The log may still contain purged messages before it."""
-    return max(partition.data.log.start_offset, partition.data.model.purged)
+    return max(partition.log.start_offset, partition.metadata.purged)
 
 
 def _gap(next_offset: int, scan: FilteredScan | None) -> EncodedGrpcMessages:
@@ -481,9 +479,9 @@ class _LiveMessageSender:
     def serve(self) -> bool:
         """Send the committed messages, or return False to leave that to the task."""
         partition, offset = self._partition, self.offset
-        limit = partition.data.high_watermark + 1
+        limit = partition.replica_log.high_watermark + 1
         # In these cases the subscription ends, and its task has to send the reason.
-        if not _may_be_read(partition, replica=self._replica) or partition.sealed:
+        if not _may_be_read(partition, replica=self._replica) or partition.is_final:
             return False
         if offset < _begin(partition):
             return False  # messages were removed, and the task reports the gap
@@ -494,7 +492,7 @@ class _LiveMessageSender:
             return False
         try:
             read = partial(
-                partition.data.log.reader.read_frames,
+                partition.log.reader.read_frames,
                 offset,
                 limit,
                 self._delivery.framing,
@@ -504,7 +502,7 @@ class _LiveMessageSender:
             if self._scan is not None:
                 return self._serve_filtered(self._scan, read, limit)
             if _shareable(partition, offset):
-                content = partition.data.log_version, self._delivery.framing
+                content = partition.replica_log.log_version, self._delivery.framing
                 data, next_offset = self._delivery.cache.read_at_once(content, offset, limit, read)
             else:
                 data, next_offset = read()
@@ -513,7 +511,7 @@ class _LiveMessageSender:
         if data:
             if not self._delivery.outlet.send_at_once(data):
                 return False
-            partition.data.sent.add(next_offset - offset, len(data), time.monotonic())
+            partition.replica_log.sent.add(next_offset - offset, len(data), time.monotonic())
         self.offset = next_offset
         return next_offset >= limit
 
@@ -523,7 +521,7 @@ class _LiveMessageSender:
         if data and not self._delivery.outlet.send_at_once(data):
             return False
         deadline = scan.deadline
-        scan.note(self.offset, next_offset, len(data), self._partition.data.sent)
+        scan.note(self.offset, next_offset, len(data), self._partition.replica_log.sent)
         self.offset = next_offset
         # Unless it is a watcher, the task has a timer for reports, and must be woken to reset it.
         return next_offset >= limit and (scan.is_indexable or scan.deadline == deadline)
@@ -532,8 +530,8 @@ class _LiveMessageSender:
 def _shareable(partition: PartitionReplica, offset: int) -> bool:
     """Whether other subscribers may need the same frames. Messages that expire are not shared, because the
     cache could keep them for too long."""
-    data = partition.data
-    return partition.subscribers > 1 and offset >= data.start_offset and not data.log.may_expire
+    replica_log = partition.replica_log
+    return partition.subscribers > 1 and offset >= replica_log.start_offset and not replica_log.log.may_expire
 
 
 async def _backward(
@@ -543,22 +541,22 @@ async def _backward(
     floor = wanted.stop
     assert floor is not None, "a reverse range always has an end"
     # Retention or a purge may advance the log start during the loop. The subscription then ends there.
-    while offset >= (floor := max(floor, partition.data.start_offset)):
+    while offset >= (floor := max(floor, partition.replica_log.start_offset)):
         check_running(partition, wanted)
         last = wanted.sent.noted = offset
         data, offset = await read_batch(partition, offset, floor, scan, reverse=True, framing=framing)
         if scan is not None and scan.newest_only and data:
             if not scan.only.deleted:
-                partition.data.sent.add(1, len(data), time.monotonic())
+                partition.replica_log.sent.add(1, len(data), time.monotonic())
                 yield EncodedGrpcMessages(data)
             scan.report()  # discard the pending position report, which is older than this message
             return
         if scan is not None:
-            scan.note(last, max(offset, floor - 1), len(data), partition.data.sent)
+            scan.note(last, max(offset, floor - 1), len(data), partition.replica_log.sent)
             if scan.deadline <= trio.current_time():
                 data += scan.report()
         elif data:
-            partition.data.sent.add(last - offset, len(data), time.monotonic())
+            partition.replica_log.sent.add(last - offset, len(data), time.monotonic())
         if data:
             yield EncodedGrpcMessages(data)
 
@@ -577,7 +575,7 @@ async def read_batch(
         framing = partition.prefix
 
     def read(*, nowait: bool = False) -> Read:
-        reader = partition.data.log.reader
+        reader = partition.log.reader
         if scan is not None:
             arguments = reader, offset, bound, framing, READ_BYTES
             return scan.search.read(*arguments, reverse=reverse, nowait=nowait)
@@ -624,14 +622,16 @@ def check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> Non
     """Raise the status that ends a running subscription if the partition may not be read here any more."""
     if not _may_be_read(partition, replica=wanted.replica):
         raise interruption_error(partition)
-    if wanted.reader is not None and wanted.reader.unclean_epoch != partition.model.unclean_epoch:
+    if wanted.reader is not None and wanted.reader.unclean_epoch != partition.metadata.unclean_epoch:
         raise rpc_error(Reason.UNAVAILABLE, f"{partition} has had an unclean election; subscribe again")
     check_deletions(partition, wanted.reader, wanted.sent.next_offset(wanted.start))
 
 
 def check_deletions(partition: PartitionReplica, reader: ReaderState | None, next_offset: int) -> None:
     """Raise DELETIONS_MISSED if a subscriber may have a value whose deletion it can no longer get."""
-    if reader is not None and may_have_missed(partition.model.deletions, next_offset, reader.clean_at_start):
+    if reader is not None and may_have_missed(
+        partition.metadata.deletions, next_offset, reader.clean_at_start
+    ):
         raise rpc_error(
             Reason.DELETIONS_MISSED,
             f"this subscriber is at offset {next_offset} of {partition}, and compaction has removed later "
@@ -644,22 +644,22 @@ def _may_be_read(partition: PartitionReplica, *, replica: bool) -> bool:
     return not partition.cut_off and (partition.readable if replica else partition.serves_as_leader)
 
 
-def ended(partition: PartitionReplica) -> RpcFailedError:
+def unavailable_error(partition: PartitionReplica) -> RpcFailedError:
     """Return the status that explains to a client why this server cannot serve the partition."""
-    name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
+    name = f"partition {partition.metadata.id} of stream {partition.stream.name!r}"
     if partition.state is ReplicaState.DELETED:
         return rpc_error(Reason.STREAM_DELETED, f"stream {partition.stream.name!r} was deleted")
     if partition.cut_off:
-        return CutOffError(partition.model.leader, f"{name} {partition.cut_off}")
-    leader = partition.model.leader
+        return CutOffError(partition.metadata.leader, f"{name} {partition.cut_off}")
+    leader = partition.metadata.leader
     if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
         partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING) and leader in partition.successors
     ):
-        return led_elsewhere(leader, name)
+        return led_elsewhere_error(leader, name)
     if partition.state is ReplicaState.PAUSED:
         return rpc_error(Reason.PARTITION_PAUSED, f"{name} is paused")
     if partition.state is ReplicaState.OFFLINE:
-        return rpc_error(Reason.INTERNAL, f"{name} is offline: {partition.reason}")
+        return rpc_error(Reason.INTERNAL, f"{name} is offline: {partition.offline_reason}")
     return rpc_error(Reason.UNAVAILABLE, f"{name} is {partition.state.value}; try again")
 
 
@@ -670,12 +670,12 @@ def interruption_error(partition: PartitionReplica) -> RpcFailedError:
         partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED)
         or (partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING) and partition.successors)
     ):
-        name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
+        name = f"partition {partition.metadata.id} of stream {partition.stream.name!r}"
         return rpc_error(Reason.UNAVAILABLE, f"{name} has another leader now; subscribe again")
-    return ended(partition)
+    return unavailable_error(partition)
 
 
-def led_elsewhere(leader: str, name: str) -> RpcFailedError:
+def led_elsewhere_error(leader: str, name: str) -> RpcFailedError:
     """Return the status for a partition that another broker leads."""
     who = f"{leader!r} leads" if leader else "nobody leads"
     return not_leader(leader, f"{who} {name}")

@@ -130,7 +130,7 @@ class _PartitionWatchers:
 
     async def sleep(self, watcher: Watcher) -> None:
         if not self._sleeping:
-            self._next_offset = self._partition.data.high_watermark + 1
+            self._next_offset = self._partition.replica_log.high_watermark + 1
             self._restarts += 1
         self._sleeping[watcher] = trio.lowlevel.current_task()
         if watcher.scan.reports:
@@ -179,11 +179,13 @@ class _PartitionWatchers:
                         await self._partition.waiters.wait(self._on_commit)
 
     def _is_behind(self) -> bool:
-        return bool(self._sleeping) and self._next_offset <= self._partition.data.high_watermark
+        return bool(self._sleeping) and self._next_offset <= self._partition.replica_log.high_watermark
 
     def _next_read(self) -> Callable[..., Read]:
-        data = self._partition.data
-        return partial(data.log.reader.read_frames, self._next_offset, data.high_watermark + 1, _ONE_BATCH)
+        replica_log = self._partition.replica_log
+        return partial(
+            replica_log.log.reader.read_frames, self._next_offset, replica_log.high_watermark + 1, _ONE_BATCH
+        )
 
     def _on_commit(self) -> bool:
         reports_due = self._reports_due
@@ -209,8 +211,8 @@ class _PartitionWatchers:
     def _dispatch(self, frame: bytes, next_offset: int) -> None:
         """Serve or wake the watchers that a read at the shared position concerns, and move past it."""
         partition = self._partition
-        is_live = partition.data.is_open and partition.readable and not partition.sealed
-        if not (is_live and partition.data.start_offset <= self._next_offset < next_offset):
+        is_live = partition.replica_log.is_open and partition.readable and not partition.is_final
+        if not (is_live and partition.replica_log.start_offset <= self._next_offset < next_offset):
             self._wake_all()
             return
         matched: list[Watcher] = sorted(self._index.search(frame), key=attrgetter("number"))

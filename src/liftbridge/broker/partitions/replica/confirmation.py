@@ -29,7 +29,7 @@ FOLLOWER_POLL_INTERVAL = 0.1
 class LedReplica(Protocol):
     """A replica that may be the leader (`replica_log.py`)."""
 
-    model: PartitionRecord
+    metadata: PartitionRecord
 
     @property
     def followed_at(self) -> float: ...
@@ -68,5 +68,7 @@ class LeaderConfirmer:
             nursery.cancel_scope.cancel()
         own = self._controller.broker
         return [
-            each for each in replicas if (is_current and each.model.leader == own) or each.followed_at > began
+            each
+            for each in replicas
+            if (is_current and each.metadata.leader == own) or each.followed_at > began
         ]

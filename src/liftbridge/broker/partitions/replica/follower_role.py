@@ -41,34 +41,38 @@ class FollowerRole(ReplicaRole):
 
     def follow(self) -> None:
         """Start fetching from the leader in the current metadata, unless the replica already does."""
-        model, fetcher, replicator = self._replica.model, self.fetcher, self._replica.services.replicator
+        metadata, fetcher, replicator = (
+            self._replica.metadata,
+            self.fetcher,
+            self._replica.services.replicator,
+        )
         if self.nursery is None:
             return
         if fetcher is not None:
-            if fetcher.follows(model):
+            if fetcher.follows(metadata):
                 return
             fetcher.end()
             if not fetcher.is_idle:
                 self.spawn(partial(self._follow_later, fetcher))
                 return
             self.fetcher = None
-        if model.leader in ("", replicator.broker) or not replicator.broker_epoch:
+        if metadata.leader in ("", replicator.broker) or not replicator.broker_epoch:
             return
-        if (newest := self._replica.log.last_epoch) > model.leader_epoch:
+        if (newest := self._replica.log.last_epoch) > metadata.leader_epoch:
             self._replica.fail(
                 f"its log has leader epoch {newest}, but the cluster's metadata is older and has epoch "
-                f"{model.leader_epoch}. The log is kept. Stop this server, move {self._replica.directory} "
+                f"{metadata.leader_epoch}. The log is kept. Stop this server, move {self._replica.directory} "
                 "elsewhere, and recover its messages with `liftbridge log restore`",
                 PartitionProblemCause.REPLICAS_DIFFER,
             )
             return
         if self._replica.log.start_offset == self._replica.log.next_offset:
-            self._replica.clean_before = model.deletions.clean
+            self._replica.clean_before = metadata.deletions.clean
         if self._replica.may_have_missed_deletions:
             self._replica.replace_log("its log ends before deletions that compaction has removed since")
             return
         self.fetcher = replicator.follow(self._replica)
-        self._replica.services.role_changes.info("%s follows %s", self._replica, model.leader)
+        self._replica.services.role_changes.info("%s follows %s", self._replica, metadata.leader)
 
     async def _follow_later(self, fetcher: ReplicaFetcher) -> None:
         await fetcher.idle()
@@ -98,7 +102,7 @@ class FollowerRole(ReplicaRole):
             )
             if replica.problems.get(PartitionProblemCategory.CONFLICT) is None:
                 logger.error("%s: %s", replica, problem)
-            if replicator.broker in replica.model.isr:
+            if replicator.broker in replica.metadata.isr:
                 replicator.withdraw(replica, lost=False)
         replica.problems.set(PartitionProblemCategory.CONFLICT, problem)
 

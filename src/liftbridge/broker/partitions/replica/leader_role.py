@@ -105,10 +105,10 @@ class LeaderRole(ReplicaRole):
         self._subscriptions: NatsSubscriptions | None = None
         self._timer: trio.CancelScope | None = None  # its deadline completes the batch
         self._counted = -1  # the message count at the last call of `shrink_buffers`
-        self._ids_dropped = self._log.known.dropped
+        self._ids_dropped = self._log.deduplication.dropped
         replica.commit_times.continue_at(self._log.next_offset)  # commit times start at this offset
         self.mirror = None if replica.stream.mirror is None else MirrorProgress(self._log.last_timestamp)
-        if len(replica.model.replicas) > 1:
+        if len(replica.metadata.replicas) > 1:
             self._start_replication()
         else:
             replica.skip_purged()
@@ -118,8 +118,8 @@ class LeaderRole(ReplicaRole):
         self._position_at_start = 0  # of the standby's buffer
         self._begin_holding()
         self._set_readonly()
-        self._subject = replica.stream.partition_subject(replica.model.id)
-        services.paths.add(replica.stream, replica.model.id, self._sink)
+        self._subject = replica.stream.partition_subject(replica.metadata.id)
+        services.paths.add(replica.stream, replica.metadata.id, self._sink)
 
     def _start_replication(self) -> None:
         self._replica.begin_epoch()
@@ -193,7 +193,7 @@ class LeaderRole(ReplicaRole):
         for subject in stream.zero_subjects:
             texts.pop(subject, None)  # only a warning; see `ReplicaManager.zero_subject_warnings`
         route = plain_route(self._replica.settings.namespace, stream) if texts else None
-        private = texts.pop(private_subject(route, self._replica.model.id), "") if route else ""
+        private = texts.pop(private_subject(route, self._replica.metadata.id), "") if route else ""
         is_needed = stream.settings.uses_private_subjects
         first = private if is_needed and private else texts.pop(self._subject, "")
         other = next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
@@ -223,21 +223,21 @@ class LeaderRole(ReplicaRole):
         """Whether the NATS subscriptions of this leader are active, and it has no outage to recover."""
         return self._subscriptions is not None and self._subscriptions.active and not self._recovering_standby
 
-    def apply_metadata(self, model: PartitionRecord) -> None:
+    def apply_metadata(self, metadata: PartitionRecord) -> None:
         """Apply changed partition metadata. Raises the same errors as the constructor."""
         if self.followers is not None:
-            self.followers.metadata(model)
-        elif len(model.replicas) > 1:
+            self.followers.metadata(metadata)
+        elif len(metadata.replicas) > 1:
             self._start_replication()  # replicas were added
         if not self.ended:
-            self._log.known.purge(model.purged)
-        if not self.ended and self._sink.readonly != model.readonly:
+            self._log.deduplication.purge(metadata.purged)
+        if not self.ended and self._sink.readonly != metadata.readonly:
             self._committer.append()
             if not self.ended:
                 self._set_readonly()
 
     def _set_readonly(self) -> None:
-        self._sink.readonly = self._replica.model.readonly
+        self._sink.readonly = self._replica.metadata.readonly
         self._sink.refusal = Reason.READONLY, READONLY
 
     def complete_batch(self) -> None:
@@ -357,7 +357,7 @@ class LeaderRole(ReplicaRole):
         if (
             self.standby is not None
             and (outage := self.standby.outage) is not None
-            and self._replica.model.paused
+            and self._replica.metadata.paused
         ):
             self.standby.report_gap(
                 outage.since, self._clock(), "it was paused before its leader had them all"
@@ -365,7 +365,7 @@ class LeaderRole(ReplicaRole):
         self.store_held()
         self._committer.append()
 
-    def closed(self, *, paused: bool) -> None:
+    def on_closed(self, *, paused: bool) -> None:
         """Commit the remaining messages, after the log has been synced and closed."""
         self._committer.commit(self._log.next_offset)
         if paused:  # if the ISR is too small, some messages are still uncommitted
@@ -380,7 +380,7 @@ class LeaderRole(ReplicaRole):
         if self.standby is not None and self.standby.subscriptions is None:
             self.standby.reset()
         self.standby = None
-        self._replica.services.paths.remove(self._replica.stream, self._replica.model.id, self._sink)
+        self._replica.services.paths.remove(self._replica.stream, self._replica.metadata.id, self._sink)
         if self._subscriptions is not None:
             self._subscriptions.end()
         if self.followers is not None:
@@ -399,9 +399,9 @@ class LeaderRole(ReplicaRole):
 
     def _check_ids(self) -> None:
         """Expire old message ids, and report a problem if any were evicted early since the last call."""
-        known, problem = self._log.known, None
-        known.expire(self._clock())
-        if forgotten := known.dropped - self._ids_dropped:
+        deduplication, problem = self._log.deduplication, None
+        deduplication.expire(self._clock())
+        if forgotten := deduplication.dropped - self._ids_dropped:
             problem = PartitionHealthProblem(
                 PartitionProblemCause.IDS_FORGOTTEN,
                 f"the ids of messages need more than streams.dedup.max.bytes, so {forgotten} were forgotten "
@@ -409,7 +409,7 @@ class LeaderRole(ReplicaRole):
                 "raise the limit, or shorten the dedup window of the stream",
                 stores=True,
             )
-        self._ids_dropped = known.dropped
+        self._ids_dropped = deduplication.dropped
         self._replica.problems.set(PartitionProblemCategory.IDS, problem)
 
     # -- messages without acks (`standby_recovery.py`) ---------------------------------------------------
@@ -602,7 +602,7 @@ class LeaderRole(ReplicaRole):
         OSError, LogError."""
         replica = self._replica
         await trio.to_thread.run_sync(self._log.maintenance.begin_at, offset)
-        replica.messages_changed()
+        replica.on_messages_changed()
         if self.ended:
             return  # the new leader determines the start offset
         if self.followers is not None:
@@ -612,7 +612,7 @@ class LeaderRole(ReplicaRole):
 
     def check_key(self, key: bytes) -> None:
         """Raise ValueError if a keyed stream keeps this key in another partition."""
-        stream, own = self._replica.stream, self._replica.model.id
+        stream, own = self._replica.stream, self._replica.metadata.id
         if key and stream.refuses_misplaced_keys and partition_of_key(key, len(stream.partitions)) != own:
             raise ValueError("its key belongs to another partition, so the copy cannot be keyed")
 
@@ -641,7 +641,7 @@ class LeaderRole(ReplicaRole):
         if offset > log.next_offset:
             log.writer.append_gap(offset)
         if count:
-            log.writer.append_copies(builder, replica.model.leader_epoch)
+            log.writer.append_copies(builder, replica.metadata.leader_epoch)
             builder.reset()
         replica.services.replicator.other_appends += 1
         self._committer.note_appended(count, size)

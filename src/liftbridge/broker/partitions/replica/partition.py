@@ -56,6 +56,7 @@ from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log import LogError
+from liftbridge.log.log import Log
 from liftbridge.native._wire import ReceiveCounters, message_prefix
 from liftbridge.protocol.reasons import Reason
 
@@ -79,17 +80,17 @@ class PartitionReplica:
         is_named_leader: whether the metadata names this replica as the leader. The role changes later.
         replicates_only: whether the partition is paused, and its log is open only for replication.
         space: the disk space monitor. Messages are refused while space is low. None disables the check.
-        changed: called when `problem` changes or `ready` is set.
+        changed: called when `worst_problem` changes or `ready` is set.
         counts: counters of received messages. They carry over when a paused partition is resumed.
 
     Attributes:
-        data: the log and the current role.
+        replica_log: the log and the current role.
         waiters: the tasks that wait until messages are committed, or the state changes.
         ready: set when the role has started, or when it is clear that it will not start.
         prefix: the encoded stream name and partition id, which are part of each message to subscribers.
         predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
         standby: holds plain NATS messages in case the leader fails. None while the partition gets none.
-        checked: whether the log has been opened once, and so has been verified after any power loss.
+        was_opened: whether the log has been opened once, and so has been verified after any power loss.
         cut_off: why clients must use another server, as the rest of a sentence about the partition. Empty
             while they may stay.
         closing, closed: whether `stop` was called, and whether the task has closed the log since.
@@ -101,27 +102,27 @@ class PartitionReplica:
         "_services",
         "_sleeping",
         "_state",
-        "checked",
         "closed",
         "closing",
         "cut_off",
-        "data",
         "is_named_leader",
-        "model",
+        "metadata",
         "predecessor",
         "prefix",
         "ready",
+        "replica_log",
         "replicates_only",
         "standby",
         "stream",
         "subscribers",
         "waiters",
+        "was_opened",
     )
 
     def __init__(
         self,
         stream: StreamRecord,
-        model: PartitionRecord,
+        metadata: PartitionRecord,
         directory: Path,
         settings: PartitionSettings,
         services: ReplicaDependencies,
@@ -133,16 +134,16 @@ class PartitionReplica:
         counts: ReceiveCounters,
     ) -> None:
         self.stream = stream
-        self.model = model
+        self.metadata = metadata
         self.waiters = CommitWaiters()
         self._problems = PartitionProblems(
-            services.ingest, space, metadata_problem(stream, model), self._problem_changed
+            services.ingest, space, metadata_problem(stream, metadata), self._problem_changed
         )
-        self.data = ReplicaLog(
+        self.replica_log = ReplicaLog(
             self.take_offline,
             self._problems,
             stream,
-            model,
+            metadata,
             directory,
             settings,
             services,
@@ -151,14 +152,14 @@ class PartitionReplica:
             waiters=self.waiters,
             repaired=self.repaired,
         )
-        self.prefix = message_prefix(stream.name.encode(), model.id)
+        self.prefix = message_prefix(stream.name.encode(), metadata.id)
         self.replicates_only = replicates_only
-        self._state = ReplicaState.PAUSED if model.paused and not replicates_only else ReplicaState.OPENING
+        self._state = ReplicaState.PAUSED if metadata.paused and not replicates_only else ReplicaState.OPENING
         self.subscribers = 0
-        self.ready = _READY if model.paused else trio.Event()
+        self.ready = _READY if metadata.paused else trio.Event()
         # A paused replica has no task and no log.
         self.closing = self.closed = self._state is ReplicaState.PAUSED
-        self.checked = False
+        self.was_opened = False
         self.cut_off = ""
         self.is_named_leader = is_named_leader
         self.predecessor = ""
@@ -168,7 +169,7 @@ class PartitionReplica:
         self._services = services
 
     def __str__(self) -> str:
-        return f"{self.stream.name}/{self.model.id}"
+        return f"{self.stream.name}/{self.metadata.id}"
 
     # -- properties --------------------------------------------------------------------------------------
 
@@ -186,27 +187,32 @@ class PartitionReplica:
     @property
     def settings(self) -> PartitionSettings:
         """The effective settings, which combine those of the stream and the server."""
-        return self.data.settings
+        return self.replica_log.settings
+
+    @property
+    def log(self) -> Log:
+        """The open log. Raises LogClosedError if there is none."""
+        return self.replica_log.log
 
     @property
     def counts(self) -> ReceiveCounters:
-        return self.data.counts
+        return self.replica_log.counts
 
     @property
     def leader_role(self) -> LeaderRole | None:
         """The current role if this replica is the leader, and otherwise None."""
-        role = self.data.role
+        role = self.replica_log.role
         return role if isinstance(role, LeaderRole) else None
 
     @property
-    def offline(self) -> OfflineRole | None:
+    def offline_role(self) -> OfflineRole | None:
         """The current role if the log is unusable, and otherwise None."""
-        role = self.data.role
+        role = self.replica_log.role
         return role if isinstance(role, OfflineRole) else None
 
     @property
     def _fetcher(self) -> ReplicaFetcher | None:
-        role = self.data.role
+        role = self.replica_log.role
         return role.fetcher if isinstance(role, FollowerRole) else None
 
     @property
@@ -216,9 +222,9 @@ class PartitionReplica:
         It is None while the log is being opened or is unreadable, and the election then waits for this
         replica. It is LOST if the log may have lost messages, and the election then goes ahead without it.
         """
-        if self.offline is not None:
-            return LOST if self.offline.is_lost else None
-        return self.data.position
+        if self.offline_role is not None:
+            return LOST if self.offline_role.is_lost else None
+        return self.replica_log.position
 
     @property
     def proven(self) -> bool:
@@ -226,8 +232,8 @@ class PartitionReplica:
 
         A follower in the ISR is safe only after its leader has confirmed that it has all committed messages.
         """
-        own, model = self._broker, self.model
-        if own not in model.isr or model.leader in ("", own):
+        own, metadata = self._broker, self.metadata
+        if own not in metadata.isr or metadata.leader in ("", own):
             return True
         if self._state not in (ReplicaState.OPENING, ReplicaState.FOLLOWING):
             return True  # paused, or offline and about to leave the ISR
@@ -243,11 +249,11 @@ class PartitionReplica:
         """The numbers of committed messages that this follower has and lacks. None if the follower is in the
         ISR or is not fetching."""
         fetcher = self._fetcher
-        if self._broker in self.model.isr or fetcher is None:
+        if self._broker in self.metadata.isr or fetcher is None:
             return None
-        start, following = self.data.bounds or (0, 0)
+        start, next_offset = self.replica_log.bounds or (0, 0)
         end = fetcher.machine.committed + 1
-        return max(0, following - start), max(0, end - max(following, fetcher.machine.leader_start))
+        return max(0, next_offset - start), max(0, end - max(next_offset, fetcher.machine.leader_start))
 
     @property
     def leader_start(self) -> int:
@@ -261,9 +267,9 @@ class PartitionReplica:
             return False
         if self._state is not ReplicaState.FOLLOWING:
             return self._state is ReplicaState.LEADING
-        if self._broker not in self.model.isr:
+        if self._broker not in self.metadata.isr:
             return False
-        if not isinstance(self.data.role, FollowerRole):
+        if not isinstance(self.replica_log.role, FollowerRole):
             return True  # a leader that was just deposed keeps serving its subscribers
         return self._fetcher is not None and self._fetcher.machine.readable
 
@@ -280,7 +286,7 @@ class PartitionReplica:
     @property
     def may_be_led_elsewhere(self) -> bool:
         """Whether another server leads the partition, or may do so without this one knowing."""
-        return bool(self.cut_off) or self.model.leader not in ("", self._broker)
+        return bool(self.cut_off) or self.metadata.leader not in ("", self._broker)
 
     @property
     def is_starting_as_leader(self) -> bool:
@@ -298,28 +304,33 @@ class PartitionReplica:
         return followers is None or followers.machine.established
 
     @property
-    def problem(self) -> PartitionHealthProblem | None:
+    def worst_problem(self) -> PartitionHealthProblem | None:
         """The most severe known problem that affects storing or reading messages, or None."""
         if self._state in ENDED:
             return None
-        if self.offline is not None:
-            return self.offline.problem
+        if self.offline_role is not None:
+            return self.offline_role.problem
         worst = self._problems.worst(leads=self.is_named_leader)
-        if worst is None or self.model.leader or not self.data.is_open or self._broker not in self.model.elr:
+        if (
+            worst is None
+            or self.metadata.leader
+            or not self.replica_log.is_open
+            or self._broker not in self.metadata.elr
+        ):
             return worst
-        if awaits := self.data.verdict.awaits:
-            return doubtful_log_problem(worst, self.stream, self.model, self._broker, awaits)
+        if awaits := self.replica_log.verdict.awaits:
+            return doubtful_log_problem(worst, self.stream, self.metadata, self._broker, awaits)
         return worst
 
     @property
-    def broken(self) -> PartitionHealthProblem | None:
+    def retried_failure(self) -> PartitionHealthProblem | None:
         """The log or write failure for which recovery is being retried, or None."""
         if self.closing or self._state in ENDED:
             return None
         return (
             self._problems.get(PartitionProblemCategory.WRITES)
-            if self.offline is None
-            else self.offline.problem
+            if self.offline_role is None
+            else self.offline_role.problem
         )
 
     @property
@@ -329,23 +340,23 @@ class PartitionReplica:
         return self._problems.get(PartitionProblemCategory.SUBSCRIPTION) is not None
 
     @property
-    def reason(self) -> str:
+    def offline_reason(self) -> str:
         """Why the partition is offline. Empty if it is not."""
-        return "" if self.offline is None else str(self.offline.problem)
+        return "" if self.offline_role is None else str(self.offline_role.problem)
 
     @property
-    def refusal(self) -> str:
+    def refusal_reason(self) -> str:
         """Why messages are refused. Empty if they are not."""
-        problem = self.problem
+        problem = self.worst_problem
         return "" if problem is None or problem.stores else str(problem)
 
     @property
-    def sealed(self) -> bool:
+    def is_final(self) -> bool:
         """Whether the log will not grow any more. A mirror is read-only for publishers, but still grows."""
-        return self.replicates_only or (self.model.readonly and self.stream.mirror is None)
+        return self.replicates_only or (self.metadata.readonly and self.stream.mirror is None)
 
     @property
-    def records(self) -> bool:
+    def subscribes_to_nats(self) -> bool:
         """Whether the leader of this partition subscribes to NATS."""
         return not self.replicates_only and self.stream.mirror is None
 
@@ -353,25 +364,25 @@ class PartitionReplica:
     def queue_group(self) -> str:
         """The default NATS queue group of the leader. After a leadership transfer, the new leader uses the
         previous leader's group instead."""
-        own = f"{self.stream.stream_id}.{self.model.id}.{self.model.leader_epoch}"
+        own = f"{self.stream.stream_id}.{self.metadata.id}.{self.metadata.leader_epoch}"
         return self.stream.group or f"{own}.{self._services.ingest.abandoned_links}"
 
     @property
     def successors(self) -> set[str]:
         """The brokers that could lead instead of this one, according to the metadata."""
-        return {*self.model.isr, *self.model.elr} - {self._broker}
+        return {*self.metadata.isr, *self.metadata.elr} - {self._broker}
 
     @property
     def is_candidate(self) -> bool:
         """Whether an automatic election may prefer this replica's log to another one."""
-        return len(self.model.replicas) > 1 and self.model.is_candidate(self._broker)
+        return len(self.metadata.replicas) > 1 and self.metadata.is_candidate(self._broker)
 
     def has_contact_since(self, since: float) -> bool:
         """Return whether this replica has had contact with all that could lead, at or after the time
         `since`. It then needs no controller to know the leader."""
         if (fetcher := self._fetcher) is not None:
-            return fetcher.is_served and self.data.rivals <= {fetcher.leader}
-        return self.data.followed_at >= since
+            return fetcher.is_served and self.replica_log.rivals <= {fetcher.leader}
+        return self.replica_log.followed_at >= since
 
     def stalled_for(self, now: float) -> float:
         """Return for how many seconds this replica has followed a leader that does not serve it."""
@@ -383,7 +394,7 @@ class PartitionReplica:
         """Set the problem that describes known damage to the log, or clear it if `text` is empty."""
         problem = PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, text, advice, stores=True)
         self._problems.set(PartitionProblemCategory.DAMAGE, problem if text else None)
-        self.data.recorded = None
+        self.replica_log.recorded = None
 
     def differences_changed(self, texts: Sequence[str]) -> None:
         """Set the problem that describes differences between the replicas, or clear it if there are none."""
@@ -410,7 +421,7 @@ class PartitionReplica:
         """Mark the log as unusable: give up any leadership, and reject messages until the log is reopened."""
         if self.closing and self._state in ENDED and self.leader_role is None:
             return  # the replica is shutting down and no longer needs its log
-        offline = self.offline
+        offline = self.offline_role
         if offline is None or offline.problem.reason != problem.reason:
             logger.error("%s is offline: %s", self, problem)
         if offline is not None:
@@ -419,8 +430,8 @@ class PartitionReplica:
             if self.leader_role is not None:
                 self.leader_role.stop(str(problem), Reason.UNKNOWN)
             # In a load-balance group, unsubscribe instead of rejecting, so that NATS picks another stream.
-            refusals = None if self.stream.group else self.data.role.take_refusals()
-            offline = OfflineRole(self.data, problem, refusals)
+            refusals = None if self.stream.group else self.replica_log.role.take_refusals()
+            offline = OfflineRole(self.replica_log, problem, refusals)
             self.transition(ReplicaEvent.FAILED, offline)
             self.withdraw(lost=offline.is_lost)
         self._problem_changed()
@@ -437,8 +448,8 @@ class PartitionReplica:
         Without a loss, this does nothing if no other replica could lead, because the controller would only
         elect this one again. A loss is always reported: a replica that is out of sync may have the messages.
         """
-        if self.is_candidate if lost else (self.successors and self._broker in self.model.isr):
-            self._services.replicator.withdraw(self.data, lost=lost)
+        if self.is_candidate if lost else (self.successors and self._broker in self.metadata.isr):
+            self._services.replicator.withdraw(self.replica_log, lost=lost)
 
     def _problem_changed(self) -> None:
         self._wake_task()
@@ -453,48 +464,48 @@ class PartitionReplica:
             self.clear_ready()
         self._wake_task()
         if role is not None:
-            previous, self.data.role = self.data.role, role
+            previous, self.replica_log.role = self.replica_log.role, role
             previous.end()
         self.update_standby()
         self.waiters.wake()
 
     def update_standby(self) -> None:
         """Give `standby` to the current role, and let it listen if this replica may lead next."""
-        role, standby = self.data.role, self.standby
+        role, standby = self.replica_log.role, self.standby
         if isinstance(role, LeaderRole | FollowerRole):
             role.standby = standby
         if standby is not None:
             standby.update(follows=isinstance(role, FollowerRole) and self._state is ReplicaState.FOLLOWING)
-            if standby.subscriptions is not None and (self._state in ENDED or self.offline is not None):
+            if standby.subscriptions is not None and (self._state in ENDED or self.offline_role is not None):
                 standby.reset()
 
     def record_commit(self) -> None:
         """Update the log's entry in the manifest."""
         fetcher = self._fetcher
         is_complete = self.leader_role is not None or (fetcher is not None and fetcher.machine.complete)
-        self.data.record_commit(is_complete=is_complete)
+        self.replica_log.record_commit(is_complete=is_complete)
 
     def begin_role(self) -> LeaderRole | FollowerRole | None:
         """Create the role that the metadata assigns. Returns None if the replica is closing or offline."""
-        if self.closing or self.offline is not None:
+        if self.closing or self.offline_role is not None:
             return None
         if not self.is_named_leader:
-            follower = FollowerRole(self.data)
+            follower = FollowerRole(self.replica_log)
             self.transition(ReplicaEvent.FOLLOWS, follower)
             return follower
         try:
-            leader = LeaderRole(self.data)
+            leader = LeaderRole(self.replica_log)
         except (OSError, LogError, ValueError) as error:
             self._fail_to_lead(error)
             return None
-        leader.refusals = self.data.role.take_refusals()
+        leader.refusals = self.replica_log.role.take_refusals()
         self.transition(ReplicaEvent.BEGINS, leader)
         return leader
 
-    def reopened(self) -> None:
+    def on_reopened(self) -> None:
         """Leave the offline state. Messages are still rejected until the next role subscribes."""
         if self._state is ReplicaState.OFFLINE:  # otherwise it was paused, moved or deleted meanwhile
-            self.transition(ReplicaEvent.REOPENED, ReplicaRole(self.data.role.take_refusals()))
+            self.transition(ReplicaEvent.REOPENED, ReplicaRole(self.replica_log.role.take_refusals()))
             self._problem_changed()
 
     def set_ready(self) -> None:
@@ -509,7 +520,7 @@ class PartitionReplica:
         if self.ready.is_set():
             self.ready = trio.Event()
 
-    def sleep(self) -> Awaitable[None]:
+    def wait_for_change(self) -> Awaitable[None]:
         """Wait until the state, the settings or a health problem changes. A replica that neither leads
         nor follows also wakes up when its metadata changes.
 
@@ -532,7 +543,7 @@ class PartitionReplica:
         """Ask the replica's task to close the log. A leader keeps storing messages until then."""
         self.closing = True
         self._wake_task()
-        self.data.role.cancel()
+        self.replica_log.role.cancel()
 
     async def wait_if_starting_as_leader(self) -> None:
         """Wait until this replica is ready, has ended, or may be led elsewhere."""
@@ -545,58 +556,60 @@ class PartitionReplica:
 
     # -- changes of the metadata -------------------------------------------------------------------------
 
-    def apply_metadata(self, stream: StreamRecord, model: PartitionRecord, is_named_leader: bool) -> None:
+    def apply_metadata(self, stream: StreamRecord, metadata: PartitionRecord, is_named_leader: bool) -> None:
         """Apply a change of the metadata. `is_named_leader` says whether it names this replica.
 
         If the partition was paused, the caller must call `stop` later. A change to read-only affects only
         messages that arrive afterwards.
         """
-        affected = model is not self.model or is_named_leader != self.is_named_leader
-        if model.leader != self.model.leader:
-            self.predecessor = self.model.leader if self._hands_over(self.model.leader, model) else ""
-        self._set_metadata(stream, model)
+        affected = metadata is not self.metadata or is_named_leader != self.is_named_leader
+        if metadata.leader != self.metadata.leader:
+            self.predecessor = (
+                self.metadata.leader if self._hands_over(self.metadata.leader, metadata) else ""
+            )
+        self._set_metadata(stream, metadata)
         if affected:
-            self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(stream, model))
-            if model.paused and not self.replicates_only and self._state not in ENDED:
+            self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(stream, metadata))
+            if metadata.paused and not self.replicates_only and self._state not in ENDED:
                 self.transition(ReplicaEvent.PAUSED)
                 self.ready.set()
-            if self.is_named_leader and not (is_named_leader and self._is_epoch_of(model)):
+            if self.is_named_leader and not (is_named_leader and self._is_epoch_of(metadata)):
                 self.step_down()
             if is_named_leader and not self.is_named_leader:
                 self._step_up()
             elif self.leader_role is not None:
                 try:
-                    self.leader_role.apply_metadata(model)
+                    self.leader_role.apply_metadata(metadata)
                 except (OSError, LogError, ValueError) as error:
                     self._fail_to_lead(error)
             self.waiters.wake()
         self.update_standby()
         # Do this even if the partition is unchanged, because this server's broker epoch may have changed.
-        if isinstance(self.data.role, FollowerRole):
-            self.data.role.follow()
+        if isinstance(self.replica_log.role, FollowerRole):
+            self.replica_log.role.follow()
         elif self.leader_role is None:
             self._wake_task()
 
-    def _set_metadata(self, stream: StreamRecord, model: PartitionRecord) -> None:
-        self.stream = self.data.stream = stream
-        before, self.model, self.data.model = self.model, model, model
-        if (model.erasures, model.purged) != (before.erasures, before.purged):
+    def _set_metadata(self, stream: StreamRecord, metadata: PartitionRecord) -> None:
+        self.stream = self.replica_log.stream = stream
+        before, self.metadata, self.replica_log.metadata = self.metadata, metadata, metadata
+        if (metadata.erasures, metadata.purged) != (before.erasures, before.purged):
             if self.standby is not None:
                 self.standby.prepare_removal()
-            self.data.hide_removed()
-        if model is not before:
+            self.replica_log.hide_removed()
+        if metadata is not before:
             self._services.repairer.retry(self)
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         """Apply the stream's changed settings or subjects. Call this after `apply_metadata`."""
-        self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(self.stream, self.model))
+        self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(self.stream, self.metadata))
         if self.leader_role is not None:
             self.leader_role.complete_batch()  # its messages were accepted under the old settings
-        self.data.apply_settings(settings)
+        self.replica_log.apply_settings(settings)
         if self.leader_role is not None:
             self.leader_role.apply_settings()
-        if self.data.role.refusals is not None:
-            self.data.adjust(self.data.role.refusals)
+        if self.replica_log.role.refusals is not None:
+            self.replica_log.adjust(self.replica_log.role.refusals)
         self.update_standby()
         self._wake_task()
         self.waiters.wake()
@@ -606,19 +619,19 @@ class PartitionReplica:
         self.stop()
         if self.leader_role is not None:
             self.leader_role.stop("the stream was deleted", Reason.UNKNOWN)
-        self.transition(ReplicaEvent.DELETED, ReplicaRole(self.data.role.take_refusals()))
+        self.transition(ReplicaEvent.DELETED, ReplicaRole(self.replica_log.role.take_refusals()))
 
-    def mark_moved(self, stream: StreamRecord, model: PartitionRecord) -> None:
+    def mark_moved(self, stream: StreamRecord, metadata: PartitionRecord) -> None:
         """Stop the replica, because it was moved to another server. If it leads, it buffers new messages for
         the next leader."""
         self.stop()
-        self._set_metadata(stream, model)
+        self._set_metadata(stream, metadata)
         self.is_named_leader = False
         if self.leader_role is not None:
             self._stop_leading(self.leader_role)
         self.transition(ReplicaEvent.MOVED, ReplicaRole())
 
-    def leads_alone(self, model: PartitionRecord) -> bool:
+    def leads_alone(self, metadata: PartitionRecord) -> bool:
         """Return whether this is the partition's only replica, and may keep leading after the metadata has
         dropped it as the leader.
 
@@ -626,11 +639,11 @@ class PartitionReplica:
         while it shuts down.
         """
         own = self._broker
-        alone = model.replicas == (own,) and own in model.elr
-        return self.is_named_leader and alone and not model.leader and not model.paused
+        alone = metadata.replicas == (own,) and own in metadata.elr
+        return self.is_named_leader and alone and not metadata.leader and not metadata.paused
 
-    def _is_epoch_of(self, model: PartitionRecord) -> bool:
-        """Return whether the current leader role is still valid under the metadata `model`. A new leader
+    def _is_epoch_of(self, metadata: PartitionRecord) -> bool:
+        """Return whether the current leader role is still valid under the metadata `metadata`. A new leader
         epoch invalidates it only if the partition has followers."""
         if (
             self.leader_role is not None
@@ -639,37 +652,35 @@ class PartitionReplica:
         ):
             return False  # the mirror was promoted
         followers = None if self.leader_role is None else self.leader_role.followers
-        return followers is None or followers.machine.epoch == model.leader_epoch
+        return followers is None or followers.machine.epoch == metadata.leader_epoch
 
     def _step_up(self) -> None:
         """Stop following after being elected, so that the old leader no longer counts this replica
         as a follower."""
         self.is_named_leader = True
-        if self._state is ReplicaState.FOLLOWING or isinstance(self.data.role, FollowerRole):
+        if self._state is ReplicaState.FOLLOWING or isinstance(self.replica_log.role, FollowerRole):
             self.transition(ReplicaEvent.ELECTED, ReplicaRole())
-        elif self.offline is not None and self.broken is not None:
+        elif self.offline_role is not None and self.retried_failure is not None:
             self.clear_ready()  # not ready until it has subscribed to send negative acks
-            if len(self.model.isr) > 1:  # the last ISR member asks to leave only at its next retry
-                self.withdraw(lost=self.offline.is_lost)
+            if len(self.metadata.isr) > 1:  # the last ISR member asks to leave only at its next retry
+                self.withdraw(lost=self.offline_role.is_lost)
 
     def step_down(self) -> None:
         """Stop leading. Messages that arrive from here on are neither stored nor acked here."""
         self.is_named_leader = False
         if self.leader_role is None:
-            self.data.role.end()  # the role may have a subscription that rejects messages
+            self.replica_log.role.end()  # the role may have a subscription that rejects messages
             return
         self._stop_leading(self.leader_role)
         if self.serves_as_leader:
-            self._services.role_changes.info(
-                "%s stopped leading at offset %d", self, self.data.log.next_offset
-            )
+            self._services.role_changes.info("%s stopped leading at offset %d", self, self.log.next_offset)
         self.transition(ReplicaEvent.DEPOSED, ReplicaRole())
 
     def _stop_leading(self, leader_role: LeaderRole) -> None:
         """Stop storing messages, and hold new ones for the successor if there is one."""
-        own, model = self._broker, self.model
-        has_successor = self._state is not ReplicaState.PAUSED and model.leader not in ("", own)
-        if leader_role.receives and has_successor and self._hands_over(own, model):
+        own, metadata = self._broker, self.metadata
+        has_successor = self._state is not ReplicaState.PAUSED and metadata.leader not in ("", own)
+        if leader_role.receives and has_successor and self._hands_over(own, metadata):
             refused = leader_role.refused_before_holding
             held = leader_role.hand_over(NOT_LEADER)
             self._services.held_messages.hold(
@@ -678,17 +689,17 @@ class PartitionReplica:
                 held.sink,
                 held.detach(),
                 held.joinable_group,
-                self.data.log.last_epoch,
+                self.log.last_epoch,
                 held.release,
                 refused,
             )
         else:
             leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 
-    def _hands_over(self, broker: str, model: PartitionRecord) -> bool:
+    def _hands_over(self, broker: str, metadata: PartitionRecord) -> bool:
         """Return whether the previous leader `broker` is alive and can hand over the messages that it holds.
 
         A leader that has dropped out of the ISR was deposed, and may be unresponsive.
         """
-        moved = broker in model.isr or broker not in model.replicas
+        moved = broker in metadata.isr or broker not in metadata.replicas
         return moved and self._services.held_messages.is_alive(broker)

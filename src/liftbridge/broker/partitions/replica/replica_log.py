@@ -105,7 +105,7 @@ class ReplicaLog(ReplicaProgress):
         take_offline: is called when the log is unusable.
 
     Attributes:
-        stream, model, settings: the current metadata, which `PartitionReplica` keeps up to date.
+        stream, metadata, settings: the current metadata, which `PartitionReplica` keeps up to date.
         space: the disk space monitor. Messages are refused while space is low. None disables the check.
         repaired: waits until a damaged offset is repaired, as `PartitionReplica.repaired` does.
         role: the current role, which only `PartitionReplica` replaces.
@@ -145,7 +145,7 @@ class ReplicaLog(ReplicaProgress):
     )
 
     stream: StreamRecord
-    model: PartitionRecord
+    metadata: PartitionRecord
     settings: PartitionSettings
     role: ReplicaRole
     waiters: CommitWaiters
@@ -155,7 +155,7 @@ class ReplicaLog(ReplicaProgress):
         take_offline: Callable[[PartitionHealthProblem], None],
         problems: PartitionProblems,
         stream: StreamRecord,
-        model: PartitionRecord,
+        metadata: PartitionRecord,
         directory: Path,
         settings: PartitionSettings,
         services: ReplicaDependencies,
@@ -169,7 +169,7 @@ class ReplicaLog(ReplicaProgress):
         self.take_offline = take_offline
         self.problems = problems
         self.stream = stream
-        self.model = model
+        self.metadata = metadata
         self.directory = directory
         self.settings = settings
         self.services = services
@@ -190,7 +190,7 @@ class ReplicaLog(ReplicaProgress):
         )
 
     def __str__(self) -> str:
-        return f"{self.stream.name}/{self.model.id}"
+        return f"{self.stream.name}/{self.metadata.id}"
 
     @property
     def log(self) -> Log:
@@ -208,7 +208,7 @@ class ReplicaLog(ReplicaProgress):
         """The first offset that may be read. The log may still have purged messages before it, because it
         removes whole segments only."""
         log = self.log
-        return min(max(log.start_offset, self.model.purged), log.next_offset)
+        return min(max(log.start_offset, self.metadata.purged), log.next_offset)
 
     @property
     def bounds(self) -> tuple[int, int] | None:
@@ -218,20 +218,20 @@ class ReplicaLog(ReplicaProgress):
             return self.start_offset, self._log.next_offset
         if self._last_bounds is None:
             return None
-        start, following = self._last_bounds
-        return min(max(start, self.model.purged), following), following
+        start, next_offset = self._last_bounds
+        return min(max(start, self.metadata.purged), next_offset), next_offset
 
     @property
     def newest_offset(self) -> int:
         """The offset of the last message in the log, -1 if it is empty."""
-        start, following = self.bounds or (0, 0)
-        return -1 if start == following else following - 1
+        start, next_offset = self.bounds or (0, 0)
+        return -1 if start == next_offset else next_offset - 1
 
     @property
     def oldest_offset(self) -> int:
         """The offset of the first message in the log, -1 if it is empty."""
-        start, following = self.bounds or (0, 0)
-        return -1 if start == following else start
+        start, next_offset = self.bounds or (0, 0)
+        return -1 if start == next_offset else start
 
     @property
     def written_offset(self) -> int:
@@ -260,16 +260,18 @@ class ReplicaLog(ReplicaProgress):
         """What follows from the condition of the log. One that is not open counts as unusable."""
         log, broker = self._log, self.services.replicator.broker
         if log is None:
-            return verdict_on(LogCondition.UNUSABLE, self.model, broker, 0)
+            return verdict_on(LogCondition.UNUSABLE, self.metadata, broker, 0)
         entry = log.promised
         condition = condition_of(log, trusted=entry.trusted, torn=self._is_torn, accepted=entry.accepted)
-        return verdict_on(condition, self.model, broker, log.last_epoch)
+        return verdict_on(condition, self.metadata, broker, log.last_epoch)
 
     @property
     def rivals(self) -> set[str]:
         """The other replicas that could be elected, including by an unclean election."""
-        model = self.model
-        eligible = model.replicas if self.stream.guarantees.unclean_election else (*model.isr, *model.elr)
+        metadata = self.metadata
+        eligible = (
+            metadata.replicas if self.stream.guarantees.unclean_election else (*metadata.isr, *metadata.elr)
+        )
         return {*eligible} - {self.services.replicator.broker}
 
     @property
@@ -285,10 +287,10 @@ class ReplicaLog(ReplicaProgress):
                 Log.open,
                 self.directory,
                 stream_id=self.stream.stream_id,
-                partition=self.model.id,
+                partition=self.metadata.id,
                 options=self.settings.log,
                 keyring=keyring,
-                replicated=len(self.model.replicas) > 1,
+                replicated=len(self.metadata.replicas) > 1,
                 create=create,
                 power_lost=power_lost,
                 shared=self.services.log_resources,
@@ -322,14 +324,16 @@ class ReplicaLog(ReplicaProgress):
 
         `eraser.py` and `cleaner.py` remove their bytes.
         """
-        log, erasures = self._log, self.model.erasures
+        log, erasures = self._log, self.metadata.erasures
         if log is None:
             return
-        log.hide(tuple(sorted(erasures.offsets)), self.model.purged, [*map(ERASED_KEY.unpack, erasures.keys)])
+        log.hide(
+            tuple(sorted(erasures.offsets)), self.metadata.purged, [*map(ERASED_KEY.unpack, erasures.keys)]
+        )
         if erasures.offsets:
             ids = sorted(map(ERASED_ID.unpack, erasures.ids))
-            log.known.set_erased(each for each in ids if each[0] >= self.model.purged)
-            self.messages_changed()
+            log.deduplication.set_erased(each for each in ids if each[0] >= self.metadata.purged)
+            self.on_messages_changed()
             if log.start_offset == log.next_offset:
                 self.erasures_before = erasures.forgotten
 
@@ -338,7 +342,7 @@ class ReplicaLog(ReplicaProgress):
         """Whether the log is an old copy that ends before deletions which the others may have removed."""
         log = self.log
         end = max(self.high_watermark + 1, log.compacted_end, log.start_offset)
-        return may_have_missed(self.model.deletions, end, self.clean_before)
+        return may_have_missed(self.metadata.deletions, end, self.clean_before)
 
     def replace_log(self, reason: str) -> None:
         """Go offline, and copy the leader's log anew as soon as another replica is complete."""
@@ -378,13 +382,13 @@ class ReplicaLog(ReplicaProgress):
         self._last_bounds = self.bounds
         self._log = None
 
-    def messages_changed(self) -> None:
+    def on_messages_changed(self) -> None:
         """Invalidate cached frames, after existing messages were removed or replaced."""
         self.log_version = object()
 
     def truncated(self) -> None:
         """Invalidate cached frames and timings, after a truncation has freed offsets for reuse."""
-        self.messages_changed()
+        self.on_messages_changed()
         for times in (self.sync_times, self.commit_times):
             times.continue_at(self.log.next_offset)
 
@@ -398,14 +402,17 @@ class ReplicaLog(ReplicaProgress):
 
         This matters only if the log has lost messages. Raises OSError and LogError.
         """
-        log, end = self.log, max(self.model.purged, self.model.erasures.end, self.model.deletions.clean)
+        log, end = (
+            self.log,
+            max(self.metadata.purged, self.metadata.erasures.end, self.metadata.deletions.clean),
+        )
         if log.next_offset < end:
             log.writer.append_gap(end)
             self.request_sync(log)
 
     def begin_epoch(self) -> None:
         """Record the leader epoch in the log. Raises OSError, LogError; ValueError if it has a newer one."""
-        log, epoch = self.log, self.model.leader_epoch
+        log, epoch = self.log, self.metadata.leader_epoch
         if log.last_epoch != epoch:
             log.writer.begin_epoch(epoch)
             self.request_sync(log)
@@ -416,8 +423,8 @@ class ReplicaLog(ReplicaProgress):
         """Return a sink that calls `on_messages` of its owner."""
         log, settings, services = self._log, self.settings, self.services
         if log is not None:
-            log.known.truncate(log.next_offset)  # forget ids of messages that were never appended
-            log.known.purge(self.model.purged)
+            log.deduplication.truncate(log.next_offset)  # forget ids of messages that were never appended
+            log.deduplication.purge(self.metadata.purged)
         sink = PartitionSink(
             owner,
             stream=self.stream.name.encode(),
@@ -432,8 +439,8 @@ class ReplicaLog(ReplicaProgress):
             counts=self.counts,
             max_ack_bytes=services.acks.max_payload,
             internal=settings.excluded_subjects.encode(),
-            known=None if log is None else log.known,
-            mark=copy_mark(self.stream.stream_id.bytes, self.model.id),
+            deduplication=None if log is None else log.deduplication,
+            mark=copy_mark(self.stream.stream_id.bytes, self.metadata.id),
         )
         self.configure_sink(sink)
         return sink
@@ -445,7 +452,7 @@ class ReplicaLog(ReplicaProgress):
         sink.json_name = json.dumps(stream.name).encode() if self.settings.nats_acks else b""
         sink.set_keyed(
             None if self._log is None else self._log.keys,
-            partition=self.model.id,
+            partition=self.metadata.id,
             partitions=len(stream.partitions) if stream.refuses_misplaced_keys else 0,
             keyed=options.keyed,
             subjects=[each.encode() for each in stream.subjects],
@@ -462,13 +469,13 @@ class ReplicaLog(ReplicaProgress):
 
     def adjust(self, reception: NatsSubscriptions) -> None:
         """Update subscriptions and their sink to the stream's current subjects and settings."""
-        sink, subjects = reception.sink, self.stream.partition_subjects(self.model.id)
+        sink, subjects = reception.sink, self.stream.partition_subjects(self.metadata.id)
         self.configure_sink(sink)
         if sink.json_name:
             sink.is_answered_by = partial(self.services.answering.is_answered_by, self.stream.group)
         if (route := plain_route(self.settings.namespace, self.stream)) is not None:
-            sink.receive_privately(private_prefix(route, self.model.id), route.mark)
-            subjects += (private_subject(route, self.model.id),)
+            sink.receive_privately(private_prefix(route, self.metadata.id), route.mark)
+            subjects += (private_subject(route, self.metadata.id),)
         # The sink's exclusion is never removed, because messages for an old subject may still be in flight.
         if self.settings.excluded_subjects:
             sink.skip_subjects(self.settings.excluded_subjects.encode())
@@ -480,7 +487,7 @@ class ReplicaLog(ReplicaProgress):
         A leader that may have been deposed stays silent, so that publishers get the ack of its successor.
         """
         refusals = sink.refusals()
-        if not refusals or (self.model.readonly and self._is_stored_by_another_stream()):
+        if not refusals or (self.metadata.readonly and self._is_stored_by_another_stream()):
             return
         if self.followed_at == math.inf:
             self.services.acks.enqueue(refusals)
@@ -488,10 +495,10 @@ class ReplicaLog(ReplicaProgress):
         if self._refusals is None:
             self._refusals = []
             self.services.spawn(self._send_confirmed_refusals)
-        self._refusals.append((self.model.leader_epoch, refusals))
+        self._refusals.append((self.metadata.leader_epoch, refusals))
 
     def _is_stored_by_another_stream(self) -> bool:
-        subjects = self.stream.partition_subjects(self.model.id)
+        subjects = self.stream.partition_subjects(self.metadata.id)
         return any(each in self.services.writable_subjects for each in subjects)
 
     async def _send_confirmed_refusals(self) -> None:
@@ -499,7 +506,7 @@ class ReplicaLog(ReplicaProgress):
             self._refusals = []
             if await self.services.confirmer.confirm([self]):
                 for epoch, refusals in waiting:
-                    if epoch == self.model.leader_epoch:
+                    if epoch == self.metadata.leader_epoch:
                         self.services.acks.enqueue(refusals)
         self._refusals = None
 

@@ -112,10 +112,10 @@ class ImpossibleTransitionError(Exception):
 
 def after(state: ReplicaState, event: ReplicaEvent) -> ReplicaState:
     """Return the state after an event. Raises ImpossibleTransitionError."""
-    following = TRANSITIONS[state].get(event)
-    if following is None:
+    next_state = TRANSITIONS[state].get(event)
+    if next_state is None:
         raise ImpossibleTransitionError(
             f"a partition in the state {state.value} got an impossible event: {event.value}. "
             "This is a defect of the server; please report it"
         )
-    return following
+    return next_state

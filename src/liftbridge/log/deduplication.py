@@ -36,18 +36,18 @@ from liftbridge.util.quantities import INT64_MAX
 _PRODUCERS_READ_NS = 120 * 10**9
 
 
-def learn_known(state: LogState) -> list[DamagedLogRange]:
+def load_deduplication(state: LogState) -> list[DamagedLogRange]:
     """Load the message ids of the deduplication window, the last message's id, and recent producers.
 
     Blocks. Returns the damage that the index files have hidden from recovery.
     """
-    segments, known, window = state.segments, state.known, state.options.dedup_window_ns
+    segments, deduplication, window = state.segments, state.deduplication, state.options.dedup_window_ns
     now, newest = time.time_ns(), segments.active.last_timestamp
     ids_since = min(now - window, newest) if window else INT64_MAX
     # The period to load normally ends at the newest timestamp. If the clock was set back, that timestamp is
     # in the future and more recent messages have lower ones, so the period ends at the current time instead.
-    known.complete_since = max(min(newest, now) - _PRODUCERS_READ_NS, 0)
-    numbers_since = state.shared.clock.history.smallest_since(known.complete_since)
+    deduplication.complete_since = max(min(newest, now) - _PRODUCERS_READ_NS, 0)
+    numbers_since = state.shared.clock.history.smallest_since(deduplication.complete_since)
     damage: list[DamagedLogRange] = []
 
     def learn(open_segment: Callable[[], LogSegment], scan: Callable[[], LogSegment]) -> bool:
@@ -55,11 +55,11 @@ def learn_known(state: LogState) -> list[DamagedLogRange]:
         try:
             try:
                 segment = open_segment()
-                segment.learn_known(known, ids_since, numbers_since)
+                segment.load_deduplication(deduplication, ids_since, numbers_since)
             except CorruptBatchError:
                 segment = scan()
                 damage.extend(damage_of(segment))
-                segment.learn_known(known, ids_since, numbers_since)
+                segment.load_deduplication(deduplication, ids_since, numbers_since)
         except (LogError, OSError):
             return False
         return not segment.holes
@@ -74,9 +74,9 @@ def learn_known(state: LogState) -> list[DamagedLogRange]:
             # The segment is damaged, so its last messages and their timestamps may be lost. Use the latest
             # time at which they can have been stored.
             end = max(segments.stored_until(sealed, state.shared.clock), summary.last_timestamp + 1)
-            known.complete_since = max(known.complete_since, end)
+            deduplication.complete_since = max(deduplication.complete_since, end)
     if not learn(lambda: segments.active, partial(rescan_active, segments.active)):
-        known.complete_since = max(now, newest + 1)
+        deduplication.complete_since = max(now, newest + 1)
     return damage
 
 
