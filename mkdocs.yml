@@ -88,10 +88,14 @@ nav:
       - reference/metrics.md
       - reference/limits.md
       - reference/errors.md
+      - reference/group-protocol.md
       - reference/queue-protocol.md
+      - reference/backup-format.md
+      - reference/older-releases.md
       - reference/compatibility.md
   - Internals:
       - internals/data-path.md
       - internals/storage.md
       - internals/replication.md
+      - internals/failover.md
       - internals/testing.md

@@ -97,6 +97,8 @@ def examples(tmp_path_factory):
     for page in PAGES:
         for number, code in enumerate(programs(page), 1):
             (folder / f"{page.stem.replace('-', '_')}_{number}.py").write_text(code)
+    for program in ROOT.glob("examples/drill/*.py"):
+        (folder / program.name).write_bytes(program.read_bytes())
     assert len(list(folder.iterdir())) > 15
     (folder / "results.py").write_text(RESULTS)
     (folder / "mypy.ini").write_text(MYPY)

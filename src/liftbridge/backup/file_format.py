@@ -14,8 +14,8 @@ A block, little-endian:
 The last block is an `End`, and "LBBACKED" follows it. So a file that was cut off is recognised, from its
 last bytes or when it is read. Memory is limited by the largest message.
 
-docs/operations/backup.md documents the format for other programs. Objects in object storage differ only in
-their magic.
+docs/reference/backup-format.md documents the format for other programs. Objects in object storage differ only
+in their magic.
 """
 
 from __future__ import annotations

@@ -87,8 +87,9 @@ def test_authorization_rows_name_existing_request_fields():
 
 def test_every_action_is_documented():
     text = DOCUMENT.read_text(encoding="utf-8")
+    first_column = "".join(line.split("|")[1] for line in text.splitlines() if line.startswith("|"))
     for name in API_RPCS:
-        assert f"| `{name}` |" in text
+        assert f"`{name}`" in first_column
     for action in ACTIONS:
         assert f"`{action}`" in text
 

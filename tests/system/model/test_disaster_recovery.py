@@ -17,9 +17,9 @@ from s3_server import BUCKET, S3
 from shell_programs import programs
 from starter import AVAILABLE
 
-PAGE = (Path(__file__).parents[3] / "docs" / "operations" / "disaster-recovery.md").read_text(
-    encoding="utf-8"
-)
+ROOT = Path(__file__).parents[3]
+PAGE = (ROOT / "docs" / "operations" / "disaster-recovery.md").read_text(encoding="utf-8")
+PROGRAMS = {each.name: each.read_text(encoding="utf-8") for each in ROOT.glob("examples/drill/*.py")}
 WAYS = ("From a mirror", "From S3", "From one server")
 RESULT = re.compile(
     r"(?m)^(bill|ship): (\d+) skipped, (\d+) repeated after the point, (\d+) of (\d+) before it$"
@@ -39,7 +39,7 @@ kill() {
 def script_of(way):
     """The commands of the page, without the sections of the other ways."""
     others = "|".join(set(WAYS) - {way})
-    text, sections = re.subn(rf"(?s)\n## ({others})\n.*?(?=\n## )", "", PAGE)
+    text, sections = re.subn(rf"(?s)\n### ({others})\n.*?(?=\n### )", "", PAGE)
     assert sections == len(WAYS) - 1
     blocks = "".join(re.findall(r"(?ms)^```console\n(.*?)^```", text))
     script = "\n".join(re.findall(r"(?m)^[$>] (.*)", blocks)).replace("acme-backups", BUCKET)
@@ -115,10 +115,9 @@ def run_session(script, folder, variables, directory):
 )
 def test_application_continues_after_the_loss_of_its_cluster(tmp_path, monkeypatch, way):
     monkeypatch.chdir(tmp_path)
-    assert PAGE.count(" + 100))") == 1
-    page = PAGE.replace(" + 100))", f" + {ORDERS}))")
-    for code, name in re.findall(r"(?ms)^```python\n(# (\S+)\n.*?)^```", page):
-        (tmp_path / name).write_text(code)
+    assert PROGRAMS["check.py"].count(" + 100))") == 1
+    for name, code in PROGRAMS.items():
+        (tmp_path / name).write_text(code.replace(" + 100))", f" + {ORDERS}))"))
     script = (KILL_FORKS if FORKS else "") + script_of(way)
     installed = contextlib.nullcontext(str(Path(sys.executable).parent))
     with S3() as storage, forked_programs(tmp_path) if FORKS else installed as directory:
