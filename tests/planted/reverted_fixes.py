@@ -56,7 +56,7 @@ REVERTED_FIXES = (
     ),
     Bug(
         "moved-replica-deleted-with-stale-metadata",
-        [Edit("broker/partitions/streams.py", "await self._wait_current()", "pass")],
+        [Edit("broker/partitions/removal.py", "await self._wait_current()", "pass")],
     ),
     Bug(
         "damaged-log-deleted-with-stale-metadata",

@@ -33,18 +33,20 @@ from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.partitions.reading import key_reads
+from liftbridge.broker.partitions.reading.availability import (
+    confirm_leader,
+    led_elsewhere_error,
+    unavailable_error,
+)
 from liftbridge.broker.partitions.reading.current_values import current_values, resolve_current
 from liftbridge.broker.partitions.reading.frame_cache import EncodedMessageCache
+from liftbridge.broker.partitions.reading.positions import resolve
 from liftbridge.broker.partitions.reading.resumption import response_headers, with_reader_state
 from liftbridge.broker.partitions.reading.subscriptions import (
     Delivery,
     SubscriptionRange,
-    confirm_leader,
     deliver,
-    led_elsewhere_error,
     refuse_paused,
-    resolve,
-    unavailable_error,
 )
 from liftbridge.broker.partitions.reading.watchers import WatcherRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState

@@ -39,7 +39,7 @@ from liftbridge.broker.config.partition_settings import complete_settings, in_ef
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.appended_copies import append_copies
-from liftbridge.broker.partitions.reading.subscriptions import led_elsewhere_error
+from liftbridge.broker.partitions.reading.availability import led_elsewhere_error
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry

@@ -100,7 +100,7 @@ class ApiService(BaseServerService):
         except NatsPermissionError as error:
             raise ServerStartError(f"acks cannot reach this server: {error}") from error
         await cluster_service.cluster.wait_active()
-        await partitions.streams.clean_up()
+        await partitions.streams.remover.clean_up()
         for stream in list(cluster_service.controller.state.streams.values()):
             await partitions.streams.wait_ready(stream)
         await self._services[StorageService].remember_boot()
@@ -184,7 +184,7 @@ class ApiService(BaseServerService):
             forwarder=forwarder,
         )
         if authorizer is not None:
-            authorizer.changed = streams.routes.touch
+            authorizer.changed = streams.routes.table.touch
         self._connections.rpc.add([ReflectionServicer(), AlphaReflectionServicer()], starting=True)
         guard = self._clients.guard = None if authorizer is None else self._callers.guard(authorizer.admit)
         self._connections.rpc.add([self._clients, operators, workers], guard=guard)

@@ -47,7 +47,7 @@ from liftbridge.broker.internal_streams.cursor_positions import (
 )
 from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher, MessageNotStoredError
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.reading.subscriptions import unavailable_error, wait_established
+from liftbridge.broker.partitions.reading.availability import unavailable_error, wait_established
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.model import StreamRecord

@@ -136,7 +136,7 @@ class PartitionPauseManager:
         """
         state = self._controller.state
         key = state.stream(name).stream_id, partition_id
-        until = self._streams.leaderless_until(key)
+        until = self._streams.routes.leaderless_until(key)
         if until is None:
             return
         if not await self._readiness.wait_led(name, partition_id, until):
@@ -146,7 +146,7 @@ class PartitionPauseManager:
             raise MetadataError(Reason.PUBLISH_AGAIN, text)
         # Stop blocking publishers now. Otherwise, calls with short deadlines could all time out before the
         # leader responds, and no publish would ever succeed.
-        self._streams.found_leader(key)
+        self._streams.routes.found_leader(key)
         with trio.move_on_after(LEADER_READY_TIMEOUT):
             await self._readiness.wait(state.stream(name), [partition_id])
 
@@ -164,7 +164,7 @@ class PartitionPauseManager:
                 resumed = True
             stream = self._controller.state.stream(name)
             await self._streams.wait_created(stream.stream_id)
-            await self._streams.wait_unblocked((stream.stream_id, partition_id))
+            await self._streams.routes.wait_unblocked((stream.stream_id, partition_id))
             if resumed and state.partition(name, partition_id).leader != self._controller.broker:
                 # Another broker leads the partition, and needs a moment to open it.
                 await self._readiness.wait(self._controller.state.stream(name), [partition_id])
@@ -172,7 +172,7 @@ class PartitionPauseManager:
             if partition is None:
                 return
             if not partition.is_starting_as_leader:
-                self._streams.mark_route(partition)
+                self._streams.routes.on_replica_changed(partition)
                 return
             await partition.wait_if_starting_as_leader()
 

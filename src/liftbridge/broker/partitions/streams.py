@@ -1,9 +1,8 @@
 """Starts and stops the replicas of this server according to the cluster metadata.
 
-The controller calls this module for every committed operation. Each open replica has a task (`lifecycle.py`),
-and routes tell publishers which partitions take messages. At the start, all partitions in the metadata are
-opened. Later, log files that belong to no partition of this server are deleted if no data can be lost, and
-reported otherwise (`replica_files.py`).
+The controller calls this module for every committed operation. Each open replica has a task (`lifecycle.py`).
+At the start, all partitions in the metadata are opened. `routes.py` tells publishers which partitions take
+messages, and `removal.py` deletes the files of replicas that are gone.
 
 No replica leads or follows until this server process has registered in the metadata. A leadership from before
 the restart does not prove that the disk still has the data, and the leader may have been deposed since.
@@ -17,8 +16,6 @@ A stream with thousands of partitions is created a few partitions at a time (`ti
 waits until all of them exist.
 
 Invariants:
-- The tasks that use or delete the directory of a replica run one after another
-  (`_LocalStreamReplicas.reserve`).
 - A replica's directory is named after the stream's UUID, so a new stream never gets the files of an old one
   with the same name.
 - Metadata changes reach a leader replica synchronously, so a deposed leader is fenced without delay.
@@ -36,7 +33,6 @@ import shlex
 import uuid
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -45,23 +41,25 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager, held_elsewhere
+from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.handover.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
+from liftbridge.broker.partitions.local_stream import LocalStream
 from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
 from liftbridge.broker.partitions.maintenance.eraser import LogEraser
 from liftbridge.broker.partitions.maintenance.key_expiry import KeyExpirer
 from liftbridge.broker.partitions.nats.ingest import IngestConnection
 from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLookup
-from liftbridge.broker.partitions.nats.plain_subjects import plain_route
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.nats.writable_subjects import WritableSubjects
+from liftbridge.broker.partitions.removal import ReplicaRemover
 from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.replica.partition import LOST, PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
+from liftbridge.broker.partitions.routes import PublishRoutes
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, BurstLogger, in_slices
@@ -73,7 +71,7 @@ from liftbridge.core.metadata.operations import DeleteStreamOperation, Operation
 from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.metadata.validation import RESERVED_NAMES
-from liftbridge.native._wire import ReceiveCounters, StreamRoute
+from liftbridge.native._wire import ReceiveCounters
 from liftbridge.net.nats.connection import NatsUnavailableError
 
 # The fraction of the file descriptor limit that logs may use. The rest is for connections and for reads
@@ -84,83 +82,6 @@ MAX_OPEN_LOGS = 32768
 OPEN_FILES_POLL_INTERVAL = 1.0
 # How long a pause waits for messages that are on their way to the partition.
 DRAIN_TIMEOUT = 10.0
-# How long publishers are blocked if the new leader of a partition does not respond.
-BLOCK_TIMEOUT = 5.0
-# How long publishers wait for a partition that has just lost its leader. After that, publishes fail
-# immediately. This is shorter than the clients' ack timeout.
-LEADERLESS_TIMEOUT = 2.5
-
-HAS_MOVED = "%s/%d has moved to other servers"
-
-
-@dataclass
-class _LocalStreamReplicas:
-    """The partitions of one stream that have replicas here, by id.
-
-    Attributes:
-        in_use: the replica directories that a task is using, each with the events of the tasks queued for it.
-        running: the replicas whose tasks use those directories. After a resume, this may still be
-            the paused object.
-        created: the number of partitions that have been set up so far, in order of id.
-        complete: set when all partitions have been set up.
-        resume_all: whether a publish to any partition resumes all paused ones.
-        subjects: the subjects of partition 0 when the route was created.
-    """
-
-    name: bytes
-    partitions: dict[int, PartitionReplica] = field(default_factory=dict)
-    in_use: dict[int, tuple[trio.Event, ...]] = field(default_factory=dict)
-    running: dict[int, PartitionReplica] = field(default_factory=dict)
-    created: int = 0
-    complete: trio.Event = field(default_factory=trio.Event)
-    deleted: bool = False
-    resume_all: bool = False
-    subjects: tuple[str, ...] = ()
-
-    def has(self, partition: PartitionReplica) -> bool:
-        """Whether `partition` is still the current replica object, and its stream has not been deleted."""
-        return not self.deleted and self.partitions.get(partition.metadata.id) is partition
-
-    def reserve(self, partition_id: int) -> Awaitable[None]:
-        """Join the queue for a replica's directory. Await the result before using it, and call
-        `release` afterwards.
-
-        The wait is shielded from cancellation. It still ends, because the tasks ahead of it are
-        cancelled too.
-        """
-        if partition_id not in self.in_use:
-            self.in_use[partition_id] = ()
-            return _wait_shielded(None)
-        reservation = trio.Event()
-        self.in_use[partition_id] += (reservation,)
-        return _wait_shielded(reservation)
-
-    def release(self, partition_id: int) -> None:
-        """Release a replica's directory, and wake the next task that is waiting for it."""
-        if waiting := self.in_use.pop(partition_id):
-            self.in_use[partition_id] = waiting[1:]
-            waiting[0].set()
-
-    async def wait_released(self) -> None:
-        """Wait until no task uses a replica directory of this stream. Stop the replicas first."""
-        for partition_id in list(self.in_use):
-            await self.reserve(partition_id)
-            self.release(partition_id)
-
-
-async def _wait_shielded(event: trio.Event | None) -> None:
-    if event is not None:
-        with trio.CancelScope(shield=True):
-            await event.wait()
-
-
-@dataclass
-class _PublishBarrier:
-    """A block on publishing to one partition, which lasts until `over` is set or the deadline
-    `until` passes."""
-
-    until: float
-    over: trio.Event = field(default_factory=trio.Event)
 
 
 class ReplicaManager:
@@ -194,7 +115,6 @@ class ReplicaManager:
         )
         self._state = state = controller.state
         self._broker = controller.broker
-        self._wait_current = controller.wait_current
         self._ingest = ingest = IngestConnection(connections.streams, connections.acks)
         connections.streams.on_abandoned = self._leave_queue_groups
         self.ack_latency = ingest.ack_latency
@@ -220,7 +140,6 @@ class ReplicaManager:
             storage.log_resources,
             BurstLogger(logging.getLogger("liftbridge.partition")),
         )
-        self._on_replica_changed = self.mark_route  # one bound method for all replicas
         self._paths = publisher.paths
         self._published = publisher.published
         self._lifecycle = ReplicaLifecycle(
@@ -231,20 +150,17 @@ class ReplicaManager:
             expirer,
             autopause,
             standbys,
-            self._wait_current,
+            controller.wait_current,
             power_lost=storage.power_lost,
         )
-        self._local: dict[uuid.UUID, _LocalStreamReplicas] = {}
-        self._blocked: dict[PartitionKey, _PublishBarrier] = {}
-        # Partitions that have lost their leader, with the deadline for publishers to wait for a new one. An
-        # entry is removed when a publisher finds that there is a leader again.
-        self._leaderless: dict[PartitionKey, float] = {}
+        self._local: dict[uuid.UUID, LocalStream] = {}
         self._paused_readers: Counter[PartitionKey] = Counter()
         self._replicates_paused = False  # whether all servers support replicating paused partitions
         self._nursery: trio.Nursery | None = None  # None while no tasks may start
         storage.log_resources.open_files.capacity = _max_open_logs()
-        self._logger = logging.getLogger("liftbridge.streams")
-        self.routes = publisher.routes
+        self.remover = ReplicaRemover(controller, self._files, self._local)
+        self.routes = PublishRoutes(controller, publisher, self._local, self._leads)
+        self._on_replica_changed = self.routes.on_replica_changed  # one bound method for all replicas
         self.counts = ReceiveCounters()
 
     def partition(self, stream: str, partition_id: int) -> PartitionReplica | None:
@@ -305,7 +221,7 @@ class ReplicaManager:
                 self._paths.enable(self._state)
                 async for stream in in_slices(self._state.streams.values()):
                     if (current := self._state.stream_by_id(stream.stream_id)) is not None:
-                        self._changed(current)
+                        self._on_stream_changed(current)
                 for stream in list(self._state.streams.values()):
                     await self.wait_ready(stream)
                 task_status.started()
@@ -409,9 +325,9 @@ class ReplicaManager:
         if isinstance(operation, DeleteStreamOperation):
             assert isinstance(outcome, StreamRecord), outcome
             if outcome.stream_id in self._local:
-                self._deleted(outcome.stream_id, known=True)
+                self._on_stream_deleted(outcome.stream_id, known=True)
         elif isinstance(outcome, StreamRecord):
-            self._changed(outcome)
+            self._on_stream_changed(outcome)
         elif isinstance(operation, RegisterBrokerOperation) and operation.broker == self._broker:
             self.on_restored()  # this broker may lead and follow now
         elif isinstance(outcome, ClusterOperationResult):
@@ -422,7 +338,7 @@ class ReplicaManager:
             for stream_id, partition_ids in changed.items():
                 stream = self._state.stream_by_id(stream_id)
                 if stream is not None:
-                    self._partitions_changed(stream, partition_ids)
+                    self._on_partitions_changed(stream, partition_ids)
         if isinstance(operation, BrokerOperation):
             self._on_brokers_changed()
 
@@ -431,26 +347,23 @@ class ReplicaManager:
         self._paths.enable(self._state)
         for stream_id, local in list(self._local.items()):
             if self._state.stream_by_id(stream_id) is None and not local.deleted:
-                self._deleted(stream_id, known=stream_id in self._state.deleted_ids)
+                self._on_stream_deleted(stream_id, known=stream_id in self._state.deleted_ids)
         for stream in self._state.streams.values():
-            self._changed(stream)
+            self._on_stream_changed(stream)
 
-    def _deleted(self, stream_id: uuid.UUID, *, known: bool) -> None:
+    def _on_stream_deleted(self, stream_id: uuid.UUID, *, known: bool) -> None:
         """Close a stream that is no longer in the metadata, and end its subscriptions.
 
         If it is `known` to have been deleted, its files are removed in the background.
         """
         local = self._local[stream_id]
         local.deleted = True
-        for key in [key for key in self._leaderless if key[0] == stream_id]:
-            del self._leaderless[key]
-        self.routes.remove(local.name)
-        self._paths.stream_deleted(local.name.decode())
+        self.routes.on_stream_deleted(stream_id)
         for partition in local.partitions.values():
             partition.mark_deleted()
-        self._spawn(partial(self._remove_stream, stream_id, known))
+        self._spawn(partial(self.remover.remove_stream, stream_id, known))
 
-    def _changed(self, stream: StreamRecord) -> None:
+    def _on_stream_changed(self, stream: StreamRecord) -> None:
         """Apply the metadata of a new or changed stream.
 
         Partitions that were paused end their subscriptions now, and release their resources in the
@@ -460,7 +373,7 @@ class ReplicaManager:
         if local is None:
             if self._nursery is None:
                 return  # the server is stopping, or `run` has not started and will apply this change
-            local = self._local[stream.stream_id] = _LocalStreamReplicas(stream.name.encode())
+            local = self._local[stream.stream_id] = LocalStream(stream.name.encode())
             if len(stream.partitions) > PARTITIONS_PER_SLICE:
                 self._nursery.start_soon(self._create_in_slices, local, stream.stream_id)
             else:
@@ -468,47 +381,19 @@ class ReplicaManager:
         if local.complete.is_set():
             local.created = len(stream.partitions)
         settings = partition_settings(self._config, stream)
-        route, subjects = self.routes.get(local.name), stream.partition_subjects(0)
-        is_plain = bool(stream.settings.nats_plain) and stream.mirror is None
-        is_copied = stream.settings.nats_copies is not False
-        if (
-            route is None
-            or route.partitions != len(stream.partitions)
-            or route.check_offsets != settings.check_offsets
-            or route.keyed != stream.settings.is_keyed
-            or local.subjects != subjects
-            or (route.plain is not None) != is_plain
-            or route.is_copied != is_copied
-        ):
-            local.subjects = subjects
-            self._paths.stream_changed(stream)
-            # Publish calls that cached the old route will look up the new one. Its flags are set below.
-            route = StreamRoute(
-                local.name,
-                stream.subject.encode(),
-                len(stream.partitions),
-                settings.check_offsets,
-                internal=stream.name in RESERVED_NAMES,
-                plain=plain_route(settings.namespace, stream) if is_plain else None,
-                private=None if is_copied else plain_route(settings.namespace, stream),
-                keyed=stream.settings.is_keyed,
-                shares_subject=stream.shares_subjects,
-            )
-            self.routes.put(route)
-            for metadata in stream.partitions[local.created :]:
-                route.mark(metadata.id, readonly=metadata.readonly, waiting=True)
+        self.routes.on_stream_changed(stream, settings)
         self._apply_metadata(local, stream, stream.partitions[: local.created], settings)
 
-    def _partitions_changed(self, stream: StreamRecord, partition_ids: Iterable[int]) -> None:
+    def _on_partitions_changed(self, stream: StreamRecord, partition_ids: Iterable[int]) -> None:
         """Apply the metadata of some partitions of a stream."""
         local = self._local.get(stream.stream_id)
         if local is None or local.resume_all != stream.resume_all:
-            self._changed(stream)
+            self._on_stream_changed(stream)
             return
         partitions = [stream.partitions[each] for each in partition_ids if each < local.created]
         self._apply_metadata(local, stream, partitions, partition_settings(self._config, stream))
 
-    async def _create_in_slices(self, local: _LocalStreamReplicas, stream_id: uuid.UUID) -> None:
+    async def _create_in_slices(self, local: LocalStream, stream_id: uuid.UUID) -> None:
         """Create the replicas of a large stream in batches, rereading the metadata for each batch. Publishers
         wait until their partition is ready."""
         try:
@@ -524,7 +409,7 @@ class ReplicaManager:
 
     def _apply_metadata(
         self,
-        local: _LocalStreamReplicas,
+        local: LocalStream,
         stream: StreamRecord,
         partitions: Iterable[PartitionRecord],
         settings: PartitionSettings,
@@ -567,7 +452,7 @@ class ReplicaManager:
                 and not self._leads(metadata)
             ):
                 running.step_down()  # the replica object from before a pause is still draining messages
-            self._mark_route(stream, metadata)
+            self.routes.mark(stream, metadata)
         if pausing:
             self._spawn(partial(self._pause, pausing))
 
@@ -578,7 +463,7 @@ class ReplicaManager:
 
     def _start_replica(
         self,
-        local: _LocalStreamReplicas,
+        local: LocalStream,
         stream: StreamRecord,
         metadata: PartitionRecord,
         settings: PartitionSettings,
@@ -616,7 +501,7 @@ class ReplicaManager:
 
     async def _run_replica(
         self,
-        local: _LocalStreamReplicas,
+        local: LocalStream,
         partition: PartitionReplica,
         reservation: Awaitable[None],
     ) -> None:
@@ -631,6 +516,18 @@ class ReplicaManager:
             local.release(partition.metadata.id)
         if local.has(partition):
             self._adjust_paused(local, partition)
+
+    def _move_away(
+        self,
+        local: LocalStream,
+        partition: PartitionReplica,
+        stream: StreamRecord,
+        metadata: PartitionRecord,
+    ) -> None:
+        """Stop a replica that was moved to another broker, and remove its files in the background."""
+        del local.partitions[metadata.id]
+        partition.mark_moved(stream, metadata)
+        self._spawn(partial(self.remover.remove_replica, local, (stream.stream_id, metadata.id)))
 
     def _spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         if self._nursery is not None:
@@ -658,7 +555,7 @@ class ReplicaManager:
             with contextlib.suppress(NatsUnavailableError):
                 await self._ingest.connection.flush()
 
-    def _adjust_paused(self, local: _LocalStreamReplicas, partition: PartitionReplica) -> None:
+    def _adjust_paused(self, local: LocalStream, partition: PartitionReplica) -> None:
         """Open or close the log of a paused partition, depending on whether it is currently needed."""
         stream, metadata = partition.stream, partition.metadata
         if not metadata.paused:
@@ -722,141 +619,6 @@ class ReplicaManager:
             local = self._local.get(partition.stream.stream_id)
             if local is not None and local.has(partition):
                 self._adjust_paused(local, partition)
-
-    # -- routes ------------------------------------------------------------------------------------------
-
-    def mark_route(self, partition: PartitionReplica) -> None:
-        """Update the publish route of a partition to show whether it accepts messages."""
-        if (
-            self.partition(partition.stream.name, partition.metadata.id) is partition
-        ):  # still the current object
-            self._mark_route(partition.stream, partition.metadata)
-
-    def _mark_route(self, stream: StreamRecord, metadata: PartitionRecord) -> None:
-        route = self.routes.get(stream.name.encode())
-        if route is None:
-            return
-        local = self._local[stream.stream_id]
-        partition = local.partitions.get(metadata.id)
-        key = stream.stream_id, metadata.id
-        if not metadata.leader:
-            self._leaderless.setdefault(key, trio.current_time() + LEADERLESS_TIMEOUT)
-            if (held := self._blocked.pop(key, None)) is not None:
-                held.over.set()  # from here on, publishers wait for a leader
-        waiting = metadata.paused or local.resume_all or key in self._blocked or key in self._leaderless
-        if partition is not None and self._leads(metadata):
-            # If NATS refuses the subscription, send publishers to `PartitionPauseManager.ready`, which
-            # returns an error.
-            waiting = waiting or partition.state is ReplicaState.PAUSED or partition.subscription_refused
-            waiting = waiting or not partition.ready.is_set()
-        route.mark(metadata.id, readonly=metadata.readonly, waiting=waiting)
-
-    def block_clients(self, keys: Iterable[PartitionKey]) -> None:
-        """Block this server's publishers to partitions whose leadership is being transferred."""
-        until = trio.current_time() + BLOCK_TIMEOUT
-        for key in keys:
-            self._blocked[key] = _PublishBarrier(until)
-            self._refresh_route(key)
-
-    def unblock_clients(self, keys: Iterable[PartitionKey]) -> None:
-        """Unblock the publishers that `block_clients` has blocked."""
-        for key in keys:
-            held = self._blocked.pop(key, None)
-            if held is not None:
-                held.over.set()
-                self._refresh_route(key)
-
-    async def wait_unblocked(self, key: PartitionKey) -> None:
-        """Wait until publishers to a partition may continue, or until BLOCK_TIMEOUT has passed."""
-        while (held := self._blocked.get(key)) is not None:
-            with trio.move_on_at(held.until):
-                await held.over.wait()
-            if not held.over.is_set():
-                self.unblock_clients([key])
-
-    def leaderless_until(self, key: PartitionKey) -> float | None:
-        """Return the deadline for publishers to wait for a leader, or None if the partition is
-        known to have one."""
-        return self._leaderless.get(key)
-
-    def found_leader(self, key: PartitionKey) -> None:
-        """Record that a leaderless partition has a leader again."""
-        if self._leaderless.pop(key, None) is not None:
-            self._refresh_route(key)
-
-    def _refresh_route(self, key: PartitionKey) -> None:
-        stream = self._state.stream_by_id(key[0])
-        if stream is not None and key[1] < len(stream.partitions) and key[0] in self._local:
-            self._mark_route(stream, stream.partitions[key[1]])
-
-    # -- files -------------------------------------------------------------------------------------------
-
-    async def _remove_stream(self, stream_id: uuid.UUID, deleted: bool) -> None:
-        """Remove a stream that is no longer in the metadata.
-
-        Its files are deleted only if it is known to be `deleted`, because a stream can also be missing from a
-        metadata snapshot for other reasons.
-        """
-        local, directory = self._local[stream_id], self._files.directory(stream_id)
-        with trio.CancelScope(shield=True):
-            await local.wait_released()
-            if deleted:
-                await trio.to_thread.run_sync(self._files.delete, directory)
-            else:
-                what = f"stream {local.name.decode()}, which this cluster no longer has"
-                await trio.to_thread.run_sync(self._files.keep, directory, what)
-        del self._local[stream_id]
-
-    def _move_away(
-        self,
-        local: _LocalStreamReplicas,
-        partition: PartitionReplica,
-        stream: StreamRecord,
-        metadata: PartitionRecord,
-    ) -> None:
-        """Stop a replica that was moved to another broker, and remove its files in the background."""
-        del local.partitions[metadata.id]
-        partition.mark_moved(stream, metadata)
-        self._logger.info(HAS_MOVED, stream.name, metadata.id)
-        self._spawn(partial(self._remove_replica, local, (stream.stream_id, metadata.id)))
-
-    async def _remove_replica(self, local: _LocalStreamReplicas, key: PartitionKey) -> None:
-        """Delete the files of a replica that was moved away if other servers have all its data."""
-        stream_id, partition_id = key
-        await self._wait_current()  # a server that is catching up may not know yet that the replica came back
-        if local.deleted or partition_id in local.partitions:
-            return
-        with trio.CancelScope(shield=True):
-            await local.reserve(partition_id)
-            if partition_id not in local.partitions:  # otherwise the replica was reassigned to this server
-                directory = self._files.directory(stream_id, partition_id)
-                stream = self._state.stream_by_id(stream_id)
-                if stream_id in self._state.deleted_ids or (
-                    stream is not None
-                    and held_elsewhere(stream.partitions[partition_id], self._state.brokers, self._broker)
-                ):
-                    await trio.to_thread.run_sync(self._files.delete, directory)
-                else:
-                    what = (
-                        f"{local.name.decode()}/{partition_id}, which is complete on no other running server"
-                    )
-                    await trio.to_thread.run_sync(self._files.keep, directory, what)
-        local.release(partition_id)
-
-    async def clean_up(self) -> None:
-        """Finish interrupted deletions, delete replicas that were moved away, and report unknown files.
-
-        The metadata must be up to date.
-        """
-        streams = {str(stream.stream_id): stream for stream in self._state.streams.values()}
-        deleted = set(map(str, self._state.deleted_ids))
-        for key in await trio.to_thread.run_sync(self._files.clean_up, streams, deleted):
-            local, stream = self._local.get(key[0]), self._state.stream_by_id(key[0])
-            if local is None or stream is None or key[1] in local.in_use:
-                continue  # the replica is open, or another task is removing its files
-            if self._broker not in stream.partitions[key[1]].replicas:
-                self._logger.info(HAS_MOVED, stream.name, key[1])
-                await self._remove_replica(local, key)
 
 
 def _max_open_logs() -> int:

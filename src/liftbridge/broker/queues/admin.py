@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import trio
 from google.protobuf.message import Message
 
-from liftbridge.broker.partitions.reading.subscriptions import confirm_leader
+from liftbridge.broker.partitions.reading.availability import confirm_leader
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.queues.commands import change_job, seek
 from liftbridge.broker.queues.description import describe, open_jobs

@@ -15,13 +15,13 @@ import trio
 
 from liftbridge._log import RecordFilter
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.partitions.reading.decoding import messages_in
-from liftbridge.broker.partitions.reading.subscriptions import (
-    READ_BYTES,
+from liftbridge.broker.partitions.reading.availability import (
     led_elsewhere_error,
     unavailable_error,
     wait_established,
 )
+from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.partitions.reading.subscriptions import READ_BYTES
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService

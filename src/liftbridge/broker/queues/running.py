@@ -26,8 +26,9 @@ from typing import NamedTuple
 import trio
 
 from liftbridge.broker.events import AutoResetEvent
+from liftbridge.broker.partitions.reading.availability import unavailable_error
 from liftbridge.broker.partitions.reading.decoding import messages_in
-from liftbridge.broker.partitions.reading.subscriptions import READ_BYTES, read_batch, unavailable_error
+from liftbridge.broker.partitions.reading.subscriptions import READ_BYTES, read_batch
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.queues.calls import WorkResponseSender

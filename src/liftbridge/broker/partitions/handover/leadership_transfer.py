@@ -220,7 +220,7 @@ class LeadershipTransfer:
             await self._hold_clients(request)
             yield
         finally:
-            self._streams.unblock_clients(keys)
+            self._streams.routes.unblock_clients(keys)
             with trio.CancelScope(shield=True):
                 # A server that misses this unblocks its publishers after a timeout.
                 await self._requests.ask_all(others, RESUME, request, BLOCK_TIMEOUT)
@@ -233,13 +233,13 @@ class LeadershipTransfer:
 
     async def _answer_hold(self, message: internal_pb2.PartitionsMoving) -> None:
         if message.move not in self._finished:
-            self._streams.block_clients(map(decode_key, message.partitions))
+            self._streams.routes.block_clients(map(decode_key, message.partitions))
             with suppress(NatsUnavailableError):
                 await self._published()
 
     async def _answer_resume(self, message: internal_pb2.PartitionsMoving) -> None:
         self._finished.append(message.move)
-        self._streams.unblock_clients([decode_key(each) for each in message.partitions])
+        self._streams.routes.unblock_clients([decode_key(each) for each in message.partitions])
 
     # -- on the controller
 

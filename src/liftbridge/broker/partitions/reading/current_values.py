@@ -22,6 +22,7 @@ from functools import partial
 import trio
 
 from liftbridge._log import KeyTable, NewestOffsets
+from liftbridge.broker.partitions.reading.availability import wait_committed
 from liftbridge.broker.partitions.reading.key_reads import check_keyed
 from liftbridge.broker.partitions.reading.read_limits import read_limits
 from liftbridge.broker.partitions.reading.scans import FilteredScan, scan_of
@@ -31,7 +32,6 @@ from liftbridge.broker.partitions.reading.subscriptions import (
     check_running,
     forward,
     read_batch,
-    wait_committed,
 )
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.log.reader import Framing

@@ -19,15 +19,15 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from liftbridge._log import UNKNOWN_OFFSET, RecordFilter
-from liftbridge.broker.partitions.reading.decoding import messages_in
-from liftbridge.broker.partitions.reading.frame_cache import Read
-from liftbridge.broker.partitions.reading.read_limits import read_soon
-from liftbridge.broker.partitions.reading.subscriptions import (
+from liftbridge.broker.partitions.reading.availability import (
     confirm_leader,
-    read_log,
     unavailable_error,
     wait_committed,
 )
+from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.partitions.reading.frame_cache import Read
+from liftbridge.broker.partitions.reading.read_limits import read_soon
+from liftbridge.broker.partitions.reading.subscriptions import read_log
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log import Log

@@ -1,4 +1,4 @@
-"""Subscriptions: resolves their start and stop positions, and delivers the messages in between.
+"""Delivers the messages of a subscription, whose range `positions.py` has resolved.
 
 A subscription moves through a log in large reads. Each read returns a buffer of complete gRPC messages, which
 is sent without changes. Only committed messages are delivered. At the end of the log, commits send new
@@ -24,24 +24,28 @@ Tests: tests/system/server/test_server_subscribe.py.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Protocol
 
 import trio
 
-from liftbridge.broker.forwarding.errors import CutOffError, not_leader
+from liftbridge.broker.partitions.reading.availability import (
+    interruption_error,
+    may_be_read,
+    unreadable_error,
+    wait_established,
+    withholds,
+)
 from liftbridge.broker.partitions.reading.decoding import first_offset
 from liftbridge.broker.partitions.reading.frame_cache import EncodedMessageCache, Read
 from liftbridge.broker.partitions.reading.read_limits import read_soon
-from liftbridge.broker.partitions.reading.scans import FilteredScan, scan_of
+from liftbridge.broker.partitions.reading.scans import FilteredScan
 from liftbridge.broker.partitions.reading.watchers import Watcher, WatcherRegistry
-from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.deletions import may_have_missed
-from liftbridge.log import CorruptBatchError, LogClosedError, LogError
+from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.log.reader import Framing
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
@@ -60,11 +64,6 @@ READ_BYTES = 262144
 # The maximum number of bytes that a commit callback sends to one subscriber. Larger amounts are left to the
 # subscription's task, so that commits stay short.
 MAX_SERVED_BYTES = 65536
-# How long a reader waits for a new leader's followers before it is told why it gets nothing. This must exceed
-# 5 s, because Python clients give up on calls that keep failing sooner.
-ESTABLISH_TIMEOUT = 6.0
-
-_logger = logging.getLogger("liftbridge.subscriptions")
 
 
 @dataclass(slots=True)
@@ -122,190 +121,6 @@ class Delivery:
     outlet: NonblockingResponseSender
     cache: EncodedMessageCache
     watchers: WatcherRegistry
-
-
-async def confirm_leader(partition: PartitionReplica, *, established: bool = False) -> None:
-    """Make sure that a replica which leads has not been deposed. Raises RpcFailedError if that is unknown.
-
-    The replica may learn of its successor meanwhile, so check its state afterwards. With `established`, also
-    wait until its high watermark is as high as that of earlier leaders, or fail if it cannot commit.
-    """
-    replica_log = partition.replica_log
-    if partition.cut_off:
-        raise unavailable_error(partition)
-    if (
-        partition.serves_as_leader
-        and not await replica_log.services.confirmer.confirm([replica_log])
-        and partition.serves_as_leader
-    ):
-        text = f"this server cannot confirm that it still leads {partition}; try again"
-        raise rpc_error(Reason.UNAVAILABLE, text)
-    if established and partition.serves_as_leader and not partition.established:
-        if len(partition.metadata.isr) < partition.metadata.required_isr(partition.stream.guarantees):
-            raise _not_established_error(partition)
-        await wait_established(partition)
-
-
-async def wait_established(partition: PartitionReplica) -> None:
-    """Wait until a new leader knows which messages are committed, or stops leading. Raises RpcFailedError.
-
-    Until then it withholds messages that may have been acked, and after a restart all of them.
-    """
-    with trio.move_on_after(ESTABLISH_TIMEOUT):
-        while partition.serves_as_leader and not partition.established:
-            if partition.cut_off:
-                raise unavailable_error(partition)
-            await partition.waiters.wait()
-        return
-    raise _not_established_error(partition)
-
-
-def _not_established_error(partition: PartitionReplica) -> RpcFailedError:
-    text = (
-        f"the new leader of {partition} cannot tell which messages are committed until enough "
-        "replicas are in sync; start the servers that `liftbridge cluster status` names"
-    )
-    return rpc_error(Reason.UNAVAILABLE, text)
-
-
-def _withholds(partition: PartitionReplica, offset: int) -> bool:
-    """Whether a leader has this offset, but cannot tell yet whether an earlier leader has committed it."""
-    return partition.serves_as_leader and not partition.established and offset < partition.log.next_offset
-
-
-async def resolve(
-    partition: PartitionReplica, request: api_pb2.SubscribeRequest, *, report_gaps: bool = False
-) -> SubscriptionRange:
-    """Return the range for a request. Raises RpcFailedError."""
-    replica = request.readISRReplica
-    scan = scan_of(request, partition.settings.log, partition.stream)
-    try:
-        start = await _start(partition, request)
-        if not _may_be_read(partition, replica=replica):
-            raise unavailable_error(partition)
-        stop = await _stop(partition, request)
-    except (OSError, LogError) as error:  # a search for a timestamp reads the log
-        if partition.state not in (ReplicaState.LEADING, ReplicaState.FOLLOWING):
-            raise unavailable_error(partition) from error
-        raise _unreadable_error(partition, "to find a timestamp", error) from error
-    if request.newestOnly:
-        await wait_committed(partition, min(start, partition.replica_log.newest_offset), replica=replica)
-    due = None
-    if report_gaps:
-        due = start
-        if request.startPosition == api_pb2.OFFSET:
-            due = min(start, max(0, request.startOffset))
-    readonly_end = partition.is_final and request.stopPosition == api_pb2.STOP_ON_CANCEL
-    if request.reverse:
-        return replace(_reversed(partition, start, stop), replica=replica, scan=scan)
-    if readonly_end:
-        stop = partition.replica_log.newest_offset
-        return SubscriptionRange(
-            start,
-            stop,
-            reverse=False,
-            is_empty=start > stop,
-            readonly=True,
-            replica=replica,
-            due=due,
-            scan=scan,
-        )
-    if stop is not None and request.forCopy:
-        stop = max(stop, partition.log.compacted_end - 1)
-    if stop is not None and stop < start:
-        raise rpc_error(
-            Reason.EMPTY_RANGE, f"the subscription would stop at {stop}, before it starts at {start}"
-        )
-    return SubscriptionRange(
-        start, stop, reverse=False, replica=replica, due=due, scan=scan, for_copy=request.forCopy
-    )
-
-
-async def wait_committed(partition: PartitionReplica, offset: int, *, replica: bool) -> None:
-    """Wait until an offset is committed on this replica.
-
-    A client may ask for an offset that is not committed here yet, because its publisher was acked under the
-    ack policy LEADER, or by a former leader whose high watermark was further ahead.
-    """
-    while _may_be_read(partition, replica=replica):
-        if partition.replica_log.high_watermark >= offset:
-            return
-        await (wait_established(partition) if _withholds(partition, offset) else partition.waiters.wait())
-    raise unavailable_error(partition)
-
-
-async def _start(partition: PartitionReplica, request: api_pb2.SubscribeRequest) -> int:
-    newest = partition.replica_log.newest_offset
-    position = request.startPosition
-    if position == api_pb2.NEW_ONLY:
-        start = partition.log.next_offset
-    elif position == api_pb2.OFFSET:
-        start = request.startOffset
-    elif position == api_pb2.EARLIEST:
-        start = partition.replica_log.oldest_offset
-    elif position == api_pb2.LATEST:
-        start, erased = newest, set(partition.metadata.erasures.offsets)
-        while start in erased:
-            start -= 1
-    elif position == api_pb2.TIMESTAMP:
-        start = await _search(partition, partition.log.reader.offset_at_or_after, request.startTimestamp)
-    else:
-        raise rpc_error(Reason.INVALID_ARGUMENT, f"unknown start position {position}")
-    # Clamp the start offset to the bounds of the log. The exception is an explicit offset that is read from a
-    # follower: the follower may be lagging, so the subscription waits for that offset.
-    if not (position == api_pb2.OFFSET and request.readISRReplica):
-        start = min(start, partition.log.next_offset)
-    return max(0, partition.replica_log.start_offset, start)
-
-
-async def _stop(partition: PartitionReplica, request: api_pb2.SubscribeRequest) -> int | None:
-    position = request.stopPosition
-    if position == api_pb2.STOP_ON_CANCEL:
-        return None
-    if position == api_pb2.STOP_OFFSET:
-        return None if request.stopOffset == -1 else request.stopOffset
-    if position == api_pb2.STOP_LATEST:
-        if partition.replica_log.newest_offset == -1:
-            raise rpc_error(Reason.STOP_REACHED, "the partition is empty")
-        return partition.replica_log.newest_offset
-    if position == api_pb2.STOP_TIMESTAMP:
-        stop = await _search(partition, partition.log.reader.offset_at_or_before, request.stopTimestamp)
-        if stop < partition.replica_log.start_offset:
-            raise rpc_error(
-                Reason.EMPTY_RANGE, "the stop timestamp is before the first message", Reason.INTERNAL
-            )
-        return stop
-    raise rpc_error(Reason.INVALID_ARGUMENT, f"unknown stop position {position}")
-
-
-class _TimestampSearch(Protocol):
-    """A timestamp search in a log. With `strict`, it raises CorruptBatchError if damage may
-    affect the result."""
-
-    def __call__(self, timestamp_ns: int, *, strict: bool = False) -> int: ...
-
-
-async def _search(partition: PartitionReplica, search: _TimestampSearch, timestamp: int) -> int:
-    """Search for a timestamp in a worker thread. Damaged offsets are repaired first if possible."""
-    while True:
-        try:
-            return await trio.to_thread.run_sync(partial(search, timestamp, strict=True))
-        except CorruptBatchError as error:  # noqa: PERF203 (retried after a repair)
-            if error.first_offset < 0 or not await partition.repaired(error.first_offset, "reader"):
-                return await trio.to_thread.run_sync(search, timestamp)
-
-
-def _reversed(partition: PartitionReplica, start: int, stop: int | None) -> SubscriptionRange:
-    start = min(start, partition.replica_log.high_watermark)
-    if stop is not None and stop > start:
-        raise rpc_error(
-            Reason.EMPTY_RANGE,
-            f"a reverse subscription would stop at {stop}, before it reaches its start at {start}",
-        )
-    floor = max(partition.replica_log.oldest_offset, 0 if stop is None else stop)
-    return SubscriptionRange(
-        start, floor, reverse=True, is_empty=start < floor or partition.replica_log.oldest_offset == -1
-    )
 
 
 async def refuse_paused(partition: PartitionReplica) -> AsyncIterator[EncodedGrpcMessages]:
@@ -382,7 +197,7 @@ async def forward(
         if offset >= limit:
             if partition.is_final and offset > partition.replica_log.written_offset:
                 raise _readonly_end_error()
-            if _withholds(partition, offset):
+            if withholds(partition, offset):
                 await wait_established(partition)
             elif scan is not None and not isinstance(tail, Watcher):
                 offset = await _wait_filtered(partition, scan, tail, offset)
@@ -481,7 +296,7 @@ class _LiveMessageSender:
         partition, offset = self._partition, self.offset
         limit = partition.replica_log.high_watermark + 1
         # In these cases the subscription ends, and its task has to send the reason.
-        if not _may_be_read(partition, replica=self._replica) or partition.is_final:
+        if not may_be_read(partition, replica=self._replica) or partition.is_final:
             return False
         if offset < _begin(partition):
             return False  # messages were removed, and the task reports the gap
@@ -594,24 +409,9 @@ async def read_log(partition: PartitionReplica, offset: int, read: Callable[[], 
         except CorruptBatchError as error:  # noqa: PERF203 (retried after a repair)
             damaged = offset if error.first_offset < 0 else error.first_offset
             if not await partition.repaired(damaged, "reader"):
-                raise _unreadable_error(partition, f"at offset {offset}", error) from error
+                raise unreadable_error(partition, f"at offset {offset}", error) from error
         except (OSError, LogError) as error:
-            raise _unreadable_error(partition, f"at offset {offset}", error) from error
-
-
-def _unreadable_error(partition: PartitionReplica, where: str, error: Exception) -> RpcFailedError:
-    """Return the status for a failed read."""
-    if partition.state not in (ReplicaState.LEADING, ReplicaState.FOLLOWING):
-        return interruption_error(partition)
-    if isinstance(error, LogClosedError):  # the server is stopping
-        return rpc_error(Reason.UNAVAILABLE, f"partition {partition} is closing; try again")
-    _logger.error("%s: reading %s failed: %s", partition, where, error)
-    if isinstance(error, CorruptBatchError):
-        failure = rpc_error(Reason.DATA_LOSS, f"the log is damaged {where}: {error}")
-        if error.first_offset >= 0:
-            failure.status.damaged_offsets = error.first_offset, error.next_offset - 1
-        return failure
-    return rpc_error(Reason.INTERNAL, f"reading {where} failed: {error}")
+            raise unreadable_error(partition, f"at offset {offset}", error) from error
 
 
 def _readonly_end_error() -> RpcFailedError:
@@ -620,7 +420,7 @@ def _readonly_end_error() -> RpcFailedError:
 
 def check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> None:
     """Raise the status that ends a running subscription if the partition may not be read here any more."""
-    if not _may_be_read(partition, replica=wanted.replica):
+    if not may_be_read(partition, replica=wanted.replica):
         raise interruption_error(partition)
     if wanted.reader is not None and wanted.reader.unclean_epoch != partition.metadata.unclean_epoch:
         raise rpc_error(Reason.UNAVAILABLE, f"{partition} has had an unclean election; subscribe again")
@@ -638,44 +438,3 @@ def check_deletions(partition: PartitionReplica, reader: ReaderState | None, nex
             "deletions; discard the values that it has, and read the stream again. "
             "streams.compact.tombstone.retention limits how far a subscriber may fall behind",
         )
-
-
-def _may_be_read(partition: PartitionReplica, *, replica: bool) -> bool:
-    return not partition.cut_off and (partition.readable if replica else partition.serves_as_leader)
-
-
-def unavailable_error(partition: PartitionReplica) -> RpcFailedError:
-    """Return the status that explains to a client why this server cannot serve the partition."""
-    name = f"partition {partition.metadata.id} of stream {partition.stream.name!r}"
-    if partition.state is ReplicaState.DELETED:
-        return rpc_error(Reason.STREAM_DELETED, f"stream {partition.stream.name!r} was deleted")
-    if partition.cut_off:
-        return CutOffError(partition.metadata.leader, f"{name} {partition.cut_off}")
-    leader = partition.metadata.leader
-    if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
-        partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING) and leader in partition.successors
-    ):
-        return led_elsewhere_error(leader, name)
-    if partition.state is ReplicaState.PAUSED:
-        return rpc_error(Reason.PARTITION_PAUSED, f"{name} is paused")
-    if partition.state is ReplicaState.OFFLINE:
-        return rpc_error(Reason.INTERNAL, f"{name} is offline: {partition.offline_reason}")
-    return rpc_error(Reason.UNAVAILABLE, f"{name} is {partition.state.value}; try again")
-
-
-def interruption_error(partition: PartitionReplica) -> RpcFailedError:
-    """Return the status that ends a running subscription. It is UNAVAILABLE if the client should resubscribe
-    on another server."""
-    if not partition.cut_off and (
-        partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED)
-        or (partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING) and partition.successors)
-    ):
-        name = f"partition {partition.metadata.id} of stream {partition.stream.name!r}"
-        return rpc_error(Reason.UNAVAILABLE, f"{name} has another leader now; subscribe again")
-    return unavailable_error(partition)
-
-
-def led_elsewhere_error(leader: str, name: str) -> RpcFailedError:
-    """Return the status for a partition that another broker leads."""
-    who = f"{leader!r} leads" if leader else "nobody leads"
-    return not_leader(leader, f"{who} {name}")
