@@ -326,11 +326,11 @@ _PARTITION_METRICS: tuple[tuple[str, Kind, str, str], ...] = (
     ("messages_received_total", "counter", "Messages received.", "counts.messages_received"),
     ("bytes_received_total", "counter", "Bytes of messages received.", "counts.bytes_received"),
     ("messages_refused_total", "counter", "Messages that were refused.", "counts.messages_refused"),
-    ("high_watermark", "gauge", "Offset of the last committed message.", "data.high_watermark"),
-    ("oldest_offset", "gauge", "Offset of the first message.", "data.oldest_offset"),
-    ("written_offset", "gauge", "Offset of the last message written.", "data.written_offset"),
-    ("synced_offset", "gauge", "Offset of the last message on the disk.", "data.synced_offset"),
-    ("unsynced_bytes", "gauge", "Bytes written since the last sync began.", "data.unsynced_bytes"),
+    ("high_watermark", "gauge", "Offset of the last committed message.", "replica_log.high_watermark"),
+    ("oldest_offset", "gauge", "Offset of the first message.", "replica_log.oldest_offset"),
+    ("written_offset", "gauge", "Offset of the last message written.", "replica_log.written_offset"),
+    ("synced_offset", "gauge", "Offset of the last message on the disk.", "replica_log.synced_offset"),
+    ("unsynced_bytes", "gauge", "Bytes written since the last sync began.", "replica_log.unsynced_bytes"),
     ("subscribers", "gauge", "Subscriptions that are open.", "subscribers"),
 )
 # The gauges that are summed over all partitions. Counter totals are kept separately, because they must not
