@@ -438,26 +438,26 @@ def sessions_numbered_anew():
 @cluster
 def eligible_for_ever():
     """A replica stays eligible when others commit without it."""
-    original = elections.with_isr
+    original = elections.set_isr
 
-    def with_isr(partition, members, guarantees):
+    def set_isr(partition, members, guarantees):
         return original(partition, members, guarantees)._replace(
             elr=tuple({*partition.elr, *partition.isr} - {*members})
         )
 
-    replace_function(original, with_isr)
+    replace_function(original, set_isr)
 
 
 @cluster
 def same_leader_same_epoch():
     """A replica that leads again continues its old leader epoch (W-R03)."""
-    original = elections.led_by
+    original = elections.set_leader
 
-    def led_by(partition, leader, index, guarantees):
+    def set_leader(partition, leader, index, guarantees):
         after = original(partition, leader, index, guarantees)
         return after._replace(leader_epoch=partition.leader_epoch or index)
 
-    replace_function(original, led_by)
+    replace_function(original, set_leader)
 
 
 @cluster
@@ -486,12 +486,12 @@ def shortest_log_leads():
     """Of compared logs, the one that ends first leads."""
     original = comparison.most_complete_leader
 
-    def least_complete(partition, positions, electorate):
+    def least_complete(partition, positions, ranker):
         turned = {
             broker: replace(position, last_epoch=-position.last_epoch, next_offset=-position.next_offset)
             for broker, position in positions.items()
         }
-        return original(partition, turned, electorate)
+        return original(partition, turned, ranker)
 
     replace_function(original, least_complete)
 
@@ -512,7 +512,7 @@ def fenced_within_the_lease():
 
     @around(ControllerDecisionMaker, "_session_deadline")
     def ends(original, self, session):
-        return original(self, session) - 2 * self._session / 3
+        return original(self, session) - 2 * self._session_timeout / 3
 
 
 @cluster
@@ -524,7 +524,7 @@ def heartbeat_confirmed_beside_a_fence():
 @cluster
 def dead_brokers_keep_their_sessions():
     """The controller never declares a silent broker dead."""
-    override(ControllerDecisionMaker, ControllerDecisionMaker._silent, lambda self, record, now: False)
+    override(ControllerDecisionMaker, ControllerDecisionMaker._is_silent, lambda self, record, now: False)
 
 
 @cluster

@@ -88,20 +88,20 @@ class Controlled:
         assert self.apply(AlterIsrOperation((change,))).results[0].refusal is None
 
     def beat(self, name: str, *, leaving: bool = False) -> HeartbeatResult:
-        return self.control.heartbeat(name, self.epoch(name), self.now, leaving=leaving)
+        return self.control.record_heartbeat(name, self.epoch(name), self.now, leaving=leaving)
 
     def state_positions(
         self, *names: str, lost: str = "", damaged: str = "", **ends: tuple[int, int]
     ) -> None:
         """Those brokers, or all, answer what they are asked; `ends`: last epoch and next offset."""
-        for name, questions in self.control.wanted().items():
+        for name, questions in self.control.missing_log_ends().items():
             if not names or name in names:
                 epoch, end = ends.get(name, (1, 0))
                 position = LogEndPosition(epoch, end, end, name in lost, damaged=int(name in damaged))
-                self.control.stated(name, self.epoch(name), dict.fromkeys(questions, position))
+                self.control.record_log_ends(name, self.epoch(name), dict.fromkeys(questions, position))
 
     def due(self) -> list[Operation]:
-        return self.control.due(self.now)
+        return self.control.poll(self.now)
 
     def carry_out(self) -> list[Operation]:
         """Apply what is due, until nothing is."""
@@ -113,7 +113,7 @@ class Controlled:
             for operation in operations:
                 with suppress(MetadataError):
                     self.apply(operation)
-                self.control.resolved(operation, self.now)
+                self.control.record_outcome(operation, self.now)
                 done.append(operation)
         raise AssertionError(f"there is no end to what is due: {done}")
 

@@ -16,9 +16,9 @@ from liftbridge.core.metadata.broker_operations import (
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import (
-    BROKERS_AT_ONCE,
-    CHANGES_AT_ONCE,
-    MOVES_AT_ONCE,
+    MAX_BROKER_OPERATIONS,
+    MAX_CHANGES,
+    MAX_REBALANCE_CHANGES,
     ControllerDecisionMaker,
     HeartbeatResult,
 )
@@ -41,7 +41,7 @@ def test_next_due_is_in_time_for_the_end_of_a_session():
     cluster = Controlled()
     end = cluster.now + 3.0
     while not (operations := cluster.due()):
-        cluster.now = cluster.control.next_due()
+        cluster.now = cluster.control.next_poll_time()
         assert cluster.now <= end
         for name in "bc":
             cluster.beat(name)
@@ -75,7 +75,7 @@ def test_broker_that_sends_heartbeats_again_is_unfenced():
     assert cluster.is_("a", BrokerState.FENCED)
     cluster.up = {"a", "b", "c"}
     assert cluster.beat("a") is HeartbeatResult.FENCED
-    assert cluster.control.next_due() <= cluster.now
+    assert cluster.control.next_poll_time() <= cluster.now
     assert cluster.due() == [AdmitBrokerOperation("a", cluster.epoch("a"))]
 
 
@@ -112,10 +112,10 @@ def test_heartbeat_of_an_unknown_old_or_removed_broker_is_refused():
     cluster = Controlled()
     old = cluster.epoch("a")
     assert cluster.beat("a") is HeartbeatResult.CONFIRMED
-    assert cluster.control.heartbeat("z", 1, cluster.now) is HeartbeatResult.UNKNOWN
-    assert cluster.control.heartbeat("a", old + 100, cluster.now) is HeartbeatResult.UNKNOWN
+    assert cluster.control.record_heartbeat("z", 1, cluster.now) is HeartbeatResult.UNKNOWN
+    assert cluster.control.record_heartbeat("a", old + 100, cluster.now) is HeartbeatResult.UNKNOWN
     cluster.register("a")
-    assert cluster.control.heartbeat("a", old, cluster.now) is HeartbeatResult.REGISTERED_ANEW
+    assert cluster.control.record_heartbeat("a", old, cluster.now) is HeartbeatResult.REGISTERED_ANEW
     assert cluster.due() == []  # what the old run says is no sign of the new one
     cluster = Controlled("abcd")
     cluster.apply(UnregisterBrokerOperation("d", cluster.epoch("d")))
@@ -138,7 +138,7 @@ def test_heartbeat_is_not_confirmed_during_fencing():
     cluster.beat("b")
     assert cluster.beat("a") is HeartbeatResult.FENCED
     # Until it is known that it has no effect.
-    cluster.control.resolved(fence, cluster.now)
+    cluster.control.record_outcome(fence, cluster.now)
     assert cluster.beat("a") is HeartbeatResult.CONFIRMED
     assert again in ([], [fence])
 
@@ -158,13 +158,13 @@ def test_pending_operation_is_proposed_again_only_after_a_timeout():
 
 
 def test_brokers_are_fenced_in_batches():
-    names = "".join(chr(ord("A") + number) for number in range(BROKERS_AT_ONCE + 5))
+    names = "".join(chr(ord("A") + number) for number in range(MAX_BROKER_OPERATIONS + 5))
     cluster = Controlled(names)
     cluster.up = set()
     cluster.run(3.0 - TICK)
     cluster.now += TICK
-    assert len(cluster.due()) == BROKERS_AT_ONCE
-    assert cluster.control.next_due() <= cluster.now
+    assert len(cluster.due()) == MAX_BROKER_OPERATIONS
+    assert cluster.control.next_poll_time() <= cluster.now
     assert len(cluster.due()) == 5
 
 
@@ -222,19 +222,19 @@ def test_most_complete_last_known_replica_leads_after_all_answers():
     # A had registered when the others were in sync still.
     assert cluster.partition.last_known == ("b", "c")
     # One is still away.
-    assert cluster.control.wanted() == {}
+    assert cluster.control.missing_log_ends() == {}
     cluster.up = {"a", "b", "c"}
     cluster.run(TICK)
-    assert dict(cluster.control.wanted()) == {name: [WHERE] for name in "bc"}
+    assert dict(cluster.control.missing_log_ends()) == {name: [WHERE] for name in "bc"}
     cluster.state_positions("b", b=(1, 9))
-    assert dict(cluster.control.wanted()) == {"c": [WHERE]}
+    assert dict(cluster.control.missing_log_ends()) == {"c": [WHERE]}
     assert cluster.run(10) == []
     cluster.state_positions("c", c=(2, 5))
-    assert cluster.control.next_due() <= cluster.now
+    assert cluster.control.next_poll_time() <= cluster.now
     cluster.run(TICK)
     assert cluster.partition.leader == "c"
     assert cluster.partition.unclean_epoch == cluster.partition.leader_epoch
-    assert cluster.control.wanted() == {}
+    assert cluster.control.missing_log_ends() == {}
 
 
 def test_replica_that_lost_more_is_not_elected():
@@ -260,7 +260,7 @@ def test_equal_replica_with_most_on_disk_is_elected():
     cluster.run(TICK)
     for name, synced in (("b", 3), ("c", 5)):
         position = LogEndPosition(1, 9, synced, False)
-        cluster.control.stated(name, cluster.epoch(name), {WHERE: position})
+        cluster.control.record_log_ends(name, cluster.epoch(name), {WHERE: position})
     cluster.run(TICK)
     assert cluster.partition.leader == "c"
 
@@ -276,8 +276,8 @@ def test_position_of_an_earlier_run_is_ignored():
     cluster.state_positions("b", b=(1, 1))
     cluster.run(TICK)
     assert cluster.partition.leader == ""
-    cluster.control.stated("c", old, {WHERE: LogEndPosition(9, 9, 9, False)})
-    assert dict(cluster.control.wanted()) == {"c": [WHERE]}
+    cluster.control.record_log_ends("c", old, {WHERE: LogEndPosition(9, 9, 9, False)})
+    assert dict(cluster.control.missing_log_ends()) == {"c": [WHERE]}
     cluster.state_positions("c", c=(0, 0))
     cluster.run(TICK)
     assert cluster.partition.leader == "b"
@@ -285,11 +285,11 @@ def test_position_of_an_earlier_run_is_ignored():
 
 def test_unrequested_position_is_ignored():
     cluster = Controlled(min_isr=2)
-    cluster.control.stated("a", cluster.epoch("a"), {WHERE: LogEndPosition(9, 9, 9, False)})
-    cluster.control.stated("z", 1, {WHERE: LogEndPosition(9, 9, 9, False)})
+    cluster.control.record_log_ends("a", cluster.epoch("a"), {WHERE: LogEndPosition(9, 9, 9, False)})
+    cluster.control.record_log_ends("z", 1, {WHERE: LogEndPosition(9, 9, 9, False)})
     lose_power(cluster, "a", "b", "c")
     cluster.run(TICK)
-    assert set(cluster.control.wanted()) == {"b", "c"}
+    assert set(cluster.control.missing_log_ends()) == {"b", "c"}
 
 
 def unclean_cluster() -> Controlled:
@@ -335,20 +335,20 @@ def test_no_unclean_election_unless_the_stream_allows_it():
     cluster.isr("a")
     cluster.up = {"b", "c"}
     cluster.run(4.0)
-    assert cluster.control.wanted() == {}
+    assert cluster.control.missing_log_ends() == {}
     cluster.state_positions()
     assert cluster.run(20.0) == []
 
 
 def test_leaders_change_in_batches():
-    cluster = Controlled(partitions=CHANGES_AT_ONCE + 10, min_isr=1)
-    everywhere = tuple((STREAM, number) for number in range(CHANGES_AT_ONCE + 10))
-    for number in range(CHANGES_AT_ONCE + 10):
+    cluster = Controlled(partitions=MAX_CHANGES + 10, min_isr=1)
+    everywhere = tuple((STREAM, number) for number in range(MAX_CHANGES + 10))
+    for number in range(MAX_CHANGES + 10):
         cluster.isr("a", partition=number)
     cluster.apply(WithdrawReplicasOperation("a", cluster.epoch("a"), everywhere))
     (first,) = cluster.due()
-    assert len(first.changes) == CHANGES_AT_ONCE
-    assert cluster.control.next_due() <= cluster.now
+    assert len(first.changes) == MAX_CHANGES
+    assert cluster.control.next_poll_time() <= cluster.now
     (second,) = cluster.due()
     assert len(second.changes) == 10
 
@@ -446,8 +446,8 @@ def test_stalled_leader_does_not_lead_again_soon():
     cluster.run(13)
     report = {(STREAM, 0): LeaderStall(cluster.partition.leader_epoch, True)}
     for name in "bc":
-        cluster.control.stalls.reported(name, cluster.epoch(name), report, cluster.now)
-    cluster.apply(*cluster.control.due(cluster.now))
+        cluster.control.stalls.record_report(name, cluster.epoch(name), report, cluster.now)
+    cluster.apply(*cluster.control.poll(cluster.now))
     cluster.isr("a", "b", "c")
     assert cluster.run(590) == []
     cluster.run(15)
@@ -455,14 +455,14 @@ def test_stalled_leader_does_not_lead_again_soon():
 
 
 def test_leaderships_move_back_a_few_at_a_time():
-    cluster = Controlled(partitions=2 * MOVES_AT_ONCE + 1)
-    for number in range(2 * MOVES_AT_ONCE + 1):
+    cluster = Controlled(partitions=2 * MAX_REBALANCE_CHANGES + 1)
+    for number in range(2 * MAX_REBALANCE_CHANGES + 1):
         epoch = cluster.state.partition("orders", number).epoch
         cluster.apply(ChangeLeadersOperation((LeaderChange(STREAM, number, epoch, "b"),)))
     done = cluster.run(12)
-    assert [len(each.changes) for each in done] == [MOVES_AT_ONCE]
+    assert [len(each.changes) for each in done] == [MAX_REBALANCE_CHANGES]
     done = cluster.run(6)
-    assert [len(each.changes) for each in done] == [MOVES_AT_ONCE, 1]
+    assert [len(each.changes) for each in done] == [MAX_REBALANCE_CHANGES, 1]
     assert cluster.state.load("b").leaders == 0
 
 
@@ -485,5 +485,5 @@ def test_leaderships_do_not_move_to_inactive_brokers(how):
 def test_controller_without_brokers_proposes_nothing():
     cluster = Controlled()
     empty = ControllerDecisionMaker(type(cluster.state)(), 5.0)
-    assert empty.due(5.0) == []
-    assert 5.0 < empty.next_due() <= 5.0 + 3.0
+    assert empty.poll(5.0) == []
+    assert 5.0 < empty.next_poll_time() <= 5.0 + 3.0

@@ -27,7 +27,7 @@ from liftbridge.core.metadata.broker_operations import (
 )
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.controller_decisions import HeartbeatResult
-from liftbridge.core.metadata.elections import recoverable
+from liftbridge.core.metadata.elections import is_recoverable
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -83,7 +83,7 @@ class Story(Controlled):
             _, operation = self.on_the_way.pop(0)
             if not self.lossy:
                 self.carried_out(operation)
-            self.control.resolved(operation, self.now)
+            self.control.record_outcome(operation, self.now)
 
     def answer(self) -> None:
         """Live brokers report their positions, which do not change."""
@@ -224,7 +224,7 @@ def test_eligible_broker_leads_when_faults_end(history, survivors, min_isr, uncl
             assert partition.leader in survivors
         else:
             assert not set(partition.elr) & set(survivors), partition
-            assert not recoverable(partition, story.state.registry), partition
+            assert not is_recoverable(partition, story.state.registry), partition
             assert not unclean or not there, partition
     # And it stays calm: at most preferred leaders lead again.
     story.do_rounds(int(5 * SESSION / TICK))

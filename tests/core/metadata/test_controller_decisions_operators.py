@@ -105,8 +105,8 @@ def without_anybody_in_sync() -> Controlled:
 
 def test_forced_election_chooses_the_most_complete_replica():
     cluster = without_anybody_in_sync()
-    cluster.control.force([WHERE], cluster.now)
-    assert dict(cluster.control.wanted()) == {"b": [WHERE], "c": [WHERE]}
+    cluster.control.force_elections([WHERE], cluster.now)
+    assert dict(cluster.control.missing_log_ends()) == {"b": [WHERE], "c": [WHERE]}
     cluster.state_positions("b", b=(1, 4))
     assert cluster.run(TICK) == []
     cluster.state_positions("c", c=(1, 6))
@@ -114,12 +114,12 @@ def test_forced_election_chooses_the_most_complete_replica():
     assert [change.mode for change in operation.changes] == [ElectionMode.FORCED]
     assert cluster.partition.leader == "c"
     assert cluster.partition.unclean_epoch == cluster.partition.leader_epoch
-    assert not cluster.control.forced(cluster.now)
+    assert not cluster.control.pending_forced_elections(cluster.now)
 
 
 def test_forced_election_does_not_wait_for_silent_replicas():
     cluster = without_anybody_in_sync()
-    cluster.control.force([WHERE], cluster.now)
+    cluster.control.force_elections([WHERE], cluster.now)
     cluster.state_positions("b", b=(1, 4))
     assert cluster.run(2) == []
     cluster.run(2)
@@ -130,21 +130,21 @@ def test_impossible_forced_election_expires():
     cluster = without_anybody_in_sync()
     cluster.up = set()
     cluster.run(4)
-    cluster.control.force([WHERE], cluster.now)
-    assert cluster.control.forced(cluster.now)
+    cluster.control.force_elections([WHERE], cluster.now)
+    assert cluster.control.pending_forced_elections(cluster.now)
     cluster.run(7)
-    assert not cluster.control.forced(cluster.now)
+    assert not cluster.control.pending_forced_elections(cluster.now)
     cluster.up = {"b", "c"}
     cluster.run(TICK)
-    assert cluster.control.wanted() == {}
+    assert cluster.control.missing_log_ends() == {}
 
 
 def test_complete_replica_is_not_skipped():
     cluster = Controlled()
-    cluster.control.force([WHERE], cluster.now)
-    assert not cluster.control.forced(cluster.now)
+    cluster.control.force_elections([WHERE], cluster.now)
+    assert not cluster.control.pending_forced_elections(cluster.now)
     cluster = without_anybody_in_sync()
-    cluster.control.force([WHERE], cluster.now)
+    cluster.control.force_elections([WHERE], cluster.now)
     cluster.up = {"a", "b", "c"}
     cluster.run(TICK)
     cluster.state_positions()

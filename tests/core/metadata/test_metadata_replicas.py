@@ -22,7 +22,7 @@ from liftbridge.core.metadata.broker_operations import (
     WithdrawReplicasOperation,
 )
 from liftbridge.core.metadata.brokers import REMOVED_KEPT, BrokerState
-from liftbridge.core.metadata.elections import most_complete
+from liftbridge.core.metadata.elections import most_complete_replica
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings
 from liftbridge.core.metadata.pending_work import LeaderChangeBacklog
@@ -383,8 +383,8 @@ def test_most_complete_replica_leads_when_all_positions_are_known():
 
 
 def test_completeness_is_ordered_by_epoch_and_offset():
-    assert most_complete({"a": (3, 10), "b": (4, 5), "c": (4, 6)}) == "c"
-    assert most_complete({"a": (4, 6), "b": (4, 6)}, ("b", "a")) == "b"
+    assert most_complete_replica({"a": (3, 10), "b": (4, 5), "c": (4, 6)}) == "c"
+    assert most_complete_replica({"a": (4, 6), "b": (4, 6)}, ("b", "a")) == "b"
 
 
 # -- other leaders

@@ -428,7 +428,7 @@ def test_dead_broker_with_the_only_complete_replica_is_not_removed():
         "complete replica of stream 'orders' .partition 0.; start a, .*--accept-loss",
     ):
         cluster.apply(REMOVE)
-    cluster.control.force([WHERE], cluster.now)
+    cluster.control.force_elections([WHERE], cluster.now)
     cluster.state_positions()
     cluster.run(TICK)
     cluster.apply(REMOVE)

@@ -26,10 +26,10 @@ class Reported(Controlled):
         """These get nothing from the leader, all others of whom this is asked do."""
         named = {WHERE: LeaderStall(self.partition.leader_epoch if epoch is None else epoch, was_in_sync)}
         for name in self.state.brokers:
-            self.stalled.reported(name, self.epoch(name), named if name in names else {}, self.now)
+            self.stalled.record_report(name, self.epoch(name), named if name in names else {}, self.now)
 
     def decided(self) -> list[WithdrawReplicasOperation]:
-        return self.stalled.due(self.now)
+        return self.stalled.poll(self.now)
 
 
 def test_reports_of_a_majority_of_followers_replace_the_leader():
@@ -124,7 +124,7 @@ def test_leader_that_cannot_commit_is_replaced_by_an_eligible_replica():
     cluster.says("b", "c")
     cluster.apply(*cluster.decided())
     assert cluster.decided() == []
-    cluster.apply(*cluster.control.due(cluster.now))
+    cluster.apply(*cluster.control.poll(cluster.now))
     assert (cluster.partition.leader, cluster.partition.unclean_epoch) == ("c", 0)
 
 

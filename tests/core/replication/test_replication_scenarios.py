@@ -391,14 +391,14 @@ def test_r12_reports_about_earlier_leader_do_not_depose_the_next():
     stalled = StalledLeaderTracker(world.state, session=3.0)
 
     def says(name: str, leader_epoch: int) -> None:
-        stalled.reported(
+        stalled.record_report(
             name, world.nodes[name].epoch, {(STREAM, 0): LeaderStall(leader_epoch, True)}, world.now
         )
 
     first = world.partition.leader_epoch
     says("b", first)
     says("c", first)
-    (deposed,) = stalled.due(world.now)
+    (deposed,) = stalled.poll(world.now)
     world.apply(deposed)
     assert (world.partition.leader, world.partition.isr) == ("b", ("b", "c"))
     for name in ("b", "c", "a"):
@@ -409,7 +409,7 @@ def test_r12_reports_about_earlier_leader_do_not_depose_the_next():
     assert before.isr == BROKERS
     says("a", before.leader_epoch)  # as a glitch of its connection would have it
     says("c", first)  # what it sent before it heard of the new leader
-    assert stalled.due(world.now) == []
+    assert stalled.poll(world.now) == []
     world.apply(deposed)  # and who decided may have sent this twice
     assert world.partition == before
     world.stabilize()
@@ -422,22 +422,22 @@ def test_r13_silent_broker_is_not_elected_and_dead_leader_leaves_isr():
     written(world)
     control = ControllerDecisionMaker(world.state, 0.0, session=3.0)
     for name in BROKERS:
-        control.heartbeat(name, world.nodes[name].epoch, 0.0)
+        control.record_heartbeat(name, world.nodes[name].epoch, 0.0)
     world.crash("a")
     world.crash("b")
     time = 0.0
     while world.partition.leader == "a":
         time += 0.25
         assert time < 4.0
-        control.heartbeat("c", world.nodes["c"].epoch, time)
-        for operation in control.due(time):
+        control.record_heartbeat("c", world.nodes["c"].epoch, time)
+        for operation in control.poll(time):
             world.apply(operation)
-            control.resolved(operation, time)
+            control.record_outcome(operation, time)
             assert world.partition.leader in ("a", "c")
     world.learn("c")
     world.publish("c")
     assert "a" not in world.partition.isr
-    for operation in control.due(time):  # what is left to be said of b
+    for operation in control.poll(time):  # what is left to be said of b
         world.apply(operation)
     world.learn("c")
     assert world.partition.isr == ("c",)

@@ -33,7 +33,7 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
 )
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.elections import most_complete, recoverable
+from liftbridge.core.metadata.elections import is_recoverable, most_complete_replica
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord, StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, Operation
@@ -186,9 +186,11 @@ class World:
 
     def recover(self) -> None:
         """The controller asks the last known replicas what they have, and makes the best one leader."""
-        if recoverable(self.partition, self.state.registry):
+        if is_recoverable(self.partition, self.state.registry):
             ends = {name: self.nodes[name].log for name in self.partition.last_known}
-            best = most_complete({name: (log.last_epoch, log.next_offset) for name, log in ends.items()})
+            best = most_complete_replica(
+                {name: (log.last_epoch, log.next_offset) for name, log in ends.items()}
+            )
             assert self.transfer(best, ElectionMode.RECOVERED).refusal is None
 
     def learn(self, name: str) -> None:

@@ -50,7 +50,7 @@ from liftbridge.broker.requests import NoResponse, PeerRequest
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, WithdrawReplicasOperation
 from liftbridge.core.metadata.comparison import AwaitedReplicas, LogEndPosition
-from liftbridge.core.metadata.controller_decisions import FORCED, ControllerDecisionMaker, HeartbeatResult
+from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker, HeartbeatResult
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.operations import Operation, ResumeStreamOperation
@@ -253,12 +253,12 @@ class BrokerSessionManager:
         return self._controller.state.applied_index
 
     async def _force(self, control: ControllerDecisionMaker, partitions: Collection[PartitionKey]) -> None:
-        control.force(partitions, trio.current_time())
+        control.force_elections(partitions, trio.current_time())
         self._wake()
         await self._controller.wait_until(
             lambda: self._control is not control
-            or control.forced(trio.current_time()).isdisjoint(partitions),
-            FORCED * self._timeouts.session,
+            or control.pending_forced_elections(trio.current_time()).isdisjoint(partitions),
+            control.forced_election_timeout,
         )
 
     # -- the sessions of all brokers
@@ -269,18 +269,18 @@ class BrokerSessionManager:
         if control is None or not self._consensus.leads:
             return internal_pb2.HeartbeatAnswer(not_controller=True)
         broker, epoch = message.broker, message.broker_epoch
-        result = control.heartbeat(
+        result = control.record_heartbeat(
             broker, epoch, trio.current_time(), leaving=message.leaving, yielding=message.yielding
         )
         stalled = {
             decode_key(each.partition): LeaderStall(each.leader_epoch, each.was_in_sync)
             for each in message.stalled
         }
-        control.stalls.reported(broker, epoch, stalled, trio.current_time())
+        control.stalls.record_report(broker, epoch, stalled, trio.current_time())
         if message.positions:
-            control.stated(broker, epoch, dict(map(_decode, message.positions)))
+            control.record_log_ends(broker, epoch, dict(map(_decode, message.positions)))
         self._wake()
-        wanted = control.wanted().get(broker, ())
+        wanted = control.missing_log_ends().get(broker, ())
         if result is HeartbeatResult.CONFIRMED and not await self._confirm_leadership():
             return internal_pb2.HeartbeatAnswer(not_controller=True)
         return internal_pb2.HeartbeatAnswer(
@@ -319,13 +319,13 @@ class BrokerSessionManager:
         try:
             while self._consensus.leads and self._consensus.core.term == term:
                 self._wakeup = trio.Event()
-                if operations := control.due(trio.current_time()):
+                if operations := control.poll(trio.current_time()):
                     urgent, moves = self._split_transfers(operations)
                     for move in moves:
                         nursery.start_soon(self._propose, control, [move], self._roles.change_leaders)
                     await self._propose(control, urgent, self._controller.propose)
                     continue
-                with trio.move_on_at(control.next_due()):
+                with trio.move_on_at(control.next_poll_time()):
                     await self._wakeup.wait()
         finally:
             self._control = None
@@ -375,7 +375,7 @@ class BrokerSessionManager:
                 logger.warning("%s was refused: %s", type(operation).__name__, error.text)
                 if error.code is Reason.INTERNAL:
                     continue  # the result is unknown
-            control.resolved(operation, trio.current_time())
+            control.record_outcome(operation, trio.current_time())
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         if isinstance(outcome, ClusterOperationResult):

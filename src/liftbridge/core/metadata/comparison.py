@@ -56,7 +56,7 @@ class LogEndPosition:
     awaits: AwaitedReplicas = AwaitedReplicas.NONE
 
 
-def suffices(partition: PartitionRecord, positions: Mapping[str, LogEndPosition]) -> bool:
+def has_enough_reports(partition: PartitionRecord, positions: Mapping[str, LogEndPosition]) -> bool:
     """Whether enough replicas have reported their log ends to elect a leader.
 
     This is the case if all replicas have reported, or if the eligible replicas that have reported are a
@@ -74,7 +74,7 @@ def awaited_replicas(partition: PartitionRecord, positions: Mapping[str, LogEndP
 
 
 def most_complete_leader(
-    partition: PartitionRecord, positions: Mapping[str, LogEndPosition], electorate: LeaderCandidateRanker
+    partition: PartitionRecord, positions: Mapping[str, LogEndPosition], ranker: LeaderCandidateRanker
 ) -> tuple[str, ElectionMode]:
     """Return the replica that should lead, and the mode of its election.
 
@@ -89,7 +89,7 @@ def most_complete_leader(
 
     most = max(map(content, positions))
     best = [broker for broker in positions if content(broker) == most]
-    leader = electorate.best(partition, [broker for broker in best if broker in partition.elr])
+    leader = ranker.best(partition, [broker for broker in best if broker in partition.elr])
     if leader:
         return leader, ElectionMode.CLEAN
-    return electorate.best(partition, best), ElectionMode.COMPARED
+    return ranker.best(partition, best), ElectionMode.COMPARED

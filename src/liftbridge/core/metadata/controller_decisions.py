@@ -3,7 +3,12 @@
 The controller is the Raft leader. It receives the heartbeats of the brokers, and proposes operations based on
 them and on the state. Nothing here changes the state. Operations are agreed on, checked and applied like any
 others, so a decision that is outdated by then is refused. All functions are pure: times go in, and operations
-come out.
+come out. The caller (`broker/cluster/sessions.py`) passes each heartbeat to `record_heartbeat`, and repeats:
+
+    for operation in decisions.poll(now):
+        propose(operation)
+        decisions.record_outcome(operation, now)
+    sleep_until(decisions.next_poll_time())
 
 The decisions:
 
@@ -15,9 +20,10 @@ The decisions:
 - A partition without a leader gets one as soon as a replica with every committed message is available.
   If it has several replicas, their logs are compared first (`comparison.py`), and the election waits a
   limited time for replicas that are down.
-- If no such replica is left, the available replicas are asked for their log ends (`wanted`, `stated`), and
-  the most complete one leads. This requires that all of `PartitionRecord.last_known` are back, that the
-  stream allows unclean elections, or that an operator forces the election (`force`).
+- If no such replica is left, the available replicas are asked for their log ends (`missing_log_ends`,
+  `record_log_ends`), and the most complete one leads. This requires that all of `PartitionRecord.last_known`
+  are back, that the stream allows unclean elections, or that an operator forces the election
+  (`force_elections`).
 - Partitions move away from brokers that an operator has marked, and from replicas that are about to be
   removed, if another replica can lead.
 - Preferred leaders take over again, a few at a time, after they have been available for a while. A broker
@@ -52,10 +58,10 @@ from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.comparison import (
     LogEndPosition,
     awaited_replicas,
+    has_enough_reports,
     most_complete_leader,
-    suffices,
 )
-from liftbridge.core.metadata.elections import LeaderCandidateRanker, most_complete, recoverable
+from liftbridge.core.metadata.elections import LeaderCandidateRanker, is_recoverable, most_complete_replica
 from liftbridge.core.metadata.features import COMPARISON_LEVEL, replicates_paused
 from liftbridge.core.metadata.groups import choose_coordinator
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
@@ -67,26 +73,25 @@ from liftbridge.core.metadata.stalled import StalledLeaderTracker
 from liftbridge.core.metadata.state import ClusterState
 
 # The following durations are multiples of the broker session timeout.
-_POLL_INTERVAL = 1 / 8  # maximum time between two calls of `due`
+_POLL_INTERVAL = 1 / 8  # maximum time between two calls of `poll`
 _SUSPENDED_AFTER = 1 / 2  # a longer time without a call means that this controller was suspended
 _PROPOSAL_TIMEOUT = 1.0  # delay before an operation with unknown outcome is proposed again
 _RETRY_DELAY = 1 / 8  # delay before a refused operation is proposed again
 _MIN_UPTIME = 4.0  # time that a broker must be active before leaderships move back to it
 _MAX_HEARTBEAT_AGE = 1 / 4  # a leadership moves back to a broker only if its heartbeat is this recent
 _STALL_PENALTY = 200.0  # time after a stall report during which no leadership moves back to the broker
-_MOVE_INTERVAL = 1 / 8  # delay between two batches of leadership transfers to preferred leaders
+_REBALANCE_INTERVAL = 1 / 8  # delay between two batches of leadership transfers to preferred leaders
 _UNCLEAN_ELECTION_DELAY = 1.0  # time to wait for other replicas' log ends before an unclean election
 _COMPARISON_TIMEOUT = 1.0  # time to wait for other replicas' log ends before an eligible replica leads
 _DRAIN_TIMEOUT = 4.0  # time that a stopping broker waits for other replicas to be in sync
+_FORCED_ELECTION_TIMEOUT = 2.0  # time for which an operator's request for an unclean election is valid
 
-# How long an operator's request for an unclean election stays valid, as a multiple of the session timeout.
-FORCED = 2.0
-
-BROKERS_AT_ONCE = 32
-CHANGES_AT_ONCE = 256
-MOVES_AT_ONCE = 64
-SUGGESTIONS_AT_ONCE = 4096
-QUESTIONS_AT_ONCE = 1024
+# The maximum lengths of the lists that one call returns.
+MAX_BROKER_OPERATIONS = 32
+MAX_CHANGES = 256  # of partition leaders, and of group coordinators
+MAX_REBALANCE_CHANGES = 64
+MAX_SUGGESTED_LEADERS = 4096
+MAX_LOG_END_REQUESTS = 1024
 
 _NEVER = float("-inf")
 
@@ -104,20 +109,20 @@ class _BrokerSession:
     """The controller's view of one run of a broker.
 
     Attributes:
-        begun: when this controller first saw the broker alive. Earlier silence does not count.
-        leaving: when the broker first reported that it is stopping, or None.
+        first_seen: when this controller first saw the broker alive. Earlier silence does not count.
+        leaving_since: when the broker first reported that it is stopping, or None.
         yielding: whether the broker is transferring its leaderships itself, and takes no new ones.
-        active: since when the broker has been active, or None.
-        stalled: when the broker last yielded, or lost partitions because its followers reported it.
+        active_since: since when the broker has been active, or None.
+        stalled_at: when the broker last yielded, or lost partitions because its followers reported it.
     """
 
     epoch: int
-    begun: float
+    first_seen: float
     last_heartbeat: float = _NEVER
-    leaving: float | None = None
+    leaving_since: float | None = None
     yielding: bool = False
-    active: float | None = None
-    stalled: float = _NEVER
+    active_since: float | None = None
+    stalled_at: float = _NEVER
 
 
 @dataclass(slots=True)
@@ -128,13 +133,13 @@ class _PendingProposal:
         kind: its type.
         epoch: the broker epoch or partition epoch on which it is based.
         retry_at: when the same operation may be proposed again.
-        unknown: whether it may still take effect.
+        may_take_effect: true until its outcome is known.
     """
 
     kind: type[object]
     epoch: int
     retry_at: float
-    unknown: bool = True
+    may_take_effect: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,6 +168,7 @@ class ControllerDecisionMaker:
         rebalance_leaders: whether preferred leaders take over again without a request of an operator.
 
     Attributes:
+        forced_election_timeout: how long a request of `force_elections` stays valid.
         stalls: takes the followers' reports of stalled leaders.
     """
 
@@ -171,26 +177,27 @@ class ControllerDecisionMaker:
     ) -> None:
         self._rebalance_leaders = rebalance_leaders
         self._state = state
-        self._session = session
-        self._since = now
+        self._session_timeout = session
+        self._awake_since = now
         self._last_poll = now
-        self._due_now = True
+        self._poll_now = True
         self._sessions: dict[str, _BrokerSession] = {}
         self._broker_proposals: dict[str, _PendingProposal] = {}
         self._leader_proposals: dict[PartitionKey, _PendingProposal] = {}
         self._group_proposals: dict[str, _PendingProposal] = {}
-        self._reported: dict[PartitionKey, dict[str, _ReportedLogEndPosition]] = {}
+        self._log_ends: dict[PartitionKey, dict[str, _ReportedLogEndPosition]] = {}
         self._pending_work = LeaderChangeBacklog(state)
         self._leaderless_since: dict[PartitionKey, float] = {}
-        self._forced: dict[PartitionKey, float] = {}
-        self._moved = now
+        self._forced_at: dict[PartitionKey, float] = {}
+        self._rebalanced_at = now
+        self.forced_election_timeout = _FORCED_ELECTION_TIMEOUT * session
         self.stalls = StalledLeaderTracker(state, session=session)
         self._refresh_partitions(now)
         self._refresh_sessions(now)
 
     # -- heartbeats
 
-    def heartbeat(
+    def record_heartbeat(
         self, broker: str, broker_epoch: int, now: float, *, leaving: bool = False, yielding: bool = False
     ) -> HeartbeatResult:
         """Record a broker's heartbeat, and return the response.
@@ -209,16 +216,16 @@ class ControllerDecisionMaker:
         session.last_heartbeat = max(session.last_heartbeat, now)
         session.yielding = yielding
         if yielding:
-            session.stalled = now
-        if leaving and session.leaving is None:
-            session.leaving = now
-            self._due_now = True
+            session.stalled_at = now
+        if leaving and session.leaving_since is None:
+            session.leaving_since = now
+            self._poll_now = True
         if record.alive and not self._may_be_fenced(record):
             return HeartbeatResult.CONFIRMED
-        self._due_now = self._due_now or not leaving
+        self._poll_now = self._poll_now or not leaving
         return HeartbeatResult.FENCED
 
-    def stated(
+    def record_log_ends(
         self, broker: str, broker_epoch: int, positions: Mapping[PartitionKey, LogEndPosition]
     ) -> None:
         """Record the log end positions that a broker reports, ignoring any that were not requested."""
@@ -226,49 +233,48 @@ class ControllerDecisionMaker:
         if record is None or record.epoch != broker_epoch:
             return
         self._refresh_partitions(self._last_poll)
-        for where, position in positions.items():
-            found = self._pending_work.leaderless.get(where)
-            if found is not None and broker in self._questioned(*found):
-                stated = _ReportedLogEndPosition(broker_epoch, found[1].epoch, position)
-                self._reported.setdefault(where, {})[broker] = stated
-                self._due_now = True
+        for key, position in positions.items():
+            found = self._pending_work.leaderless.get(key)
+            if found is not None and broker in self._replicas_to_ask(*found):
+                report = _ReportedLogEndPosition(broker_epoch, found[1].epoch, position)
+                self._log_ends.setdefault(key, {})[broker] = report
+                self._poll_now = True
 
-    def wanted(self) -> Mapping[str, Sequence[PartitionKey]]:
+    def missing_log_ends(self) -> Mapping[str, Sequence[PartitionKey]]:
         """Return, for each broker, the partitions whose log ends it still has to report for an election."""
         self._refresh_partitions(self._last_poll)
-        found: dict[str, list[PartitionKey]] = {}
-        for where, (stream, partition) in self._pending_work.leaderless.items():
-            known = self._positions(where, partition)
-            for broker in self._questioned(stream, partition):
-                questions = found.setdefault(broker, [])
-                if broker not in known and len(questions) < QUESTIONS_AT_ONCE:
-                    questions.append(where)
-        return {broker: questions for broker, questions in found.items() if questions}
+        missing: dict[str, list[PartitionKey]] = {}
+        for key, (stream, partition) in self._pending_work.leaderless.items():
+            reported = self._current_log_ends(key, partition)
+            for broker in self._replicas_to_ask(stream, partition):
+                keys = missing.setdefault(broker, [])
+                if broker not in reported and len(keys) < MAX_LOG_END_REQUESTS:
+                    keys.append(key)
+        return {broker: keys for broker, keys in missing.items() if keys}
 
-    def force(self, partitions: Iterable[PartitionKey], now: float) -> None:
+    def force_elections(self, partitions: Iterable[PartitionKey], now: float) -> None:
         """Record an operator's request for unclean elections of partitions that have no leader.
 
         The request holds for each partition until it has a leader or the request expires.
         """
         self._refresh_partitions(now)
-        for where in partitions:
-            if where in self._pending_work.leaderless:
-                self._forced[where] = now
-                self._due_now = True
+        for key in partitions:
+            if key in self._pending_work.leaderless:
+                self._forced_at[key] = now
+                self._poll_now = True
 
-    def forced(self, now: float) -> KeysView[PartitionKey]:
+    def pending_forced_elections(self, now: float) -> KeysView[PartitionKey]:
         """Return the leaderless partitions for which an operator's forced election is still pending."""
         self._refresh_partitions(now)
-        held = FORCED * self._session
-        self._forced = {
-            where: since
-            for where, since in self._forced.items()
-            if where in self._pending_work.leaderless and now < since + held
+        self._forced_at = {
+            key: since
+            for key, since in self._forced_at.items()
+            if key in self._pending_work.leaderless and now < since + self.forced_election_timeout
         }
-        return self._forced.keys()
+        return self._forced_at.keys()
 
-    def resolved(self, operation: Operation, now: float) -> None:
-        """Record that an operation from `due` was applied, or that it can no longer take effect."""
+    def record_outcome(self, operation: Operation, now: float) -> None:
+        """Record that an operation from `poll` was applied, or that it can no longer take effect."""
         if isinstance(
             operation,
             FenceBrokerOperation | UnfenceBrokerOperation | AdmitBrokerOperation | DrainBrokerOperation,
@@ -278,91 +284,91 @@ class ControllerDecisionMaker:
             )
         elif isinstance(operation, ChangeLeadersOperation):
             for change in operation.changes:
-                proposed = self._leader_proposals.get((change.stream_id, change.partition))
-                self._resolve(proposed, operation, change.epoch, now)
+                proposal = self._leader_proposals.get((change.stream_id, change.partition))
+                self._resolve(proposal, operation, change.epoch, now)
 
     def _resolve(
-        self, proposed: _PendingProposal | None, operation: Operation, epoch: int, now: float
+        self, proposal: _PendingProposal | None, operation: Operation, epoch: int, now: float
     ) -> None:
-        if proposed is not None and proposed.kind is type(operation) and proposed.epoch == epoch:
-            proposed.unknown = False
-            proposed.retry_at = min(proposed.retry_at, now + _RETRY_DELAY * self._session)
+        if proposal is not None and proposal.kind is type(operation) and proposal.epoch == epoch:
+            proposal.may_take_effect = False
+            proposal.retry_at = min(proposal.retry_at, now + _RETRY_DELAY * self._session_timeout)
 
     # -- proposals
 
-    def next_due(self) -> float:
-        """Return the latest time for the next call of `due`."""
-        if self._due_now:
+    def next_poll_time(self) -> float:
+        """Return the latest time for the next call of `poll`."""
+        if self._poll_now:
             return self._last_poll
         ends = (
             self._session_deadline(session)
             for broker, session in self._sessions.items()
             if self._state.registry.alive(broker) and broker not in self._broker_proposals
         )
-        return max(self._last_poll, min((self._last_poll + _POLL_INTERVAL * self._session, *ends)))
+        return max(self._last_poll, min((self._last_poll + _POLL_INTERVAL * self._session_timeout, *ends)))
 
-    def due(self, now: float) -> list[Operation]:
+    def poll(self, now: float) -> list[Operation]:
         """Return the operations that the caller must propose now, in order, and record them as pending.
 
-        Call this no later than `next_due`. A long gap between calls means that the controller was suspended,
-        so all session timeouts start again.
+        Call this no later than `next_poll_time`. A long gap between calls means that the controller was
+        suspended, so all session timeouts start again.
         """
-        if now - self._last_poll > _SUSPENDED_AFTER * self._session:
-            self._since = now
+        if now - self._last_poll > _SUSPENDED_AFTER * self._session_timeout:
+            self._awake_since = now
         self._last_poll = max(self._last_poll, now)
-        self._due_now = False
+        self._poll_now = False
         self._refresh_partitions(now)
         self._refresh_sessions(now)
-        self.forced(now)
-        found: list[Operation] = []
+        self.pending_forced_elections(now)  # drops the expired requests
+        operations: list[Operation] = []
         for record in list(self._state.brokers.values()):
             operation = self._broker_operation(record, now)
             if operation is None:
                 continue
-            if len(found) == BROKERS_AT_ONCE:
-                self._due_now = True
+            if len(operations) == MAX_BROKER_OPERATIONS:
+                self._poll_now = True
                 break
             self._broker_proposals[record.id] = _PendingProposal(
                 type(operation), record.epoch, self._retry_time(now)
             )
-            found.append(operation)
-        for deposed in self.stalls.due(now):
-            self._sessions[deposed.broker].stalled = now
-            found.append(deposed)
+            operations.append(operation)
+        for withdrawal in self.stalls.poll(now):
+            self._sessions[withdrawal.broker].stalled_at = now
+            operations.append(withdrawal)
         changes = self._leader_changes(now)
         for change in changes:
-            proposed = _PendingProposal(ChangeLeadersOperation, change.epoch, self._retry_time(now))
-            self._leader_proposals[change.stream_id, change.partition] = proposed
+            proposal = _PendingProposal(ChangeLeadersOperation, change.epoch, self._retry_time(now))
+            self._leader_proposals[change.stream_id, change.partition] = proposal
         if changes:
-            found.append(ChangeLeadersOperation(tuple(changes)))
-        found += self._coordinators(now)
-        return found
+            operations.append(ChangeLeadersOperation(tuple(changes)))
+        operations += self._coordinator_changes(now)
+        return operations
 
     # -- brokers
 
     def _broker_operation(self, record: RegisteredBroker, now: float) -> Operation | None:
         """Return the operation to propose about a broker, if any."""
         session = self._sessions.get(record.id)
-        proposed = self._broker_proposals.get(record.id)
-        if proposed is not None:
-            if now < proposed.retry_at:
+        proposal = self._broker_proposals.get(record.id)
+        if proposal is not None:
+            if now < proposal.retry_at:
                 return None
-            if proposed.unknown and proposed.kind is FenceBrokerOperation:
+            if proposal.may_take_effect and proposal.kind is FenceBrokerOperation:
                 # The earlier fence proposal may still be committed, so repeat it until it is.
                 return self._fence(record, now)
             del self._broker_proposals[record.id]
         if session is None or session.epoch != record.epoch or record.state is BrokerState.REMOVED:
             return None
         if not record.alive:
-            if session.last_heartbeat + self._session > now and session.leaving is None:
+            if session.last_heartbeat + self._session_timeout > now and session.leaving_since is None:
                 return self._admit(record)
             # A restarted broker stays in its ISRs. If it then sends no heartbeats, it blocks commits there,
             # so it must be fenced to remove it from the ISRs.
-            lingers = self._state.in_sync(record.id) > 0 and self._silent(record, now)
-            return self._fence(record, now) if lingers else None
-        if self._silent(record, now) or self._drained(record, session, now):
+            blocks_commits = self._state.in_sync(record.id) > 0 and self._is_silent(record, now)
+            return self._fence(record, now) if blocks_commits else None
+        if self._is_silent(record, now) or self._is_drained(record, session, now):
             return self._fence(record, now)
-        if session.leaving is not None and record.state is BrokerState.ACTIVE:
+        if session.leaving_since is not None and record.state is BrokerState.ACTIVE:
             return DrainBrokerOperation(record.id, record.epoch, self._suggested_leaders(record.id, now))
         return None
 
@@ -384,45 +390,57 @@ class ControllerDecisionMaker:
     def _fence(self, record: RegisteredBroker, now: float) -> FenceBrokerOperation:
         return FenceBrokerOperation(record.id, record.epoch, self._suggested_leaders(record.id, now))
 
-    def _drained(self, record: RegisteredBroker, session: _BrokerSession, now: float) -> bool:
+    def _is_drained(self, record: RegisteredBroker, session: _BrokerSession, now: float) -> bool:
         """Whether a stopping broker may be fenced now.
 
         The broker must lead no partition that another broker could lead, and no partition may fall below its
         minimum ISR while another replica could still join.
         """
-        if session.leaving is None or record.state is not BrokerState.DRAINING:
+        if session.leaving_since is None or record.state is not BrokerState.DRAINING:
             return False
-        if now >= session.leaving + _DRAIN_TIMEOUT * self._session:
+        if now >= session.leaving_since + _DRAIN_TIMEOUT * self._session_timeout:
             return True
-        fit = {broker for broker in self._state.brokers if broker != record.id and self._stays(broker, now)}
+        fit = {
+            broker
+            for broker in self._state.brokers
+            if broker != record.id and self._accepts_leadership(broker, now)
+        }
         for stream, partition in self._partitions():
             others = [broker for broker in partition.replicas if broker in fit]
             if partition.leader == record.id and others:
                 return False
             staying = len(partition.isr) - 1
-            coming = any(broker not in partition.isr for broker in others)
-            if record.id in partition.isr and staying < partition.required_isr(stream.guarantees) and coming:
+            may_grow = any(broker not in partition.isr for broker in others)
+            if (
+                record.id in partition.isr
+                and staying < partition.required_isr(stream.guarantees)
+                and may_grow
+            ):
                 return False
         return True
 
     def _suggested_leaders(self, broker: str, now: float) -> SuggestedLeaders:
         """Suggest new leaders for a broker's partitions, avoiding unresponsive and stopping brokers."""
         records = self._state.brokers
-        unfit = {each for each in records if self._state.registry.alive(each) and not self._stays(each, now)}
+        unfit = {
+            each
+            for each in records
+            if self._state.registry.alive(each) and not self._accepts_leadership(each, now)
+        }
         unfit.discard(broker)
         if not unfit:
             return ()
-        led = self._led()
-        electorate = LeaderCandidateRanker(self._state.registry, led)
+        leader_counts = self._leader_counts()
+        ranker = LeaderCandidateRanker(self._state.registry, leader_counts)
         suggested: list[tuple[uuid.UUID, int, str]] = []
         for stream, partition in self._partitions():
             if partition.leader == broker and unfit.intersection(partition.isr):
                 fit = [each for each in partition.isr if each != broker and each not in unfit]
-                best = electorate.best(partition, fit)
+                best = ranker.best(partition, fit)
                 if best:
-                    led[best] += 1
+                    leader_counts[best] += 1
                     suggested.append((stream.stream_id, partition.id, best))
-            if len(suggested) == SUGGESTIONS_AT_ONCE:
+            if len(suggested) == MAX_SUGGESTED_LEADERS:
                 break
         return tuple(suggested)
 
@@ -432,15 +450,17 @@ class ControllerDecisionMaker:
             if record.alive:
                 session = self._session_of(record, now)
                 if record.state is not BrokerState.ACTIVE:
-                    session.active = None
-                elif session.active is None:
-                    session.active = now
+                    session.active_since = None
+                elif session.active_since is None:
+                    session.active_since = now
             elif self._state.in_sync(record.id) > 0:
-                self._session_of(record, now).active = None
+                self._session_of(record, now).active_since = None
             elif record.id in self._sessions:
-                self._sessions[record.id].active = None
-            proposed = self._broker_proposals.get(record.id)
-            if proposed is not None and _done(proposed, record, self._state.in_sync(record.id) > 0):
+                self._sessions[record.id].active_since = None
+            proposal = self._broker_proposals.get(record.id)
+            if proposal is not None and _is_broker_proposal_settled(
+                proposal, record, self._state.in_sync(record.id) > 0
+            ):
                 del self._broker_proposals[record.id]
         for broker in self._sessions.keys() - self._state.brokers.keys():
             del self._sessions[broker]
@@ -453,9 +473,9 @@ class ControllerDecisionMaker:
         return session
 
     def _session_deadline(self, session: _BrokerSession) -> float:
-        return max(session.begun, session.last_heartbeat, self._since) + self._session
+        return max(session.first_seen, session.last_heartbeat, self._awake_since) + self._session_timeout
 
-    def _silent(self, record: RegisteredBroker, now: float) -> bool:
+    def _is_silent(self, record: RegisteredBroker, now: float) -> bool:
         session = self._sessions.get(record.id)
         if session is None or session.epoch != record.epoch:
             return False
@@ -463,12 +483,12 @@ class ControllerDecisionMaker:
 
     def _may_be_fenced(self, record: RegisteredBroker) -> bool:
         """Whether a proposal to fence the broker in its current epoch may still take effect."""
-        proposed = self._broker_proposals.get(record.id)
+        proposal = self._broker_proposals.get(record.id)
         return (
-            proposed is not None
-            and proposed.kind is FenceBrokerOperation
-            and proposed.unknown
-            and proposed.epoch == record.epoch
+            proposal is not None
+            and proposal.kind is FenceBrokerOperation
+            and proposal.may_take_effect
+            and proposal.epoch == record.epoch
         )
 
     def _may_lead(self, broker: str, now: float) -> bool:
@@ -477,135 +497,142 @@ class ControllerDecisionMaker:
         return (
             record is not None
             and record.alive
-            and not self._silent(record, now)
+            and not self._is_silent(record, now)
             and not self._may_be_fenced(record)
         )
 
-    def _stays(self, broker: str, now: float) -> bool:
+    def _accepts_leadership(self, broker: str, now: float) -> bool:
         """Whether a broker may be elected partition leader and is not shutting down."""
         session = self._sessions.get(broker)
         return (
             self._may_lead(broker, now)
             and self._state.brokers[broker].state is BrokerState.ACTIVE
-            and (session is None or (session.leaving is None and not session.yielding))
+            and (session is None or (session.leaving_since is None and not session.yielding))
         )
 
     # -- leaders
 
     def _leader_changes(self, now: float) -> list[LeaderChange]:
-        for where in [*self._leader_proposals]:
-            if self._is_completed(where, now):
-                del self._leader_proposals[where]
+        for key in [*self._leader_proposals]:
+            if self._is_leader_proposal_settled(key, now):
+                del self._leader_proposals[key]
         changes: dict[PartitionKey, LeaderChange] = {}
-        for change in self._proposals(now):
-            where = (change.stream_id, change.partition)
-            if where in self._leader_proposals or where in changes:
+        for change in self._needed_leader_changes(now):
+            key = (change.stream_id, change.partition)
+            if key in self._leader_proposals or key in changes:
                 continue
-            if len(changes) == CHANGES_AT_ONCE:
-                self._due_now = True
+            if len(changes) == MAX_CHANGES:
+                self._poll_now = True
                 break
-            changes[where] = change
+            changes[key] = change
         return list(changes.values())
 
-    def _is_completed(self, where: PartitionKey, now: float) -> bool:
+    def _is_leader_proposal_settled(self, key: PartitionKey, now: float) -> bool:
         """Whether a partition's proposed leader change has taken effect, is obsolete, or may be retried."""
-        proposed = self._leader_proposals[where]
-        stream = self._state.stream_by_id(where[0])
-        if stream is None or where[1] >= len(stream.partitions):
+        proposal = self._leader_proposals[key]
+        stream = self._state.stream_by_id(key[0])
+        if stream is None or key[1] >= len(stream.partitions):
             return True
-        return stream.partitions[where[1]].epoch != proposed.epoch or now >= proposed.retry_at
+        return stream.partitions[key[1]].epoch != proposal.epoch or now >= proposal.retry_at
 
-    def _proposals(self, now: float) -> Iterator[LeaderChange]:
+    def _needed_leader_changes(self, now: float) -> Iterator[LeaderChange]:
         """Yield the partition leader changes to propose, the most urgent first."""
-        led = self._led()
-        electorate = LeaderCandidateRanker(self._state.registry, led)
-        for where, (stream, partition) in self._pending_work.leaderless.items():
-            if where in self._leader_proposals:
+        leader_counts = self._leader_counts()
+        ranker = LeaderCandidateRanker(self._state.registry, leader_counts)
+        for key, (stream, partition) in self._pending_work.leaderless.items():
+            if key in self._leader_proposals:
                 continue
             eligible = [each for each in partition.elr if self._may_lead(each, now)]
-            if (leader := self.stalls.successor(where)) in eligible:
+            if (leader := self.stalls.successor(key)) in eligible:
                 mode = ElectionMode.CLEAN
             elif eligible:
-                leader, mode = self._compared(where, partition, eligible, electorate, now)
+                leader, mode = self._choose_by_comparison(key, partition, eligible, ranker, now)
             else:
-                leader, mode = self._most_complete(where, stream, partition, now)
+                leader, mode = self._choose_unclean_leader(key, stream, partition, now)
             if leader:
-                led[leader] += 1
+                leader_counts[leader] += 1
                 yield LeaderChange(stream.stream_id, partition.id, partition.epoch, leader, mode)
-        yield from self._handovers(electorate, led, now)
+        yield from self._handover_changes(ranker, leader_counts, now)
         if self._rebalance_leaders:
-            yield from self._moves(now)
+            yield from self._rebalance_changes(now)
 
-    def _compared(
+    def _choose_by_comparison(
         self,
-        where: PartitionKey,
+        key: PartitionKey,
         partition: PartitionRecord,
         eligible: Sequence[str],
-        electorate: LeaderCandidateRanker,
+        ranker: LeaderCandidateRanker,
         now: float,
     ) -> tuple[str, ElectionMode]:
         """Choose a leader by comparing the replicas' logs. The leader is "" if the election must wait."""
-        reported = self._positions(where, partition)
+        reported = self._current_log_ends(key, partition)
         positions = {
             broker: position
             for broker, position in reported.items()
             if self._may_lead(broker, now) and not position.lost
         }
-        if self._compares(partition) and not suffices(partition, positions):
-            begun = [self._sessions[each].begun for each in partition.replicas if each in self._sessions]
+        if self._compares_logs(partition) and not has_enough_reports(partition, positions):
+            first_seen = [
+                self._sessions[each].first_seen for each in partition.replicas if each in self._sessions
+            ]
             # A replica that has just restarted may have the longest log, so wait for it to report its log
             # end. The wait is capped, so that repeated restarts cannot delay the election forever.
-            since = max(min(begun, default=now), self._leaderless_since[where])
+            since = max(min(first_seen, default=now), self._leaderless_since[key])
             until = min(
-                max([since, *begun]) + _COMPARISON_TIMEOUT * self._session,
-                since + 2 * _COMPARISON_TIMEOUT * self._session,
+                max([since, *first_seen]) + _COMPARISON_TIMEOUT * self._session_timeout,
+                since + 2 * _COMPARISON_TIMEOUT * self._session_timeout,
             )
-            if now < until or (awaited_replicas(partition, reported) and where not in self._forced):
+            if now < until or (awaited_replicas(partition, reported) and key not in self._forced_at):
                 return "", ElectionMode.CLEAN
         if positions.keys().isdisjoint(eligible):
-            return electorate.best(partition, eligible), ElectionMode.CLEAN
-        return most_complete_leader(partition, positions, electorate)
+            return ranker.best(partition, eligible), ElectionMode.CLEAN
+        return most_complete_leader(partition, positions, ranker)
 
-    def _compares(self, partition: PartitionRecord) -> bool:
+    def _compares_logs(self, partition: PartitionRecord) -> bool:
         """Whether the logs of a partition are compared before one of its replicas leads."""
-        known = self._state.feature_level >= COMPARISON_LEVEL
+        is_supported = self._state.feature_level >= COMPARISON_LEVEL
         is_open = not partition.paused or replicates_paused(self._state.brokers.values())
-        return known and len(partition.replicas) > 1 and is_open
+        return is_supported and len(partition.replicas) > 1 and is_open
 
-    def _most_complete(
-        self, where: PartitionKey, stream: StreamRecord, partition: PartitionRecord, now: float
+    def _choose_unclean_leader(
+        self, key: PartitionKey, stream: StreamRecord, partition: PartitionRecord, now: float
     ) -> tuple[str, ElectionMode]:
         """Choose a leader and an election mode when no available replica is known to have every commit.
 
         The leader is "" if the election must wait.
         """
         asked = self._recovery_candidates(stream, partition)
-        known = self._positions(where, partition)
-        fit = {each: known[each] for each in asked if each in known and self._may_lead(each, now)}
-        whole = {each: position for each, position in fit.items() if not position.lost}
+        reported = self._current_log_ends(key, partition)
+        fit = {each: reported[each] for each in asked if each in reported and self._may_lead(each, now)}
+        intact = {each: position for each, position in fit.items() if not position.lost}
         unclean = stream.guarantees.unclean_election
-        if where in self._forced:
+        if key in self._forced_at:
             # A forced election waits only a limited time for the replicas to report their log ends.
-            if len(fit) < len(asked) and now < self._forced[where] + _UNCLEAN_ELECTION_DELAY * self._session:
+            if (
+                len(fit) < len(asked)
+                and now < self._forced_at[key] + _UNCLEAN_ELECTION_DELAY * self._session_timeout
+            ):
                 return "", ElectionMode.FORCED
-            return _longest_log(whole or fit), ElectionMode.FORCED
-        if recoverable(partition, self._state.registry):
+            return _longest_log(intact or fit), ElectionMode.FORCED
+        if is_recoverable(partition, self._state.registry):
             if len(fit) < len(asked):
                 return "", ElectionMode.RECOVERED
             # A replica that may have lost synced messages leads only if the stream allows unclean elections.
             return (
-                (_longest_log(whole), ElectionMode.RECOVERED)
-                if whole or not unclean
+                (_longest_log(intact), ElectionMode.RECOVERED)
+                if intact or not unclean
                 else (_longest_log(fit), ElectionMode.UNCLEAN)
             )
         if not fit or not unclean:
             return "", ElectionMode.UNCLEAN
-        waited = now - self._leaderless_since[where]
-        enough = _UNCLEAN_ELECTION_DELAY if len(fit) == len(asked) else 2 * _UNCLEAN_ELECTION_DELAY
-        return (_longest_log(whole or fit) if waited >= enough * self._session else ""), ElectionMode.UNCLEAN
+        waited = now - self._leaderless_since[key]
+        delay = _UNCLEAN_ELECTION_DELAY if len(fit) == len(asked) else 2 * _UNCLEAN_ELECTION_DELAY
+        return (
+            _longest_log(intact or fit) if waited >= delay * self._session_timeout else ""
+        ), ElectionMode.UNCLEAN
 
-    def _handovers(
-        self, electorate: LeaderCandidateRanker, led: dict[str, int], now: float
+    def _handover_changes(
+        self, ranker: LeaderCandidateRanker, leader_counts: dict[str, int], now: float
     ) -> Iterator[LeaderChange]:
         """Replace leaders that are stopping, drained, being removed, or about to lose their replica.
 
@@ -617,92 +644,92 @@ class ControllerDecisionMaker:
             if not self._may_lead(partition.leader, now):
                 continue
             leader = brokers[partition.leader]
-            anybody = leader.state is BrokerState.DRAINING or not leader.marked
+            allows_marked = leader.state is BrokerState.DRAINING or not leader.marked
             fit = [
                 each
                 for each in partition.isr
                 if each != leader.id
                 and each not in partition.removing
-                and self._stays(each, now)
-                and (anybody or brokers[each].serves)
+                and self._accepts_leadership(each, now)
+                and (allows_marked or brokers[each].serves)
             ]
-            best = electorate.best(partition, fit)
+            best = ranker.best(partition, fit)
             if best:
-                led[best] += 1
+                leader_counts[best] += 1
                 yield LeaderChange(stream.stream_id, partition.id, partition.epoch, best)
 
-    def _moves(self, now: float) -> Iterator[LeaderChange]:
+    def _rebalance_changes(self, now: float) -> Iterator[LeaderChange]:
         """Move some leaderships back to their preferred leaders."""
-        if now < self._moved + _MOVE_INTERVAL * self._session:
+        if now < self._rebalanced_at + _REBALANCE_INTERVAL * self._session_timeout:
             return
-        self._moved = now
-        found = 0
+        self._rebalanced_at = now
+        count = 0
         for change in preferred_leaders(self._pending_work.displaced.values(), self._state.registry):
             session = self._sessions.get(change.leader)
             if (
                 session is not None
-                and session.active is not None
-                and now >= session.active + _MIN_UPTIME * self._session
-                and now >= session.stalled + _STALL_PENALTY * self._session
-                and now < session.last_heartbeat + _MAX_HEARTBEAT_AGE * self._session
-                and self._stays(change.leader, now)
+                and session.active_since is not None
+                and now >= session.active_since + _MIN_UPTIME * self._session_timeout
+                and now >= session.stalled_at + _STALL_PENALTY * self._session_timeout
+                and now < session.last_heartbeat + _MAX_HEARTBEAT_AGE * self._session_timeout
+                and self._accepts_leadership(change.leader, now)
                 and (change.stream_id, change.partition) not in self._leader_proposals
             ):
                 yield change
-                found += 1
-                if found == MOVES_AT_ONCE:
+                count += 1
+                if count == MAX_REBALANCE_CHANGES:
                     return
 
-    def _questioned(self, stream: StreamRecord, partition: PartitionRecord) -> tuple[str, ...]:
+    def _replicas_to_ask(self, stream: StreamRecord, partition: PartitionRecord) -> tuple[str, ...]:
         """Return the replicas of a leaderless partition that are asked for their log ends."""
         alive = self._state.registry.alive
-        if self._compares(partition) and any(map(alive, partition.elr)):
+        if self._compares_logs(partition) and any(map(alive, partition.elr)):
             return tuple(filter(alive, partition.replicas))
         return self._recovery_candidates(stream, partition)
 
     def _recovery_candidates(self, stream: StreamRecord, partition: PartitionRecord) -> tuple[str, ...]:
         """Return the candidates for an election that may lose data, or () if no such election may be held."""
         brokers = self._state.registry
-        if recoverable(partition, brokers):
+        if is_recoverable(partition, brokers):
             return partition.last_known
-        allowed = stream.guarantees.unclean_election or (stream.stream_id, partition.id) in self._forced
+        allowed = stream.guarantees.unclean_election or (stream.stream_id, partition.id) in self._forced_at
         if not allowed or any(brokers.alive(each) for each in partition.elr):
             return ()
         return tuple(each for each in partition.replicas if brokers.alive(each))
 
-    def _positions(self, where: PartitionKey, partition: PartitionRecord) -> dict[str, LogEndPosition]:
+    def _current_log_ends(self, key: PartitionKey, partition: PartitionRecord) -> dict[str, LogEndPosition]:
         """Return the log ends that were reported in the current partition epoch and broker epochs."""
         brokers = self._state.brokers
         return {
-            broker: stated.position
-            for broker, stated in self._reported.get(where, {}).items()
-            if stated.epoch == partition.epoch
+            broker: report.position
+            for broker, report in self._log_ends.get(key, {}).items()
+            if report.epoch == partition.epoch
             and broker in brokers
-            and brokers[broker].epoch == stated.broker_epoch
+            and brokers[broker].epoch == report.broker_epoch
         }
 
     # -- consumer groups
 
-    def _coordinators(self, now: float) -> Iterator[Operation]:
+    def _coordinator_changes(self, now: float) -> Iterator[Operation]:
         """Replace group coordinators that are dead, or that an operator is draining or removing."""
         brokers = self._state.brokers
-        staying = [broker for broker in brokers if self._stays(broker, now)]
+        staying = [broker for broker in brokers if self._accepts_leadership(broker, now)]
         serving = [broker for broker in staying if brokers[broker].serves]
         gone = {each.id for each in brokers.values() if not each.alive or (serving and each.marked)}
         orphans = [group for group in self._state.groups.values() if group.coordinator in gone]
         self._group_proposals = {
-            group.group_id: proposed
+            group.group_id: proposal
             for group in orphans
-            if (proposed := self._group_proposals.get(group.group_id)) is not None
-            and proposed.epoch == group.epoch
-            and now < proposed.retry_at
+            if (proposal := self._group_proposals.get(group.group_id)) is not None
+            and proposal.epoch == group.epoch
+            and now < proposal.retry_at
         }
         for group in orphans:
-            if not staying or len(self._group_proposals) >= CHANGES_AT_ONCE:
+            if not staying or len(self._group_proposals) >= MAX_CHANGES:
                 return
             if group.group_id not in self._group_proposals:
-                proposed = _PendingProposal(ChangeCoordinatorOperation, group.epoch, self._retry_time(now))
-                self._group_proposals[group.group_id] = proposed
+                proposal = _PendingProposal(ChangeCoordinatorOperation, group.epoch, self._retry_time(now))
+                self._group_proposals[group.group_id] = proposal
                 coordinator = choose_coordinator(serving or staying, self._state.coordinated)
                 yield ChangeCoordinatorOperation(group.group_id, coordinator, group.epoch)
 
@@ -713,33 +740,33 @@ class ControllerDecisionMaker:
         if not self._pending_work.update():
             return
         leaderless = self._pending_work.leaderless
-        self._leaderless_since = {where: self._leaderless_since.get(where, now) for where in leaderless}
-        for where in self._reported.keys() - leaderless.keys():
-            del self._reported[where]
+        self._leaderless_since = {key: self._leaderless_since.get(key, now) for key in leaderless}
+        for key in self._log_ends.keys() - leaderless.keys():
+            del self._log_ends[key]
 
     def _partitions(self) -> Iterator[tuple[StreamRecord, PartitionRecord]]:
         for stream in self._state.streams.values():
             for partition in stream.partitions:
                 yield stream, partition
 
-    def _led(self) -> dict[str, int]:
+    def _leader_counts(self) -> dict[str, int]:
         """Return a new dict with the number of partitions that each broker leads."""
         return {broker: self._state.load(broker).leaders for broker in self._state.brokers}
 
     def _retry_time(self, now: float) -> float:
-        return now + _PROPOSAL_TIMEOUT * self._session
+        return now + _PROPOSAL_TIMEOUT * self._session_timeout
 
 
-def _done(proposed: _PendingProposal, record: RegisteredBroker, in_sync: bool) -> bool:
+def _is_broker_proposal_settled(proposal: _PendingProposal, record: RegisteredBroker, in_sync: bool) -> bool:
     """Whether a proposed operation on a broker has taken effect or is obsolete.
 
     `in_sync` is true if the broker is in the ISR of any partition.
     """
-    if record.epoch != proposed.epoch or record.state is BrokerState.REMOVED:
+    if record.epoch != proposal.epoch or record.state is BrokerState.REMOVED:
         return True
-    if proposed.kind in (UnfenceBrokerOperation, AdmitBrokerOperation):
+    if proposal.kind in (UnfenceBrokerOperation, AdmitBrokerOperation):
         return record.alive
-    if proposed.kind is FenceBrokerOperation:
+    if proposal.kind is FenceBrokerOperation:
         return not record.alive and not in_sync
     return record.state is not BrokerState.ACTIVE
 
@@ -749,7 +776,7 @@ def _longest_log(positions: Mapping[str, LogEndPosition]) -> str:
     if not positions:
         return ""
     by_synced = sorted(positions, key=lambda each: (-positions[each].synced_offset, each))
-    return most_complete(
+    return most_complete_replica(
         {each: (position.last_epoch, position.next_offset) for each, position in positions.items()},
         tuple(by_synced),
     )

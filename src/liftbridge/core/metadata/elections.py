@@ -1,6 +1,7 @@
 """Elects the leaders of partitions, and updates the in-sync replicas when one leaves.
 
-Pure functions from one immutable partition to the next. The candidates, in this order:
+Pure functions from one immutable partition to the next. A failover enters at `remove_from_isr`, which
+`replicas.py` calls for each partition of a fenced broker. The candidates, in this order:
 
 1. In-sync replicas. They have every committed message.
 2. Eligible leader replicas (ELR, KIP-966). A replica that leaves the ISR while the ISR is too small to commit
@@ -8,9 +9,9 @@ Pure functions from one immutable partition to the next. The candidates, in this
    have lost data since, so the controller first compares it with the other replicas (`comparison.py`).
 3. The most complete of the last known replicas, if the ISR and the ELR are empty because all their members
    restarted and may have lost unsynced messages. A single last known replica is re-elected automatically. If
-   there are several, all have to be active and report their log ends (`most_complete`), as in KIP-966's
-   balanced recovery.
-4. Any replica, only if the stream or an operator allows it: the most complete one (`most_complete`).
+   there are several, all have to be active and report their log ends (`most_complete_replica`), as in
+   KIP-966's balanced recovery.
+4. Any replica, only if the stream or an operator allows it: the most complete one (`most_complete_replica`).
 
 Cases 3 and 4 may lose committed messages. The partition records such an election in `unclean_epoch`.
 
@@ -45,15 +46,15 @@ class LeaderCandidateRanker:
 
     Attributes:
         brokers: the registry.
-        led: number of partitions that each broker leads; elections update it.
+        leader_counts: number of partitions that each broker leads; elections update it.
         suggested: the leader that the proposer suggests; "" for none.
-        compares: whether logs of eligible replicas are compared before one of them leads.
+        compares_logs: whether logs of eligible replicas are compared before one of them leads.
     """
 
     brokers: BrokerRegistry
-    led: Mapping[str, int] = field(default_factory=dict)
+    leader_counts: Mapping[str, int] = field(default_factory=dict)
     suggested: str = ""
-    compares: bool = False
+    compares_logs: bool = False
 
     def best(self, partition: PartitionRecord, candidates: Iterable[str]) -> str:
         """Return the candidate that should lead, or "" if none can.
@@ -72,7 +73,7 @@ class LeaderCandidateRanker:
                 record.state is not BrokerState.ACTIVE,
                 broker != self.suggested,
                 partition.replicas[:1] != (broker,),
-                self.led.get(broker, 0),
+                self.leader_counts.get(broker, 0),
                 record.zone == zone,
                 broker,
             )
@@ -81,7 +82,7 @@ class LeaderCandidateRanker:
         return min(alive, key=order, default="")
 
 
-def most_complete(positions: Mapping[str, tuple[int, int]], preferred: Collection[str] = ()) -> str:
+def most_complete_replica(positions: Mapping[str, tuple[int, int]], preferred: Collection[str] = ()) -> str:
     """Return the replica with the highest (last epoch, next offset), as KIP-1275 does.
 
     `positions` must not be empty. Ties go to the replica that comes first in `preferred`.
@@ -95,7 +96,7 @@ def most_complete(positions: Mapping[str, tuple[int, int]], preferred: Collectio
     return min(positions, key=order)
 
 
-def with_isr(
+def set_isr(
     partition: PartitionRecord, members: Collection[str], guarantees: DurabilitySettings
 ) -> PartitionRecord:
     """Return the partition with a new ISR and the resulting eligible replicas.
@@ -113,17 +114,17 @@ def with_isr(
     )
 
 
-def led_by(
+def set_leader(
     partition: PartitionRecord, leader: str, index: int, guarantees: DurabilitySettings
 ) -> PartitionRecord:
     """Return the partition after the operation at `index` elects an in-sync or eligible leader."""
     assert leader in partition.isr or leader in partition.elr, (leader, partition)
     if leader not in partition.isr:
-        partition = with_isr(partition, {*partition.isr, leader}, guarantees)
+        partition = set_isr(partition, {*partition.isr, leader}, guarantees)
     return partition._replace(leader=leader, leader_epoch=index, epoch=index)
 
 
-def led_uncleanly_by(partition: PartitionRecord, leader: str, index: int) -> PartitionRecord:
+def set_unclean_leader(partition: PartitionRecord, leader: str, index: int) -> PartitionRecord:
     """Return the partition after the operation at `index` elects a leader that may lack messages."""
     return partition._replace(
         leader=leader,
@@ -136,13 +137,15 @@ def led_uncleanly_by(partition: PartitionRecord, leader: str, index: int) -> Par
     )
 
 
-def offline(partition: PartitionRecord, index: int, guarantees: DurabilitySettings) -> PartitionRecord:
+def take_offline(partition: PartitionRecord, index: int, guarantees: DurabilitySettings) -> PartitionRecord:
     """Return the partition with its leader removed. Its in-sync replicas become eligible leader replicas."""
-    partition = with_isr(partition, (), guarantees)
+    partition = set_isr(partition, (), guarantees)
     return partition._replace(leader="", leader_epoch=index, epoch=index)
 
 
-def running(partition: PartitionRecord, index: int, guarantees: DurabilitySettings) -> PartitionRecord:
+def resume_partition(
+    partition: PartitionRecord, index: int, guarantees: DurabilitySettings
+) -> PartitionRecord:
     """Return the partition in its resumed state.
 
     If a replica's broker restarted during the pause, the leader is removed, so that the controller compares
@@ -151,40 +154,40 @@ def running(partition: PartitionRecord, index: int, guarantees: DurabilitySettin
     partition = partition._replace(paused=False)
     if not partition.compares_on_resume:
         return partition
-    return offline(partition._replace(compares_on_resume=False), index, guarantees)
+    return take_offline(partition._replace(compares_on_resume=False), index, guarantees)
 
 
-def elected(
+def elect_leader(
     partition: PartitionRecord,
     index: int,
     guarantees: DurabilitySettings,
-    electorate: LeaderCandidateRanker,
+    ranker: LeaderCandidateRanker,
     *,
-    not_by: str = "",
+    excluded: str = "",
 ) -> PartitionRecord:
     """Return the partition after an automatic election; it is offline if there is no candidate.
 
-    The broker `not_by` is not a candidate.
+    The broker `excluded` is not a candidate.
     """
-    leader = electorate.best(partition, _others(partition.isr, not_by))
+    leader = ranker.best(partition, _others(partition.isr, excluded))
     if not leader:
         # No in-sync replica can lead, so move all ISR members to the eligible leader replicas (ELR).
-        partition = with_isr(partition, (), guarantees)
-        if not electorate.compares or len(partition.replicas) == 1:
-            leader = electorate.best(partition, _others(partition.elr, not_by))
+        partition = set_isr(partition, (), guarantees)
+        if not ranker.compares_logs or len(partition.replicas) == 1:
+            leader = ranker.best(partition, _others(partition.elr, excluded))
     if leader:
-        return led_by(partition, leader, index, guarantees)
-    if recoverable(partition, electorate.brokers) and len(partition.last_known) == 1 and not not_by:
-        return led_uncleanly_by(partition, partition.last_known[0], index)
-    return offline(partition, index, guarantees)
+        return set_leader(partition, leader, index, guarantees)
+    if is_recoverable(partition, ranker.brokers) and len(partition.last_known) == 1 and not excluded:
+        return set_unclean_leader(partition, partition.last_known[0], index)
+    return take_offline(partition, index, guarantees)
 
 
-def without(
+def remove_from_isr(
     partition: PartitionRecord,
     broker: str,
     index: int,
     guarantees: DurabilitySettings,
-    electorate: LeaderCandidateRanker,
+    ranker: LeaderCandidateRanker,
     *,
     loss: ReplicaDataLoss,
 ) -> PartitionRecord:
@@ -192,30 +195,30 @@ def without(
 
     If `loss` indicates that the replica may lack messages, the replica cannot lead before it has caught up.
     """
-    leads = partition.leader == broker
+    is_leader = partition.leader == broker
     trusted = {*partition.isr, *(partition.elr if loss is not ReplicaDataLoss.NONE else ())}
     if loss is ReplicaDataLoss.ANYTHING:
         trusted.update(partition.last_known)
-    if not leads and broker not in trusted:
+    if not is_leader and broker not in trusted:
         return partition
-    left = with_isr(partition, _others(partition.isr, broker), guarantees)
+    changed = set_isr(partition, _others(partition.isr, broker), guarantees)
     if loss is not ReplicaDataLoss.NONE:
-        known = _others(left.last_known, broker)
-        if loss is ReplicaDataLoss.UNSYNCED and len(left.isr) < guarantees.min_isr:
-            known = (*known, broker)
-        left = left._replace(elr=_others(left.elr, broker), last_known=known)
-    if not leads:
-        return left._replace(epoch=index)
+        last_known = _others(changed.last_known, broker)
+        if loss is ReplicaDataLoss.UNSYNCED and len(changed.isr) < guarantees.min_isr:
+            last_known = (*last_known, broker)
+        changed = changed._replace(elr=_others(changed.elr, broker), last_known=last_known)
+    if not is_leader:
+        return changed._replace(epoch=index)
     # The leader epoch ends even if no other replica can lead.
-    return elected(left, index, guarantees, electorate, not_by=broker)
+    return elect_leader(changed, index, guarantees, ranker, excluded=broker)
 
 
-def restarted(
+def apply_restart(
     partition: PartitionRecord,
     broker: str,
     index: int,
     guarantees: DurabilitySettings,
-    electorate: LeaderCandidateRanker,
+    ranker: LeaderCandidateRanker,
 ) -> PartitionRecord:
     """Return the partition after a replica has restarted with all its data; the same object if unchanged.
 
@@ -224,10 +227,10 @@ def restarted(
     """
     if partition.leader != broker:
         return partition
-    return elected(partition, index, guarantees, electorate, not_by=broker)
+    return elect_leader(partition, index, guarantees, ranker, excluded=broker)
 
 
-def recoverable(partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
+def is_recoverable(partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
     """Whether the most complete of the last known replicas may lead.
 
     This is the case if no replica is known to have every committed message, and all replicas in
@@ -241,5 +244,5 @@ def recoverable(partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
     )
 
 
-def _others(brokers: Iterable[str], *without: str) -> tuple[str, ...]:
-    return tuple(each for each in brokers if each not in without)
+def _others(brokers: Iterable[str], *excluded: str) -> tuple[str, ...]:
+    return tuple(each for each in brokers if each not in excluded)

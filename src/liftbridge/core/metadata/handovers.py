@@ -18,16 +18,16 @@ def successors(
         may_lead: whether another broker is fit to lead now.
         paused: whether paused partitions get another leader, too.
     """
-    led = {each: state.load(each).leaders for each in state.brokers}
-    electorate = LeaderCandidateRanker(state.registry, led)
+    leader_counts = {each: state.load(each).leaders for each in state.brokers}
+    ranker = LeaderCandidateRanker(state.registry, leader_counts)
     changes = []
     for stream in state.streams.values():
         for partition in stream.partitions:
             if partition.leader != broker or (partition.paused and not paused):
                 continue
             fit = [each for each in partition.isr if each != broker and may_lead(each)]
-            successor = electorate.best(partition, fit)
+            successor = ranker.best(partition, fit)
             if successor:
-                led[successor] += 1
+                leader_counts[successor] += 1
                 changes.append(LeaderChange(stream.stream_id, partition.id, partition.epoch, successor))
     return changes

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from liftbridge.core.metadata.elections import running
+from liftbridge.core.metadata.elections import resume_partition
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operations import (
     PauseStreamOperation,
@@ -98,7 +98,7 @@ def _with_pause(
     if paused == (partition.paused or partition.running_for_move):
         return partition
     if partition.paused:
-        partition = running(partition, index, stream.guarantees)
+        partition = resume_partition(partition, index, stream.guarantees)
     return partition._replace(
         paused=paused and not partition.moving,
         running_for_move=paused and partition.moving,

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
-from liftbridge.core.metadata.elections import recoverable
+from liftbridge.core.metadata.elections import is_recoverable
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -170,7 +170,9 @@ def _has_no_candidate(broker: str, partition: PartitionRecord, brokers: BrokerRe
 
 def _is_stuck(partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
     """Whether a partition has no leader, and the running brokers will not elect one by themselves."""
-    return not (partition.leader or any(map(brokers.alive, partition.elr)) or recoverable(partition, brokers))
+    return not (
+        partition.leader or any(map(brokers.alive, partition.elr)) or is_recoverable(partition, brokers)
+    )
 
 
 def _awaited(partition: PartitionRecord, brokers: BrokerRegistry) -> Sequence[str]:

@@ -38,14 +38,14 @@ from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState, Regist
 from liftbridge.core.metadata.elections import (
     LeaderCandidateRanker,
     ReplicaDataLoss,
-    elected,
-    led_by,
-    led_uncleanly_by,
-    recoverable,
-    restarted,
-    running,
-    with_isr,
-    without,
+    apply_restart,
+    elect_leader,
+    is_recoverable,
+    remove_from_isr,
+    resume_partition,
+    set_isr,
+    set_leader,
+    set_unclean_leader,
 )
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.replica_operations import (
@@ -116,8 +116,8 @@ class PartitionChangeSet:
         index: the index of the operation.
         streams: all streams by UUID.
         brokers: the registry, after the operation if that concerns a broker.
-        led: number of partitions that each broker leads.
-        compares: whether logs are compared before an eligible replica leads.
+        leader_counts: number of partitions that each broker leads.
+        compares_logs: whether logs are compared before an eligible replica leads.
     """
 
     def __init__(
@@ -125,15 +125,15 @@ class PartitionChangeSet:
         index: int,
         streams: Mapping[uuid.UUID, StreamRecord],
         brokers: BrokerRegistry,
-        led: Mapping[str, int],
+        leader_counts: Mapping[str, int],
         *,
-        compares: bool,
+        compares_logs: bool,
     ) -> None:
         self._index = index
         self._streams = streams
         self._brokers = brokers
-        self._led = Counter(led)
-        self._compares = compares
+        self._leader_counts = Counter(leader_counts)
+        self._compares_logs = compares_logs
         self._changed: dict[uuid.UUID, dict[int, PartitionRecord]] = {}
 
     def streams(self) -> Iterator[StreamRecord]:
@@ -149,7 +149,7 @@ class PartitionChangeSet:
 
     # -- operations on brokers
 
-    def of_broker(
+    def apply_broker_operation(
         self, operation: BrokerOperation, before: RegisteredBroker | None, broker: RegisteredBroker
     ) -> ClusterOperationResult:
         """Update a broker's partitions for an operation that changed its record from `before` to `broker`."""
@@ -172,10 +172,10 @@ class PartitionChangeSet:
         elif isinstance(operation, WithdrawReplicasOperation) and operation.lost:
             lost = frozenset(operation.replicas)
         results = []
-        for stream, partition in self._touched(operation):
-            where = stream.stream_id, partition.id
-            electorate = self._electorate(suggested.get(where, ""))
-            changed = self._after(operation, stream, partition, electorate, lost=where in lost)
+        for stream, partition in self._affected_partitions(operation):
+            key = stream.stream_id, partition.id
+            ranker = self._ranker(suggested.get(key, ""))
+            changed = self._apply_to_partition(operation, stream, partition, ranker, lost=key in lost)
             if isinstance(operation, AdmitBrokerOperation) and self._is_compared_on_resume(changed):
                 changed = changed._replace(compares_on_resume=True)
             if changed is not partition:
@@ -187,12 +187,14 @@ class PartitionChangeSet:
         """Whether a partition is paused, has several replicas, and has `compares_on_resume` still unset."""
         return partition.paused and len(partition.replicas) > 1 and not partition.compares_on_resume
 
-    def _touched(self, operation: BrokerOperation) -> Iterator[tuple[StreamRecord, PartitionRecord]]:
+    def _affected_partitions(
+        self, operation: BrokerOperation
+    ) -> Iterator[tuple[StreamRecord, PartitionRecord]]:
         if isinstance(operation, WithdrawReplicasOperation):
             epochs = dict(zip(operation.replicas, operation.leader_epochs, strict=False))
-            for where in dict.fromkeys(operation.replicas):
-                found = self._find(*where)
-                if found is not None and epochs.get(where, found[1].leader_epoch) == found[1].leader_epoch:
+            for key in dict.fromkeys(operation.replicas):
+                found = self._find(*key)
+                if found is not None and epochs.get(key, found[1].leader_epoch) == found[1].leader_epoch:
                     yield found
             return
         for stream in self._streams.values():
@@ -200,12 +202,12 @@ class PartitionChangeSet:
                 if operation.broker in partition.replicas:
                     yield stream, partition
 
-    def _after(
+    def _apply_to_partition(
         self,
         operation: BrokerOperation,
         stream: StreamRecord,
         partition: PartitionRecord,
-        electorate: LeaderCandidateRanker,
+        ranker: LeaderCandidateRanker,
         *,
         lost: bool,
     ) -> PartitionRecord:
@@ -217,34 +219,34 @@ class PartitionChangeSet:
         if isinstance(operation, UnfenceBrokerOperation | AdmitBrokerOperation):
             if partition.leader:
                 return partition
-            back = elected(partition, self._index, guarantees, electorate)
-            return self._with_completed_move(stream, back) if back.leader else partition
+            changed = elect_leader(partition, self._index, guarantees, ranker)
+            return self._complete_move(stream, changed) if changed.leader else partition
         if isinstance(operation, DrainBrokerOperation):
             if partition.leader != broker:
                 return partition
-            successor = electorate.best(partition, [each for each in partition.isr if each != broker])
+            successor = ranker.best(partition, [each for each in partition.isr if each != broker])
             record = self._brokers.by_id.get(successor)
             if record is None or record.state is not BrokerState.ACTIVE:
                 return partition
-            return led_by(partition, successor, self._index, guarantees)
+            return set_leader(partition, successor, self._index, guarantees)
         loss = ReplicaDataLoss.ANYTHING if lost else ReplicaDataLoss.NONE
         if isinstance(operation, RegisterBrokerOperation) and not lost:
             loss = _LOSS[operation.ended]
             if guarantees.synced and loss is ReplicaDataLoss.UNSYNCED:
                 loss = ReplicaDataLoss.NONE
             if loss is ReplicaDataLoss.NONE:
-                anew = restarted(partition, broker, self._index, guarantees, electorate)
-                return anew if anew is partition else self._with_completed_move(stream, anew)
-        left = without(partition, broker, self._index, guarantees, electorate, loss=loss)
-        return left if left is partition else self._with_completed_move(stream, left)
+                changed = apply_restart(partition, broker, self._index, guarantees, ranker)
+                return changed if changed is partition else self._complete_move(stream, changed)
+        changed = remove_from_isr(partition, broker, self._index, guarantees, ranker, loss=loss)
+        return changed if changed is partition else self._complete_move(stream, changed)
 
     # -- operations on replicas
 
-    def of_replicas(self, operation: ReplicaOperation) -> ClusterOperationResult:
+    def apply_replica_operation(self, operation: ReplicaOperation) -> ClusterOperationResult:
         """Apply each change of an operation, or record why it is refused."""
-        return ClusterOperationResult(tuple(self._result(change) for change in operation.changes))
+        return ClusterOperationResult(tuple(self._apply_change(change) for change in operation.changes))
 
-    def _result(self, change: PartitionChange) -> PartitionChangeResult:
+    def _apply_change(self, change: PartitionChange) -> PartitionChangeResult:
         found = self._find(change.stream_id, change.partition)
         if found is None:
             return PartitionChangeResult(
@@ -256,15 +258,17 @@ class PartitionChangeSet:
             return PartitionChangeResult(change.stream_id, change.partition, partition, refusal)
         if isinstance(change, IsrChange):
             members = {broker for broker, _ in change.isr}
-            changed = with_isr(partition, members, stream.guarantees)._replace(epoch=self._index)
+            changed = set_isr(partition, members, stream.guarantees)._replace(epoch=self._index)
             changed = changed._replace(elr=tuple(each for each in changed.elr if each not in change.lost))
         elif isinstance(change, LeaderChange):
-            changed = self._with_leader(change, stream, partition)
+            changed = self._change_leader(change, stream, partition)
         else:
-            changed = self._moving(change, partition)
-        changed = self._with_completed_move(stream, changed)
+            changed = self._begin_move(change, partition)
+        changed = self._complete_move(stream, changed)
         if changed.paused and changed.moving:
-            changed = running(changed, self._index, stream.guarantees)._replace(running_for_move=True)
+            changed = resume_partition(changed, self._index, stream.guarantees)._replace(
+                running_for_move=True
+            )
         self._put(stream, changed)
         return PartitionChangeResult(change.stream_id, change.partition, changed)
 
@@ -323,25 +327,25 @@ class PartitionChangeSet:
         if in_sync or any(self._brokers.alive(broker) for broker in partition.elr):
             return PartitionChangeRefusal.NOT_ALLOWED
         if change.mode is ElectionMode.RECOVERED:
-            known = change.leader in partition.last_known and recoverable(partition, self._brokers)
+            known = change.leader in partition.last_known and is_recoverable(partition, self._brokers)
             return None if known else PartitionChangeRefusal.NOT_ALLOWED
         if change.mode is ElectionMode.UNCLEAN and not stream.guarantees.unclean_election:
             return PartitionChangeRefusal.NOT_ALLOWED
         return None
 
-    def _with_leader(
+    def _change_leader(
         self, change: LeaderChange, stream: StreamRecord, partition: PartitionRecord
     ) -> PartitionRecord:
         if change.leader in partition.isr:
-            return led_by(partition, change.leader, self._index, stream.guarantees)
+            return set_leader(partition, change.leader, self._index, stream.guarantees)
         if change.leader in partition.elr or change.mode is ElectionMode.COMPARED:
-            partition = with_isr(partition, (), stream.guarantees)
+            partition = set_isr(partition, (), stream.guarantees)
             if change.leader not in partition.elr:
                 partition = partition._replace(elr=(*partition.elr, change.leader))
-            return led_by(partition, change.leader, self._index, stream.guarantees)
-        return led_uncleanly_by(partition, change.leader, self._index)
+            return set_leader(partition, change.leader, self._index, stream.guarantees)
+        return set_unclean_leader(partition, change.leader, self._index)
 
-    def _moving(self, change: ReplicaReassignment, partition: PartitionRecord) -> PartitionRecord:
+    def _begin_move(self, change: ReplicaReassignment, partition: PartitionRecord) -> PartitionRecord:
         """Begin a reassignment, which replaces any unfinished reassignment of the partition."""
         removing = tuple(broker for broker in partition.replicas if broker not in change.replicas)
         old = {broker for broker in partition.replicas if broker not in partition.adding}
@@ -352,7 +356,7 @@ class PartitionChangeSet:
             epoch=self._index,
         )
 
-    def _with_completed_move(self, stream: StreamRecord, partition: PartitionRecord) -> PartitionRecord:
+    def _complete_move(self, stream: StreamRecord, partition: PartitionRecord) -> PartitionRecord:
         """Complete the reassignment of a partition if its new replicas are in sync."""
         if not partition.moving:
             return partition
@@ -365,10 +369,10 @@ class PartitionChangeSet:
         if leader not in target:
             if self._brokers.alive(leader):
                 return partition
-            leader = self._electorate("").best(partition, staying)
+            leader = self._ranker("").best(partition, staying)
         if not leader:
             return partition
-        completed = with_isr(partition, staying, stream.guarantees)
+        completed = set_isr(partition, staying, stream.guarantees)
         completed = completed._replace(
             replicas=target,
             elr=tuple(broker for broker in completed.elr if broker in target),
@@ -381,12 +385,12 @@ class PartitionChangeSet:
         )
         if leader == partition.leader:
             return completed
-        return led_by(completed, leader, self._index, stream.guarantees)
+        return set_leader(completed, leader, self._index, stream.guarantees)
 
     # -- partitions
 
-    def _electorate(self, suggested: str) -> LeaderCandidateRanker:
-        return LeaderCandidateRanker(self._brokers, self._led, suggested, self._compares)
+    def _ranker(self, suggested: str) -> LeaderCandidateRanker:
+        return LeaderCandidateRanker(self._brokers, self._leader_counts, suggested, self._compares_logs)
 
     def _find(self, stream_id: uuid.UUID, partition_id: int) -> tuple[StreamRecord, PartitionRecord] | None:
         stream = self._streams.get(stream_id)
@@ -398,8 +402,8 @@ class PartitionChangeSet:
     def _put(self, stream: StreamRecord, partition: PartitionRecord) -> None:
         before = self._find(stream.stream_id, partition.id)
         assert before is not None, partition
-        self._led[before[1].leader] -= 1
-        self._led[partition.leader] += 1
+        self._leader_counts[before[1].leader] -= 1
+        self._leader_counts[partition.leader] += 1
         self._changed.setdefault(stream.stream_id, {})[partition.id] = partition
 
 

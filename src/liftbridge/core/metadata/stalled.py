@@ -75,7 +75,7 @@ class StalledLeaderTracker:
         self._proposed: dict[PartitionKey, _Replacement] = {}
         self._replaced: dict[PartitionKey, set[str]] = {}  # the earlier leaders, while no follower is in sync
 
-    def reported(
+    def record_report(
         self, broker: str, broker_epoch: int, stalled: Mapping[PartitionKey, LeaderStall], now: float
     ) -> bool:
         """Record the stalled leaders that a broker's heartbeat reports. Return whether there are any."""
@@ -85,7 +85,7 @@ class StalledLeaderTracker:
             self._reports.pop(broker, None)
         return bool(stalled)
 
-    def due(self, now: float) -> list[WithdrawReplicasOperation]:
+    def poll(self, now: float) -> list[WithdrawReplicasOperation]:
         """Return the operations that the caller must propose, one per stalled broker, and remember them."""
         self._proposed = {
             where: each for where, each in self._proposed.items() if now - each.time < self._session
@@ -98,18 +98,18 @@ class StalledLeaderTracker:
         if not self._reports:
             return []
         for broker, report in [*self._reports.items()]:
-            if now - report.time > self._session or not self._is_run(broker, report.broker_epoch):
+            if now - report.time > self._session or not self._is_current_run(broker, report.broker_epoch):
                 del self._reports[broker]
-        led = {broker: self._state.load(broker).leaders for broker in self._state.brokers}
-        electorate = LeaderCandidateRanker(self._state.registry, led)
+        leader_counts = {broker: self._state.load(broker).leaders for broker in self._state.brokers}
+        ranker = LeaderCandidateRanker(self._state.registry, leader_counts)
         found: dict[str, list[tuple[PartitionKey, int, str]]] = {}
         for where in dict.fromkeys(each for report in self._reports.values() for each in report.stalled):
             partition = self._partition(where)
             if partition is None or not self._is_due(where, partition):
                 continue
-            successor = electorate.best(partition, self._candidates(where, partition))
+            successor = ranker.best(partition, self._candidates(where, partition))
             if successor:
-                led[successor] += 1
+                leader_counts[successor] += 1
                 epoch = self._state.brokers[successor].epoch
                 self._proposed[where] = _Replacement(partition.leader_epoch, now, successor, epoch)
                 if len(partition.isr) < 2:
@@ -118,9 +118,9 @@ class StalledLeaderTracker:
         return [self._operation(leader, moves[:PARTITIONS_AT_ONCE]) for leader, moves in found.items()]
 
     def successor(self, where: PartitionKey) -> str:
-        """Return the replica to elect for a partition that `due` has left without a leader, or ""."""
+        """Return the replica to elect for a partition that `poll` has left without a leader, or ""."""
         proposed = self._proposed.get(where)
-        if proposed is None or not self._is_run(proposed.successor, proposed.successor_epoch):
+        if proposed is None or not self._is_current_run(proposed.successor, proposed.successor_epoch):
             return ""
         return proposed.successor
 
@@ -135,7 +135,7 @@ class StalledLeaderTracker:
             suggested=tuple((*where, successor) for where, _, successor in moves),
         )
 
-    def _is_run(self, broker: str, broker_epoch: int) -> bool:
+    def _is_current_run(self, broker: str, broker_epoch: int) -> bool:
         record = self._state.brokers.get(broker)
         return record is not None and record.epoch == broker_epoch
 

@@ -317,12 +317,14 @@ class ClusterState:
 
     def _apply_to_cluster(self, index: int, operation: ClusterOperation) -> ClusterOperationResult:
         compares = max(self._feature_level, level_of(operation)) >= COMPARISON_LEVEL
-        changes = PartitionChangeSet(index, self._by_id, self._brokers, self._led, compares=compares)
+        changes = PartitionChangeSet(index, self._by_id, self._brokers, self._led, compares_logs=compares)
         if isinstance(operation, BrokerOperation):
             before = self.brokers.get(operation.broker)
-            outcome = changes.of_broker(operation, before, self._apply_to_brokers(index, operation))
+            outcome = changes.apply_broker_operation(
+                operation, before, self._apply_to_brokers(index, operation)
+            )
         else:
-            outcome = changes.of_replicas(operation)
+            outcome = changes.apply_replica_operation(operation)
         for stream in changes.streams():
             self._replace(stream)
         return outcome

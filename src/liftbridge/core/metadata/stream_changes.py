@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from liftbridge.core.metadata.deletions import with_agreement
-from liftbridge.core.metadata.elections import with_isr
+from liftbridge.core.metadata.elections import set_isr
 from liftbridge.core.metadata.erasures import check_give_up, check_room, with_erased, with_given_up
 from liftbridge.core.metadata.model import (
     DurabilitySettings,
@@ -142,5 +142,5 @@ def _guarantees(before: DurabilitySettings, operation: EditStreamOperation) -> D
 def _with_guarantees(
     index: int, partition: PartitionRecord, guarantees: DurabilitySettings
 ) -> PartitionRecord:
-    after = with_isr(partition, partition.isr, guarantees)
+    after = set_isr(partition, partition.isr, guarantees)
     return partition if after == partition else after._replace(epoch=index)

@@ -10,7 +10,7 @@ from liftbridge.core.metadata.broker_operations import (
     ShutdownKind,
     UnfenceBrokerOperation,
 )
-from liftbridge.core.metadata.elections import most_complete
+from liftbridge.core.metadata.elections import most_complete_replica
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionKey, StreamSettings
 from liftbridge.core.metadata.operations import (
@@ -207,7 +207,9 @@ class SimulatedCluster:
             if not gone or len(history.losers) < history.copies:
                 continue
             ends = {name: self.brokers[name].logs[where] for name in partition.replicas}
-            best = most_complete({name: (log.last_epoch, log.next_offset) for name, log in ends.items()})
+            best = most_complete_replica(
+                {name: (log.last_epoch, log.next_offset) for name, log in ends.items()}
+            )
             self.ask(
                 ChangeLeadersOperation((LeaderChange(*where, partition.epoch, best, ElectionMode.FORCED),))
             )

@@ -64,11 +64,11 @@ class SimulatedController:
                 broker.machine.cluster, now, session=broker.settings.session
             )
             broker.note("decide", core.term)
-        for operation in self.control.due(now):
+        for operation in self.control.poll(now):
             self._propose(self.control, operation)
         if now >= self._asked_at + broker.settings.beat:
             self._asked_at = now
-            for name, partitions in self.control.wanted().items():
+            for name, partitions in self.control.missing_log_ends().items():
                 broker.send(broker.number_of(name), LogEndRequest(partitions))
             self._ask()
 
@@ -83,16 +83,18 @@ class SimulatedController:
 
         def on_answer(index: int | None) -> None:
             if index is not None:
-                control.resolved(operation, broker.now)
+                control.record_outcome(operation, broker.now)
 
         if not broker.host.propose(operation.encode(), on_answer):
-            control.resolved(operation, broker.now)
+            control.record_outcome(operation, broker.now)
 
     def beat(self, source: int, beat: BrokerHeartbeat) -> None:
         if self.control is None:
             return
         broker = self._broker
-        result = self.control.heartbeat(beat.broker, beat.broker_epoch, broker.now, leaving=beat.leaving)
+        result = self.control.record_heartbeat(
+            beat.broker, beat.broker_epoch, broker.now, leaving=beat.leaving
+        )
         answer = HeartbeatResponse(beat.broker_epoch, beat.sent, result, broker.machine.index)
         if result is HeartbeatResult.CONFIRMED:
             self._answers.append((source, answer))
@@ -125,7 +127,7 @@ class SimulatedController:
     def positions(self, positions: LogEndResponse) -> None:
         """Handle a broker's report of its log ends."""
         if self.control is not None:
-            self.control.stated(positions.broker, positions.broker_epoch, positions.positions)
+            self.control.record_log_ends(positions.broker, positions.broker_epoch, positions.positions)
             for where in positions.positions:
                 self._broker.checks.stated(where, positions.broker)
 

@@ -428,7 +428,7 @@ class ClusterFaultInjector(FaultScheduler[SimulatedBroker]):
             for broker in self._nodes:
                 if broker.controller.control is not None and not broker.host.stopped:
                     history.forced = True
-                    broker.controller.control.force([where], broker.now)
+                    broker.controller.control.force_elections([where], broker.now)
 
     def _withdraw(self) -> None:
         """Make a leader's broker withdraw one of its replicas from the ISR, although its log is intact."""
