@@ -248,7 +248,7 @@ class ClusterAdmin:
             )
             await self._controller.propose(ChangeLeadersOperation(tuple(changes)))
         elif chosen:
-            await self._sessions.force(chosen.keys())
+            await self._sessions.force_elections(chosen.keys())
         return await self._election_results(dict.fromkeys(chosen, leader))
 
     # -- replicas and partitions
@@ -360,7 +360,7 @@ class ClusterAdmin:
 
         await self._controller.change(operation)
         if chosen:
-            await self._sessions.force(chosen.keys())
+            await self._sessions.force_elections(chosen.keys())
         return await self._election_results(chosen)
 
     async def rebalance(self, *, dry_run: bool) -> Sequence[PlannedReplicaMove]:

@@ -43,6 +43,7 @@ from liftbridge.broker.cluster.registration import BrokerRegistrationTask
 from liftbridge.broker.cluster.rejoining import RejoinState
 from liftbridge.broker.cluster.revision_exchange import REVISION, DataDirRevisionBroadcaster
 from liftbridge.broker.cluster.seeding import SeedElectionRunner
+from liftbridge.broker.cluster.session_state import SessionEvent
 from liftbridge.broker.cluster.sessions import (
     FORCE,
     HEARTBEAT,
@@ -200,7 +201,7 @@ class ClusterMember:
     # -- start-up
 
     @property
-    def hindrance(self) -> str:
+    def wait_reason(self) -> str:
         """Why this server is not an active member yet. Empty when it is."""
         if self._controller is None:
             return self._search.reason
@@ -210,7 +211,9 @@ class ClusterMember:
             return f"there is no link to {', '.join(map(self._known.described, missing))}"
         assert self._registration is not None, "run() creates it together with the sessions"
         return (
-            self._registration.hindrance or self._sessions.hindrance or "the controller has not answered yet"
+            self._registration.wait_reason
+            or self._sessions.wait_reason
+            or "the controller has not answered yet"
         )
 
     async def open(self) -> MetadataController:
@@ -328,7 +331,7 @@ class ClusterMember:
 
     async def run(
         self,
-        roles: LocalPartitionCallbacks,
+        partitions: LocalPartitionCallbacks,
         *,
         power_lost: bool,
         unfit: bool,
@@ -337,7 +340,7 @@ class ClusterMember:
         """Run as a cluster member until cancelled. Reports `started` once other servers can connect.
 
         Arguments:
-            roles: the callbacks that inspect and move this broker's partitions.
+            partitions: the callbacks that inspect and move this broker's partitions.
             power_lost: whether the machine may have lost power or rebooted since the last run.
             unfit: whether it is already known that this server cannot store messages.
         """
@@ -361,21 +364,22 @@ class ClusterMember:
             feature_level=FEATURE_LEVEL,
             ended=ended,
             node_id=controller.consensus.core.node_id,
-            lost=self._lost(roles.positions),
+            lost=self._lost(partitions.positions),
         )
         registration = self._registration = BrokerRegistrationTask(
-            controller, record, lambda: self.sessions.declines
+            controller, record, lambda: not self.sessions.state.is_fit
         )
         sessions = self._sessions = BrokerSessionManager(
             controller,
             registration,
             self.peers,
             self.lease,
-            roles,
+            partitions,
             timeouts=self.timeouts,
             rebalance_leaders=self._config.clustering.leader_rebalance_enabled,
         )
-        sessions.declines = unfit
+        if unfit:
+            sessions.transition(SessionEvent.DECLINE_LEADERSHIPS)
         max_voters = self._config.clustering.raft_max_quorum_size
         membership = RaftMembershipManager(controller.consensus, controller.state, max_voters)
         self.requests.serve(PROPOSE, controller.answer_propose)
@@ -393,7 +397,8 @@ class ClusterMember:
             moving = ReplicaReassigner(controller, self.internal_factors)
             raft = controller.consensus
             nursery.start_soon(
-                self._exchange.run, lambda: (roles.write_counters(), raft.core.term, raft.core.log.persisted)
+                self._exchange.run,
+                lambda: (partitions.write_counters(), raft.core.term, raft.core.log.persisted),
             )
             nursery.start_soon(self._note_refill)
             nursery.start_soon(self.detours.run, self.requests)
@@ -545,7 +550,7 @@ class ClusterMember:
                 "this server was removed from its cluster, and its replicas have moved; to use it again, "
                 "give clustering.rejoin a new value, or start the server with an empty data directory"
             )
-        return registration.refusal
+        return registration.refusal_reason
 
     def _is_removed(self, controller: MetadataController) -> bool:
         core = controller.consensus.core
@@ -617,7 +622,7 @@ class ClusterMember:
         controller = self.controller
         if not self._active_others() or self.removal:
             return
-        self.sessions.yielding = True
+        self.sessions.transition(SessionEvent.BEGIN_HANDOVER)
         with trio.move_on_after(TRANSFER_TIMEOUT):
             await leave()
         led = [
@@ -627,7 +632,7 @@ class ClusterMember:
             if partition.leader == controller.broker
         ]
         with trio.move_on_after(TRANSFER_TIMEOUT):
-            self.sessions.leave()
+            self.sessions.transition(SessionEvent.LEAVE)
             await self.sessions.wait_left()
             async with trio.open_nursery() as nursery:
                 for stream_id in dict.fromkeys(stream_id for stream_id, _ in led):

@@ -1,5 +1,8 @@
 """Moves the work of this server to others while it is not fit for it (`fitness.py`) and they are.
 
+The failover from a dead server does not pass through here. It begins when its session expires
+(`sessions.py`).
+
 A server that cannot store messages withdraws from the partitions that it leads, and rejoins their ISRs as a
 follower. This is not a planned transfer, in which the successor would join the old leader's NATS queue group:
 NATS may not have noticed that the old leader is gone, and would give it a share of the messages.
@@ -30,6 +33,7 @@ import trio
 
 from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.cluster.session_state import SessionEvent
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
@@ -60,14 +64,14 @@ class FailoverService(BaseServerService):
         self._controller = services[ClusterService].controller
         self._proof = CoalescedCall(self._fitness.prove)
         self._unfit_polls, self._fit_polls = 0, GRACE_POLLS + 1
-        self._cluster.requests.serve(PROVE_FITNESS, self._answer)
+        self._cluster.requests.serve(PROVE_FITNESS, self._prove_fitness)
         self._cluster.requests.serve(COUNT_UNLINKED, self._count_unlinked)
 
     async def start(self) -> None:
         self.tasks.start_soon(self._run)
         self.tasks.start_soon(self._yield_to_better_linked)
 
-    async def _answer(self, _: None) -> str:
+    async def _prove_fitness(self, _: None) -> str:
         """Respond with the reason why this server cannot take over from another; empty if it can."""
         if self._fit_polls <= GRACE_POLLS:
             # After an outage of NATS, the asking server may just not have reconnected yet.
@@ -82,14 +86,16 @@ class FailoverService(BaseServerService):
 
     async def _check(self) -> None:
         sessions, consensus, stuck = self._cluster.sessions, self._controller.consensus, self._fitness.stuck
-        sessions.silent &= stuck is not None
+        if stuck is None:
+            sessions.transition(SessionEvent.RESUME_HEARTBEATS)
         problem = stuck or next(iter(self._fitness.cannot_store), None)
         if problem is None:
             self._unfit_polls, self._fit_polls = 0, self._fit_polls + 1
-            sessions.declines &= self._fit_polls <= GRACE_POLLS
+            if self._fit_polls > GRACE_POLLS:
+                sessions.transition(SessionEvent.ACCEPT_LEADERSHIPS)
             return
         self._unfit_polls, self._fit_polls = self._unfit_polls + 1, 0
-        if sessions.declines or self._fitness.cut_off is not None:
+        if not sessions.state.is_fit or self._fitness.cut_off is not None:
             # Publishers should get an error and try another server, rather than wait for this one's NATS.
             self._services[ConnectionService].publishes.close_if_silent()
         if self._controller.failure:
@@ -98,12 +104,12 @@ class FailoverService(BaseServerService):
         elif self._unfit_polls < GRACE_POLLS:
             return
         elif stuck is not None:
-            if not sessions.silent or consensus.core.is_leader:
-                await self._leave(problem)
-        elif not sessions.declines or self._can_hand_over():
-            await self._hand_over(problem)
+            if sessions.state.sends_heartbeats or consensus.core.is_leader:
+                await self._give_up_session(problem)
+        elif sessions.state.is_fit or self._can_withdraw():
+            await self._withdraw_from_partitions(problem)
 
-    async def _leave(self, problem: ServerProblem) -> None:
+    async def _give_up_session(self, problem: ServerProblem) -> None:
         if fit := await self._fit_others():
             self._stop_heartbeats(problem)
             brokers = self._controller.state.brokers
@@ -111,17 +117,18 @@ class FailoverService(BaseServerService):
 
     def _stop_heartbeats(self, problem: ServerProblem) -> None:
         sessions = self._cluster.sessions
-        if not sessions.silent:
+        if sessions.state.sends_heartbeats:
             logger.warning("leaving the work of this server to the others: %s", problem.reason)
-        sessions.silent = sessions.declines = True
+        sessions.transition(SessionEvent.STOP_HEARTBEATS)
 
-    def _can_hand_over(self) -> bool:
+    def _can_withdraw(self) -> bool:
         """Whether this server leads a partition that has another in-sync replica."""
         return bool(successors(self._controller.state, self._controller.broker, lambda _: True, paused=False))
 
-    async def _hand_over(self, problem: ServerProblem) -> None:
+    async def _withdraw_from_partitions(self, problem: ServerProblem) -> None:
         fit = await self._fit_others()
-        self._cluster.sessions.declines |= bool(fit)
+        if fit:
+            self._cluster.sessions.transition(SessionEvent.DECLINE_LEADERSHIPS)
         state, own = self._controller.state, self._controller.broker
         changes = successors(state, own, fit.__contains__, paused=False)
         if changes:

@@ -10,7 +10,7 @@ Invariant: the record belongs to this process, or `epoch` is None. Without an ep
 nor follows partitions.
 
 Some brokers can never register: those with a version that the cluster no longer supports, and those that were
-removed. They should stop, and `refusal` has the reason. A removed broker may return with an empty data
+removed. They should stop, and `refusal_reason` has the reason. A removed broker may return with an empty data
 directory or replaced metadata.
 """
 
@@ -42,8 +42,8 @@ class BrokerRegistrationTask:
     """Registers this broker with `record`, and with the fitness that `is_unfit` returns. Call `run`.
 
     Attributes:
-        refusal: why this broker can never register, and the remedy. Empty while that is not known.
-        hindrance: why it is not registered yet. Empty when it is.
+        refusal_reason: why this broker can never register, and the remedy. Empty while that is not known.
+        wait_reason: why it is not registered yet. Empty when it is.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class BrokerRegistrationTask:
         self._controller = controller
         self._record = record
         self._is_unfit = is_unfit
-        self.refusal = self.hindrance = ""
+        self.refusal_reason = self.wait_reason = ""
 
     @property
     def epoch(self) -> int | None:
@@ -62,7 +62,7 @@ class BrokerRegistrationTask:
             return None
         return record.epoch
 
-    def _is_due(self) -> bool:
+    def _needs_registration(self) -> bool:
         """Whether this process has no record, or one that is out of date."""
         if self.epoch is None:
             return True
@@ -75,7 +75,7 @@ class BrokerRegistrationTask:
         """Keep this broker registered until cancelled."""
         backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
-            if self._is_due():
+            if self._needs_registration():
                 try:
                     await self._controller.register(replace(self._record, unfit=self._is_unfit()))
                 except MetadataError as error:
@@ -83,10 +83,10 @@ class BrokerRegistrationTask:
                         if self._record.ended is ShutdownKind.LOST and not self._record.returns:
                             self._record = replace(self._record, returns=True)
                             continue
-                        self.refusal = error.text
-                    self.hindrance = error.text
+                        self.refusal_reason = error.text
+                    self.wait_reason = error.text
                 else:
-                    self.hindrance = ""
+                    self.wait_reason = ""
                     # The registration succeeded, but `epoch` stays None until this server has applied it. Use
                     # the longest delay, to avoid registering again in the meantime.
                     backoff = ExponentialBackoff(MAX_RETRY_DELAY, MAX_RETRY_DELAY)

@@ -85,8 +85,8 @@ class ClusterService(BaseServerService):
 
     @property
     def wait(self) -> str:
-        hindrance = self.cluster.hindrance
-        return f"waiting for the cluster: {hindrance}" if hindrance else ""
+        reason = self.cluster.wait_reason
+        return f"waiting for the cluster: {reason}" if reason else ""
 
     def problems(self) -> Iterable[ServerProblem]:
         for reason in self.nats_paths.broken.values():

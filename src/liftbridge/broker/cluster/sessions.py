@@ -7,7 +7,8 @@ response to a heartbeat also renews the broker's lease, which lets it lead parti
 confirmation (`core/replication/lease.py`).
 
 An operator can force an election for partitions that no broker can lead without data loss. Any broker
-forwards the request to the controller (`force`). Every election that may lose messages is counted and logged.
+forwards the request to the controller (`force_elections`). Every election that may lose messages is counted
+and logged.
 
 To choose among incomplete replicas, the controller needs their log end offsets. It requests them in a
 heartbeat response, and the broker immediately sends another heartbeat that contains them.
@@ -39,6 +40,7 @@ from typing import Any
 import trio
 
 from liftbridge.broker.cluster.registration import BrokerRegistrationTask
+from liftbridge.broker.cluster.session_state import SessionEvent, SessionState
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import (
     BrokerRequestSender,
@@ -75,7 +77,7 @@ STALLED_PER_HEARTBEAT = 1024
 
 Positions = Callable[[Collection[PartitionKey]], Mapping[PartitionKey, LogEndPosition]]
 # Asks the current leaders to hand over their partitions. Raises MetadataError.
-Move = Callable[[ChangeLeadersOperation], Awaitable[None]]
+TransferLeaders = Callable[[ChangeLeadersOperation], Awaitable[None]]
 
 
 @dataclass(frozen=True)
@@ -91,7 +93,7 @@ class LocalPartitionCallbacks:
     """
 
     positions: Positions
-    change_leaders: Move
+    change_leaders: TransferLeaders
     stalled_leaders: Callable[[], Mapping[PartitionKey, LeaderStall]]
     are_proven_complete: Callable[[], bool]
     write_counters: Callable[[], object]
@@ -104,11 +106,8 @@ class BrokerSessionManager:
     """The session of this broker, and those of all brokers while it is the controller. Call `run`.
 
     Attributes:
-        leaving: whether this broker is stopping. Other brokers then lead its partitions.
-        yielding: whether this broker is handing over its partitions in preparation for a shutdown.
-        declines, silent: whether it refuses to lead partitions, and whether it sends no heartbeats, because
-            it is not fit (`failover.py`).
-        hindrance: why the controller does not accept this broker yet. Empty when it does.
+        state: whether this broker is fit, and whether it is stopping. Change it with `transition`.
+        wait_reason: why the controller does not accept this broker yet. Empty when it does.
         unclean_elections: how many partitions got a leader that may lack committed messages, since the start.
     """
 
@@ -118,7 +117,7 @@ class BrokerSessionManager:
         registration: BrokerRegistrationTask,
         links: BrokerRequestSender,
         lease: PartitionLeaderLease,
-        roles: LocalPartitionCallbacks,
+        partitions: LocalPartitionCallbacks,
         *,
         timeouts: FailureDetectionTimeouts,
         rebalance_leaders: bool,
@@ -126,18 +125,18 @@ class BrokerSessionManager:
         self._timeouts = timeouts
         self._rebalance_leaders = rebalance_leaders
         self._lease = lease
-        self.leaving = self.yielding = self.declines = self.silent = False
-        self._roles = roles
+        self.state = SessionState()
+        self._partitions = partitions
         self.unclean_elections = 0
         self._controller = controller
         self._consensus = controller.consensus
         self._registration = registration
         self._links = links
-        self._control: ControllerDecisionMaker | None = None
-        self._wanted: Collection[PartitionKey] = ()
-        self._beat_now = trio.Event()
+        self._decisions: ControllerDecisionMaker | None = None
+        self._requested_log_ends: Collection[PartitionKey] = ()
+        self._heartbeat_now = trio.Event()
         self._wakeup = trio.Event()
-        self.hindrance = ""
+        self.wait_reason = ""
         controller.subscribe(self._on_operation, self._wake)
 
     @property
@@ -150,7 +149,7 @@ class BrokerSessionManager:
     @property
     def has_left(self) -> bool:
         """Whether the controller has fenced this stopping broker and reassigned its leaderships."""
-        return self.leaving and not self._controller.state.registry.alive(self._controller.broker)
+        return self.state.is_leaving and not self._controller.state.registry.alive(self._controller.broker)
 
     async def wait_active(self) -> None:
         """Wait until this broker is active."""
@@ -159,69 +158,77 @@ class BrokerSessionManager:
     async def wait_left(self) -> None:
         await self._controller.wait_until(lambda: self.has_left)
 
-    def leave(self) -> None:
-        """Announce that this broker is stopping."""
-        self.leaving = True
-        self._beat_now.set()
+    def transition(self, event: SessionEvent) -> None:
+        """Change the state. The next heartbeat reports it, and is sent at once if this broker is leaving."""
+        self.state = self.state.after(event)
+        if event is SessionEvent.LEAVE:
+            self._heartbeat_now.set()
 
     async def run(self) -> None:
         """Maintain this broker's session, and all sessions while it is the controller, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_session, nursery)
-            nursery.start_soon(self._decide, nursery)
+            nursery.start_soon(self._send_heartbeats, nursery)
+            nursery.start_soon(self._manage_sessions, nursery)
 
     # -- the session of this broker
 
-    async def _keep_session(self, nursery: trio.Nursery) -> None:
+    async def _send_heartbeats(self, nursery: trio.Nursery) -> None:
         while True:
-            self._beat_now = trio.Event()
-            if self.active or self.leaving or self._roles.are_proven_complete():
-                await self._beat(nursery)
-                pause = self._timeouts.heartbeat_interval
+            self._heartbeat_now = trio.Event()
+            if self.active or self.state.is_leaving or self._partitions.are_proven_complete():
+                await self._send_heartbeat(nursery)
+                interval = self._timeouts.heartbeat_interval
             else:
-                pause = PROOF_POLL_INTERVAL
-            with trio.move_on_at(next_check(pause)):
-                await self._beat_now.wait()
+                interval = PROOF_POLL_INTERVAL
+            with trio.move_on_at(next_check(interval)):
+                await self._heartbeat_now.wait()
 
-    async def _beat(self, nursery: trio.Nursery) -> None:
+    async def _send_heartbeat(self, nursery: trio.Nursery) -> None:
         epoch = self._registration.epoch
-        if epoch is None or self.silent:
+        if epoch is None or not self.state.sends_heartbeats:
             return
         self._lease.registered(epoch)
-        sent = trio.current_time()
-        question = internal_pb2.Heartbeat(
+        sent_at = trio.current_time()
+        request = internal_pb2.Heartbeat(
             broker=self._controller.broker,
             broker_epoch=epoch,
-            leaving=self.leaving,
-            yielding=self.yielding or self.declines,
+            leaving=self.state.is_leaving,
+            yielding=self.state.is_yielding,
             stalled=[
                 internal_pb2.StalledLeader(partition=encode_key(replica), **stall._asdict())
-                for replica, stall in islice(self._roles.stalled_leaders().items(), STALLED_PER_HEARTBEAT)
+                for replica, stall in islice(
+                    self._partitions.stalled_leaders().items(), STALLED_PER_HEARTBEAT
+                )
             ],
-            positions=[_encode(*each) for each in self._roles.positions(self._wanted).items()],
+            positions=[
+                _encode_position(*each)
+                for each in self._partitions.positions(self._requested_log_ends).items()
+            ],
         )
-        self._wanted = ()
-        answer = await self._ask(question)
-        if isinstance(answer, NoResponse) or answer.not_controller:
+        self._requested_log_ends = ()
+        response = await self._ask_controller(request)
+        if isinstance(response, NoResponse) or response.not_controller:
             return
-        if answer.confirmed:
+        if response.confirmed:
             # The controller's own disk may lag behind the commit index.
             nursery.start_soon(
-                self._renew_lease, epoch, sent, max(answer.applied, self._consensus.core.commit)
+                self._renew_lease, epoch, sent_at, max(response.applied, self._consensus.core.commit)
             )
-        self.hindrance = answer.reason
-        if answer.wanted:
-            self._wanted = list(map(decode_key, answer.wanted))
-            if self._roles.positions(self._wanted):
-                self._beat_now.set()
+        self.wait_reason = response.reason
+        if response.wanted:
+            self._requested_log_ends = list(map(decode_key, response.wanted))
+            if self._partitions.positions(self._requested_log_ends):
+                self._heartbeat_now.set()
 
-    async def _renew_lease(self, epoch: int, sent: float, index: int) -> None:
+    async def _renew_lease(self, epoch: int, sent_at: float, index: int) -> None:
         """Renew the lease for a confirmed heartbeat, once this broker has applied the entry at `index`."""
-        with trio.move_on_at(sent + self._timeouts.lease), suppress(NotRaftLeaderError):
+        with trio.move_on_at(sent_at + self._timeouts.lease), suppress(NotRaftLeaderError):
             await self._consensus.wait_applied(index)
-            self._lease.confirmed(epoch, sent)
+            self._lease.confirmed(epoch, sent_at)
 
-    async def _ask(self, heartbeat: internal_pb2.Heartbeat) -> internal_pb2.HeartbeatAnswer | NoResponse:
+    async def _ask_controller(
+        self, heartbeat: internal_pb2.Heartbeat
+    ) -> internal_pb2.HeartbeatAnswer | NoResponse:
         leader, seconds = self._consensus.core.leader, self._timeouts.heartbeat_response
         if leader is not None and leader != self._consensus.core.node_id:
             # The controller is addressed by its Raft node, because the metadata may not name it yet.
@@ -232,62 +239,64 @@ class BrokerSessionManager:
 
     # -- forced elections
 
-    async def force(self, partitions: Collection[PartitionKey]) -> None:
+    async def force_elections(self, partitions: Collection[PartitionKey]) -> None:
         """Elect the most complete available replica as the leader of partitions without one, even if messages
         are lost. Returns when they have a leader, or when there is no candidate.
 
         Raises MetadataError when there is no controller.
         """
-        if self._control is not None:
-            await self._force(self._control, partitions)
+        if self._decisions is not None:
+            await self._force_elections(self._decisions, partitions)
             return
-        question = internal_pb2.ForceLeaders(partitions=map(encode_key, partitions))
-        await self._controller.ask_controller(FORCE, question)
+        request = internal_pb2.ForceLeaders(partitions=map(encode_key, partitions))
+        await self._controller.ask_controller(FORCE, request)
 
     @controller_answer
     async def answer_force(self, message: internal_pb2.ForceLeaders) -> int:
         """Handle a forced election that a broker forwards."""
-        if self._control is None:
+        if self._decisions is None:
             raise NotRaftLeaderError
-        await self._force(self._control, list(map(decode_key, message.partitions)))
+        await self._force_elections(self._decisions, list(map(decode_key, message.partitions)))
         return self._controller.state.applied_index
 
-    async def _force(self, control: ControllerDecisionMaker, partitions: Collection[PartitionKey]) -> None:
-        control.force_elections(partitions, trio.current_time())
+    async def _force_elections(
+        self, decisions: ControllerDecisionMaker, partitions: Collection[PartitionKey]
+    ) -> None:
+        decisions.force_elections(partitions, trio.current_time())
         self._wake()
         await self._controller.wait_until(
-            lambda: self._control is not control
-            or control.pending_forced_elections(trio.current_time()).isdisjoint(partitions),
-            control.forced_election_timeout,
+            lambda: self._decisions is not decisions
+            or decisions.pending_forced_elections(trio.current_time()).isdisjoint(partitions),
+            decisions.forced_election_timeout,
         )
 
     # -- the sessions of all brokers
 
     async def answer_heartbeat(self, message: internal_pb2.Heartbeat) -> internal_pb2.HeartbeatAnswer:
         """Answer a heartbeat."""
-        control = self._control
-        if control is None or not self._consensus.leads:
+        decisions = self._decisions
+        if decisions is None or not self._consensus.leads:
             return internal_pb2.HeartbeatAnswer(not_controller=True)
         broker, epoch = message.broker, message.broker_epoch
-        result = control.record_heartbeat(
+        result = decisions.record_heartbeat(
             broker, epoch, trio.current_time(), leaving=message.leaving, yielding=message.yielding
         )
         stalled = {
             decode_key(each.partition): LeaderStall(each.leader_epoch, each.was_in_sync)
             for each in message.stalled
         }
-        control.stalls.record_report(broker, epoch, stalled, trio.current_time())
+        decisions.stalls.record_report(broker, epoch, stalled, trio.current_time())
         if message.positions:
-            control.record_log_ends(broker, epoch, dict(map(_decode, message.positions)))
+            decisions.record_log_ends(broker, epoch, dict(map(_decode_position, message.positions)))
         self._wake()
-        wanted = control.missing_log_ends().get(broker, ())
+        missing = decisions.missing_log_ends().get(broker, ())
         if result is HeartbeatResult.CONFIRMED and not await self._confirm_leadership():
             return internal_pb2.HeartbeatAnswer(not_controller=True)
         return internal_pb2.HeartbeatAnswer(
             confirmed=result is HeartbeatResult.CONFIRMED,
             reason="" if result is HeartbeatResult.CONFIRMED else result.value,
             applied=self._controller.state.applied_index,
-            wanted=map(encode_key, wanted),
+            wanted=map(encode_key, missing),
         )
 
     async def _confirm_leadership(self) -> bool:
@@ -304,31 +313,33 @@ class BrokerSessionManager:
             return False
         return True
 
-    async def _decide(self, nursery: trio.Nursery) -> None:
+    async def _manage_sessions(self, nursery: trio.Nursery) -> None:
         """Manage all sessions whenever this broker is the controller."""
         while True:
             await self._controller.wait_until(lambda: self._consensus.leads)
-            await self._lead(self._consensus.core.term, nursery)
+            await self._run_controller_term(self._consensus.core.term, nursery)
 
-    async def _lead(self, term: int, nursery: trio.Nursery) -> None:
+    async def _run_controller_term(self, term: int, nursery: trio.Nursery) -> None:
         state, session = self._controller.state, self._timeouts.session
-        control = self._control = ControllerDecisionMaker(
+        decisions = self._decisions = ControllerDecisionMaker(
             state, trio.current_time(), session=session, rebalance_leaders=self._rebalance_leaders
         )
-        self._beat_now.set()
+        self._heartbeat_now.set()
         try:
             while self._consensus.leads and self._consensus.core.term == term:
                 self._wakeup = trio.Event()
-                if operations := control.poll(trio.current_time()):
-                    urgent, moves = self._split_transfers(operations)
-                    for move in moves:
-                        nursery.start_soon(self._propose, control, [move], self._roles.change_leaders)
-                    await self._propose(control, urgent, self._controller.propose)
+                if operations := decisions.poll(trio.current_time()):
+                    urgent, transfers = self._split_transfers(operations)
+                    for transfer in transfers:
+                        nursery.start_soon(
+                            self._propose, decisions, [transfer], self._partitions.change_leaders
+                        )
+                    await self._propose(decisions, urgent, self._controller.propose)
                     continue
-                with trio.move_on_at(control.next_poll_time()):
+                with trio.move_on_at(decisions.next_poll_time()):
                     await self._wakeup.wait()
         finally:
-            self._control = None
+            self._decisions = None
 
     def _split_transfers(
         self, operations: Iterable[Operation]
@@ -338,18 +349,18 @@ class BrokerSessionManager:
         A transfer needs the cooperation of the current leader and is slow, so it must not delay the rest.
         """
         urgent: list[Operation] = []
-        moves = []
+        transfers = []
         for operation in operations:
             if not isinstance(operation, ChangeLeadersOperation):
                 urgent.append(operation)
                 continue
-            given_up = tuple(change for change in operation.changes if self._is_led(change))
-            rest = tuple(change for change in operation.changes if change not in given_up)
-            moves += [ChangeLeadersOperation(given_up)] if given_up else []
+            from_live_leaders = tuple(change for change in operation.changes if self._has_live_leader(change))
+            rest = tuple(change for change in operation.changes if change not in from_live_leaders)
+            transfers += [ChangeLeadersOperation(from_live_leaders)] if from_live_leaders else []
             urgent += [ChangeLeadersOperation(rest)] if rest else []
-        return urgent, moves
+        return urgent, transfers
 
-    def _is_led(self, change: LeaderChange) -> bool:
+    def _has_live_leader(self, change: LeaderChange) -> bool:
         """Whether an active broker leads the partition now."""
         state = self._controller.state
         stream = state.stream_by_id(change.stream_id)
@@ -357,9 +368,9 @@ class BrokerSessionManager:
 
     async def _propose(
         self,
-        control: ControllerDecisionMaker,
+        decisions: ControllerDecisionMaker,
         operations: Iterable[Operation],
-        carry_out: Callable[[Any], Awaitable[object]],
+        execute: Callable[[Any], Awaitable[object]],
     ) -> None:
         for operation in operations:
             if isinstance(operation, WithdrawReplicasOperation):
@@ -370,16 +381,16 @@ class BrokerSessionManager:
                     len(operation.replicas),
                 )
             try:
-                await carry_out(operation)
+                await execute(operation)
             except MetadataError as error:
                 logger.warning("%s was refused: %s", type(operation).__name__, error.text)
                 if error.code is Reason.INTERNAL:
                     continue  # the result is unknown
-            control.record_outcome(operation, trio.current_time())
+            decisions.record_outcome(operation, trio.current_time())
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         if isinstance(outcome, ClusterOperationResult):
-            self._note_unclean(index, outcome)
+            self._report_unclean_elections(index, outcome)
         if isinstance(operation, RegisterBrokerOperation) or (
             isinstance(operation, ResumeStreamOperation)
             and isinstance(outcome, StreamRecord)
@@ -387,10 +398,10 @@ class BrokerSessionManager:
         ):
             # A resumed partition has no leader. Send a heartbeat now, so that the controller can ask in its
             # response for the log end offsets that it needs to elect one.
-            self._beat_now.set()
+            self._heartbeat_now.set()
         self._wake()
 
-    def _note_unclean(self, index: int, outcome: ClusterOperationResult) -> None:
+    def _report_unclean_elections(self, index: int, outcome: ClusterOperationResult) -> None:
         for result in outcome.results:
             partition, stream = result.partition, self._controller.state.stream_by_id(result.stream_id)
             if partition is None or stream is None or partition.unclean_epoch != index:
@@ -408,7 +419,7 @@ class BrokerSessionManager:
         self._wakeup.set()
 
 
-def _encode(replica: PartitionKey, position: LogEndPosition) -> internal_pb2.ReplicaPosition:
+def _encode_position(replica: PartitionKey, position: LogEndPosition) -> internal_pb2.ReplicaPosition:
     return internal_pb2.ReplicaPosition(
         replica=encode_key(replica),
         last_epoch=position.last_epoch,
@@ -420,7 +431,7 @@ def _encode(replica: PartitionKey, position: LogEndPosition) -> internal_pb2.Rep
     )
 
 
-def _decode(message: internal_pb2.ReplicaPosition) -> tuple[PartitionKey, LogEndPosition]:
+def _decode_position(message: internal_pb2.ReplicaPosition) -> tuple[PartitionKey, LogEndPosition]:
     return decode_key(message.replica), LogEndPosition(
         message.last_epoch,
         message.next_offset,

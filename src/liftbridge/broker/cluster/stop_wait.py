@@ -37,22 +37,22 @@ class SafeShutdownWaiter:
     def __init__(self, cluster: ClusterMember, controller: MetadataController) -> None:
         self._cluster = cluster
         self._state = controller.state
-        self._stops = False
+        self._is_stopping = False
         cluster.requests.serve(STOPS, self._answer)
 
     async def _answer(self, _: None) -> bool:
-        return self._stops
+        return self._is_stopping
 
     async def wait(self, seconds: float) -> None:
         """Mark this server as stopping, and wait at most `seconds` until it is safe to stop."""
-        self._stops = True
+        self._is_stopping = True
         if not seconds:
             return
         logged = ""
         with trio.move_on_after(seconds) as limit:
             while (
                 not self._cluster.removal
-                and (reason := await self._hindrance())
+                and (reason := await self._wait_reason())
                 and await self._any_peer_stays()
             ):
                 if reason != logged:
@@ -62,7 +62,7 @@ class SafeShutdownWaiter:
         if limit.cancelled_caught:
             logger.warning("stopping after %g seconds although %s", seconds, logged)
 
-    async def _hindrance(self) -> str:
+    async def _wait_reason(self) -> str:
         """Return why it is not safe to stop yet, or "" if it is."""
         absent = [each.id for each in self._state.brokers.values() if each.state is BrokerState.FENCED]
         if absent:

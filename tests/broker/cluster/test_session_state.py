@@ -1,0 +1,38 @@
+"""What a server tells the controller after each sequence of faults and steps of a shutdown."""
+
+import pytest
+
+from liftbridge.broker.cluster.session_state import SessionEvent, SessionState
+
+
+@pytest.mark.parametrize(
+    ("events", "heartbeat", "is_fit"),
+    [
+        ("", set(), True),
+        ("resume_heartbeats accept_leaderships", set(), True),
+        ("decline_leaderships", {"yielding"}, False),
+        ("decline_leaderships resume_heartbeats", {"yielding"}, False),
+        ("decline_leaderships accept_leaderships", set(), True),
+        ("decline_leaderships stop_heartbeats", None, False),
+        # A stuck server recovers in two steps.
+        ("stop_heartbeats decline_leaderships", None, False),
+        ("stop_heartbeats accept_leaderships", None, False),
+        ("stop_heartbeats resume_heartbeats", {"yielding"}, False),
+        ("stop_heartbeats resume_heartbeats accept_leaderships", set(), True),
+        ("begin_handover", {"yielding"}, True),
+        ("begin_handover leave", {"yielding", "leaving"}, True),
+        # A shutdown does not hide a fault, and a recovery does not cancel a shutdown.
+        ("decline_leaderships begin_handover", {"yielding"}, False),
+        ("stop_heartbeats begin_handover", None, False),
+        ("stop_heartbeats begin_handover leave", None, False),
+        ("decline_leaderships begin_handover accept_leaderships", {"yielding"}, True),
+        ("begin_handover leave stop_heartbeats resume_heartbeats", {"yielding", "leaving"}, False),
+    ],
+)
+def test_heartbeat_after_events(events, heartbeat, is_fit):
+    state = SessionState()
+    for name in events.split():
+        state = state.after(SessionEvent[name.upper()])
+    fields = {"yielding": state.is_yielding, "leaving": state.is_leaving}
+    sent = {name for name, is_set in fields.items() if is_set} if state.sends_heartbeats else None
+    assert (sent, state.is_fit) == (heartbeat, is_fit)
