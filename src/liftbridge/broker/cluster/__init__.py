@@ -7,6 +7,6 @@
 - `former_members.py` stops the servers of a cluster that `liftbridge recover` has replaced.
 - `registration.py` writes this server's record to the metadata.
 - `sessions.py` exchanges heartbeats with the controller, which fences brokers that are silent.
-- `membership.py` decides which brokers are Raft voters.
+- `membership_rules.py` decides which brokers are Raft voters, and `membership.py` makes the changes.
 - `reassignment.py` moves replicas between brokers.
 """

@@ -29,12 +29,11 @@ from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, ServerAnnoun
 from liftbridge.broker.cluster.duplicate_ids import DuplicateIdDetector, DuplicateIdError, duplicate_text
 from liftbridge.broker.cluster.former_members import FormerMemberGuard
 from liftbridge.broker.cluster.known_servers import ServerAddressBook
-from liftbridge.broker.cluster.membership import (
-    MEMBERSHIP_POLL_INTERVAL,
+from liftbridge.broker.cluster.membership import MEMBERSHIP_POLL_INTERVAL, RaftMembershipManager
+from liftbridge.broker.cluster.membership_rules import (
     PromoteLearnerAction,
-    RaftMembershipManager,
-    changes,
-    successors,
+    controller_candidates,
+    membership_changes,
 )
 from liftbridge.broker.cluster.metadata_replacement import replace_metadata
 from liftbridge.broker.cluster.old_copy import replace_old_copy
@@ -524,7 +523,7 @@ class ClusterMember:
 
         def is_settled() -> bool:
             members = consensus.core.members
-            pending = changes(members, state.brokers, most, own)
+            pending = membership_changes(members, state.brokers, most, own)
             return own in members.voters | members.learners and not any(
                 isinstance(each, PromoteLearnerAction) for each in pending
             )
@@ -640,7 +639,9 @@ class ClusterMember:
                     if stream is not None:
                         ids = [number for where, number in led if where == stream_id]
                         nursery.start_soon(ready, stream, ids)
-        await controller.consensus.transfer_leadership(successors(controller.state.brokers.values()))
+        await controller.consensus.transfer_leadership(
+            controller_candidates(controller.state.brokers.values())
+        )
 
     async def issue_last_revision(self) -> None:
         """Issue a last revision, so that a copy of the files from just before the stop is recognized."""

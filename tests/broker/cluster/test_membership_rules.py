@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.broker.cluster.membership import (
+from liftbridge.broker.cluster.membership_rules import (
     AddLearnerAction,
     DemoteVoterAction,
     PromoteLearnerAction,
     RemoveRaftNodeAction,
-    changes,
+    membership_changes,
 )
 from liftbridge.core.metadata.broker_operations import ShutdownKind
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
@@ -113,7 +113,7 @@ THREE = brokers(a=(1, ACTIVE), b=(2, ACTIVE), c=(3, ACTIVE))
     ],
 )
 def test_next_membership_change_depends_on_registered_brokers(who, registered, most, wanted):
-    assert changes(who, registered, most, own=1) == wanted
+    assert membership_changes(who, registered, most, own=1) == wanted
 
 
 @pytest.mark.parametrize(
@@ -131,7 +131,60 @@ def test_next_membership_change_depends_on_registered_brokers(who, registered, m
 )
 def test_voters_keep_their_votes_while_a_majority_stops(who, registered, most):
     """Whichever of them returns first must restore the majority."""
-    assert changes(who, brokers(a=(1, ACTIVE)) | registered, most, own=1) == []
+    assert membership_changes(who, brokers(a=(1, ACTIVE)) | registered, most, own=1) == []
+
+
+CONDITIONS = {
+    "A": {},
+    "F": {"state": FENCED},
+    "S": {"state": BrokerState.DRAINING},  # stopping
+    "D": {"drained": True},
+    "R": {"removing": True},
+}
+
+
+@pytest.mark.parametrize(
+    ("voters", "learners", "zones", "limit", "expected"),
+    [
+        # Voters are added up to the next odd count, and drained learners come last.
+        ("AAA", "AA", "", 0, "+4 +5"),
+        ("AAA", "DA", "", 0, "+5 +4"),
+        ("AAA", "AF", "", 0, ""),
+        ("AAA", "AA", "", 3, ""),
+        ("AF", "A", "", 0, "+3"),
+        # A marked voter is replaced before a dead one, but not by another marked broker.
+        ("ADF", "A", "", 3, "+4"),
+        ("ADA", "R", "", 3, ""),
+        # A dead voter loses its vote only if it is in the way and a majority is active.
+        ("AAF", "A", "", 3, "-3"),
+        ("AAF", "A", "", 0, ""),
+        ("ASF", "A", "", 3, ""),
+        ("ARF", "", "", 0, "-3"),
+        ("ADF", "", "", 0, ""),
+        # Votes spread over zones only among active servers.
+        ("AAA", "A", "aabc", 3, "+4"),
+        ("AAS", "A", "aabc", 3, ""),
+        ("AAA", "D", "aabc", 3, ""),
+        # A wrong count costs dead voters their vote first, then marked ones, then the most crowded.
+        ("ADAF", "", "", 0, "-4 -2"),
+        ("AAAA", "", "aabc", 0, "-2 -4 -3"),
+        ("AAAAA", "", "", 3, "-5 -4 -3 -2"),
+        ("AAAA", "F", "", 3, "-4 -3 -2"),
+        ("AAAA", "F", "", 0, ""),
+        ("DAAA", "", "", 0, ""),
+    ],
+)
+def test_promotions_and_demotions(voters, learners, zones, limit, expected):
+    """Each letter is the condition of a node, beginning with the leader, node 1. "+4" promotes node 4."""
+    letters = voters + learners
+    registered = {
+        name: replace(broker, **CONDITIONS[letters[broker.node_id - 1]])
+        for name, broker in in_zones(zones or "a" * len(letters)).items()
+    }
+    ids = range(1, len(letters) + 1)
+    changes = membership_changes(members(ids[: len(voters)], ids[len(voters) :]), registered, limit, own=1)
+    signs = {PromoteLearnerAction: "+", DemoteVoterAction: "-"}
+    assert " ".join(f"{signs[type(change)]}{change.node}" for change in changes) == expected
 
 
 nodes = st.integers(1, 6)
@@ -213,7 +266,7 @@ def test_votes_return_to_a_zone_after_its_outage():
 
 def settled(who: RaftMembership, registered, most: int) -> RaftMembership:
     for _ in range(50):
-        possible = changes(who, registered, most, own=1)
+        possible = membership_changes(who, registered, most, own=1)
         if not possible:
             return who
         before, who = who, changed(who, possible[0])
