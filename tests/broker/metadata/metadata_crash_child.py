@@ -24,11 +24,11 @@ async def main(directory: Path, run: str) -> None:
     print("ready", flush=True)
     for number in itertools.count():
         name = f"stream-{run}-{number}"
-        await controller.create_stream(name=name, subject=name)
+        await controller.catalog.create_stream(name=name, subject=name)
         print(f"+{name}", flush=True)
         if number % 3 == 2:
             name = f"stream-{run}-{number - 1}"
-            await controller.delete_stream(name)
+            await controller.catalog.delete_stream(name)
             print(f"-{name}", flush=True)
 
 

@@ -16,6 +16,9 @@ from liftbridge.broker.metadata.controller import LEADER_UNKNOWN_TEXT
 from liftbridge.broker.metadata.controller_client import _index
 from liftbridge.broker.metadata.forwarding import OUTCOME_UNKNOWN_TEXT, PROPOSE
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
+from liftbridge.broker.metadata.state_machine import (
+    MetadataStateMachine,
+)
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import (
     DeleteStreamOperation,
@@ -40,15 +43,15 @@ async def test_change_is_visible_on_the_asked_server_at_once(tmp_path):
             controller.subscribe(
                 lambda index, operation, outcome, heard=heard: heard.append(operation), lambda: None
             )
-            stream = await controller.create_stream(name=f"s{name}", subject=f"s{name}")
+            stream = await controller.catalog.create_stream(name=f"s{name}", subject=f"s{name}")
             assert controller.state.stream(f"s{name}") == stream
             assert heard[-1].name == f"s{name}"
         # Whoever is asked next knows of what another one was told, whether it has heard of it already or not.
         for name, controller in controllers.running.items():
             gone = name % 3 + 1
-            assert (await controller.delete_stream(f"s{gone}")).name == f"s{gone}"
+            assert (await controller.catalog.delete_stream(f"s{gone}")).name == f"s{gone}"
             with pytest.raises(MetadataError, match="No such stream"):
-                await controller.delete_stream(f"s{gone}")
+                await controller.catalog.delete_stream(f"s{gone}")
         states = {controller.state.snapshot() for controller in controllers.running.values()}
         indices = {controller.consensus.applied for controller in controllers.running.values()}
         assert len(indices) > 1 or len(states) == 1
@@ -73,15 +76,15 @@ async def test_stream_that_all_servers_need_at_once_is_created_once(tmp_path):
 
             controller._client.ask = ask_after_both_decisions
             fields = {"replication_factor": 1, "partitions": 1, "settings": StreamSettings()}
-            creation = partial(controller.creation, name="shared", subject="shared", **fields)
-            created.append(await controller.create_if_missing("shared", creation))
+            creation = partial(controller.catalog.build_creation, name="shared", subject="shared", **fields)
+            created.append(await controller.catalog.create_if_missing("shared", creation))
             assert "shared" in controller.state.streams
 
         async with trio.open_nursery() as nursery:
             for each in followers:
                 nursery.start_soon(need, each)
         assert sorted(created) == [False, True]
-        assert not await leader.create_if_missing("shared", pytest.fail)
+        assert not await leader.catalog.create_if_missing("shared", pytest.fail)
 
 
 async def test_server_answers_after_applying_a_late_commit(tmp_path, nursery):
@@ -94,7 +97,7 @@ async def test_server_answers_after_applying_a_late_commit(tmp_path, nursery):
             deliver(message)
 
         asked.consensus.deliver = partial(nursery.start_soon, late)
-        stream = await asked.create_stream(name="orders", subject="orders")
+        stream = await asked.catalog.create_stream(name="orders", subject="orders")
         assert asked.state.stream("orders") == stream
         asked.consensus.deliver = deliver
 
@@ -102,11 +105,11 @@ async def test_server_answers_after_applying_a_late_commit(tmp_path, nursery):
 async def test_refusals_are_equal_on_all_servers(tmp_path):
     async with controllers_of(tmp_path) as controllers:
         leader = controllers.running[await controllers.leader()]
-        await leader.create_stream(name="orders", subject="orders")
+        await leader.catalog.create_stream(name="orders", subject="orders")
         refusals = []
         for controller in controllers.running.values():
             with pytest.raises(MetadataError) as caught:
-                await controller.create_stream(name="orders", subject="orders")
+                await controller.catalog.create_stream(name="orders", subject="orders")
             refusals.append((caught.value.code, caught.value.text))
         assert len(set(refusals)) == 1
         assert refusals[0][0] is Reason.ALREADY_EXISTS
@@ -118,20 +121,20 @@ async def test_deposed_leader_refuses_nothing_with_outdated_state(tmp_path):
         name = await controllers.leader()
         old = controllers.running[name]
         for stream in ("deleted", "kept"):
-            await old.create_stream(name=stream, subject=stream)
+            await old.catalog.create_stream(name=stream, subject=stream)
         controllers.freeze(name)
         new = controllers.running[await controllers.leader()]
-        await new.delete_stream("deleted")
-        await new.create_stream(name="created", subject="created")
+        await new.catalog.delete_stream("deleted")
+        await new.catalog.create_stream(name="created", subject="created")
         assert old.is_leader
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(partial(old.create_stream, name="deleted", subject="deleted"))
-            nursery.start_soon(old.delete_stream, "created")
+            nursery.start_soon(partial(old.catalog.create_stream, name="deleted", subject="deleted"))
+            nursery.start_soon(old.catalog.delete_stream, "created")
             await trio.testing.wait_all_tasks_blocked()
             controllers.thaw(name)
         assert set(old.state.streams) == {"deleted", "kept"}
         with pytest.raises(MetadataError, match="No such stream"):
-            await old.delete_stream("created")
+            await old.catalog.delete_stream("created")
 
 
 async def test_concurrent_creates_on_all_servers_create_one_stream_each(tmp_path):
@@ -141,7 +144,7 @@ async def test_concurrent_creates_on_all_servers_create_one_stream_each(tmp_path
 
         async def create_one(controller, number: int) -> None:
             try:
-                created.append(await controller.create_stream(name=f"s{number}", subject="s"))
+                created.append(await controller.catalog.create_stream(name=f"s{number}", subject="s"))
             except MetadataError as error:
                 assert error.code is Reason.ALREADY_EXISTS
                 refused.append(number)
@@ -159,23 +162,23 @@ async def test_requests_succeed_after_loss_of_the_leader(tmp_path):
         leader = await controllers.leader()
         asked = await controllers.follower()
         await controllers.stop(leader)
-        stream = await controllers.running[asked].create_stream(name="orders", subject="orders")
+        stream = await controllers.running[asked].catalog.create_stream(name="orders", subject="orders")
         await controllers.start(leader)
-        assert await controllers.running[leader].delete_stream("orders") == stream
+        assert await controllers.running[leader].catalog.delete_stream("orders") == stream
 
 
 async def test_operation_with_lost_answer_is_retried_and_applied_once(tmp_path):
     async with controllers_of(tmp_path) as controllers:
         leader, asked = await controllers.leader(), await controllers.follower()
         controllers.swallow = [leader] * 2
-        stream = await controllers.running[asked].create_stream(name="orders", subject="orders")
+        stream = await controllers.running[asked].catalog.create_stream(name="orders", subject="orders")
         assert controllers.swallow == []
         assert controllers.running[leader].state.stream("orders") == stream
         controllers.swallow = [leader]
         pause = PauseStreamOperation("orders", stream.stream_id, (0,), False, 5)
         assert (await controllers.running[asked].propose(pause)).partitions[0].paused
         controllers.swallow = [leader]
-        deleted = await controllers.running[asked].delete_stream("orders")
+        deleted = await controllers.running[asked].catalog.delete_stream("orders")
         assert deleted.stream_id == stream.stream_id
         assert controllers.swallow == []
 
@@ -183,13 +186,13 @@ async def test_operation_with_lost_answer_is_retried_and_applied_once(tmp_path):
 async def test_one_of_two_concurrent_deletions_succeeds_despite_lost_answers(tmp_path):
     async with controllers_of(tmp_path) as controllers:
         leader = await controllers.leader()
-        stream = await controllers.running[leader].create_stream(name="orders", subject="orders")
+        stream = await controllers.running[leader].catalog.create_stream(name="orders", subject="orders")
         controllers.swallow = [leader] * 2
         answers = []
 
         async def delete(controller) -> None:
             try:
-                answers.append(await controller.delete_stream("orders"))
+                answers.append(await controller.catalog.delete_stream("orders"))
             except MetadataError as error:
                 answers.append(error.code)
 
@@ -207,17 +210,17 @@ async def test_creator_is_confirmed_although_another_stream_has_the_name(tmp_pat
         controllers.swallow = [leader]
 
         async def replace() -> None:
-            await controllers.running[leader].delete_stream("orders")
-            await controllers.running[leader].create_stream(name="orders", subject="others")
+            await controllers.running[leader].catalog.delete_stream("orders")
+            await controllers.running[leader].catalog.create_stream(name="orders", subject="others")
 
         controllers.meanwhile = replace
-        created = await controllers.running[asked].create_stream(name="orders", subject="orders")
+        created = await controllers.running[asked].catalog.create_stream(name="orders", subject="orders")
         assert created.subject == "orders"
         assert controllers.running[asked].state.stream("orders").subject == "others"
 
 
 def test_outcome_of_operation_in_a_snapshot_is_unknown(tmp_path):
-    metadata, ahead = controller_module._MetadataStateMachine(tmp_path), ClusterState()
+    metadata, ahead = MetadataStateMachine(tmp_path), ClusterState()
     metadata.apply(1, create("first", 1).encode())
     for index in (1, 2):
         ahead.apply(index, create(f"stream{index}", index))
@@ -232,7 +235,7 @@ def test_outcome_of_operation_in_a_snapshot_is_unknown(tmp_path):
 async def test_unrepeatable_operation_is_not_retried(tmp_path):
     async with controllers_of(tmp_path) as controllers:
         leader, asked = await controllers.leader(), await controllers.follower()
-        await controllers.running[asked].create_stream(name="orders", subject="orders")
+        await controllers.running[asked].catalog.create_stream(name="orders", subject="orders")
         controllers.swallow = [leader]
         join = JoinGroupOperation("g", "c", ("orders",), "node1")
         with pytest.raises(MetadataError) as caught:
@@ -247,12 +250,12 @@ async def test_disconnected_server_reports_no_controller(tmp_path, monkeypatch):
         leader, asked = await controllers.leader(), await controllers.follower()
         controllers.cut.add(asked)
         with pytest.raises(MetadataError) as caught:
-            await controllers.running[asked].create_stream(name="orders", subject="orders")
+            await controllers.running[asked].catalog.create_stream(name="orders", subject="orders")
         assert (caught.value.code, caught.value.text) == (Reason.INTERNAL, LEADER_UNKNOWN_TEXT)
         # The leader steps down when it hears of nobody; what it was asked meanwhile may yet be agreed on.
         controllers.cut = {leader}
         with pytest.raises(MetadataError) as caught:
-            await controllers.running[leader].create_stream(name="orders", subject="orders")
+            await controllers.running[leader].catalog.create_stream(name="orders", subject="orders")
         assert caught.value.text in (LEADER_UNKNOWN_TEXT, OUTCOME_UNKNOWN_TEXT)
         controllers.cut.clear()
 
@@ -264,30 +267,32 @@ async def test_disconnected_leader_completes_the_request_after_reconnecting(tmp_
         async with trio.open_nursery() as nursery:
 
             async def ask() -> None:
-                stream = await controllers.running[leader].create_stream(name="orders", subject="orders")
+                stream = await controllers.running[leader].catalog.create_stream(
+                    name="orders", subject="orders"
+                )
                 assert controllers.running[leader].state.stream("orders") == stream
 
             nursery.start_soon(ask)
             other = await controllers.leader()
             assert other != leader
             controllers.cut.clear()
-        assert await controllers.running[other].delete_stream("orders")
+        assert await controllers.running[other].catalog.delete_stream("orders")
 
 
 async def test_server_restored_from_snapshot_knows_deletions(tmp_path):
     async with controllers_of(tmp_path) as controllers:
         away = await controllers.follower()
         asked = controllers.running[await controllers.leader()]
-        kept = await asked.create_stream(name="kept", subject="kept")
-        await asked.create_stream(name="orders", subject="orders")
+        kept = await asked.catalog.create_stream(name="kept", subject="kept")
+        await asked.catalog.create_stream(name="orders", subject="orders")
         await controllers.stop(away)
         for _ in range(20):
-            await asked.delete_stream("orders")
-            await asked.create_stream(name="orders", subject="orders")
-        await asked.delete_stream("orders")
+            await asked.catalog.delete_stream("orders")
+            await asked.catalog.create_stream(name="orders", subject="orders")
+        await asked.catalog.delete_stream("orders")
         back = await controllers.start(away)
         with pytest.raises(MetadataError, match="No such stream"):
-            await back.delete_stream("orders")
+            await back.catalog.delete_stream("orders")
         assert back.state.streams == {"kept": kept}
 
 
@@ -328,7 +333,7 @@ async def registered(controllers, *names: int) -> None:
 async def test_joined_server_becomes_voter(tmp_path):
     async with controllers_of(tmp_path, 1) as controllers:
         await registered(controllers, 1)
-        stream = await controllers.running[1].create_stream(name="orders", subject="orders")
+        stream = await controllers.running[1].catalog.create_stream(name="orders", subject="orders")
         for name in (2, 3):
             controllers.create_joining(name)
             joined = await controllers.start(name)
@@ -337,7 +342,7 @@ async def test_joined_server_becomes_voter(tmp_path):
         await members_are(controllers, {1, 2, 3})
         # Whoever joined can do without who began.
         await controllers.stop(1)
-        assert await controllers.running[3].delete_stream("orders") == stream
+        assert await controllers.running[3].catalog.delete_stream("orders") == stream
 
 
 async def test_server_with_replaced_disk_gets_a_new_node_id(tmp_path):

@@ -12,12 +12,9 @@ from forked_programs import program
 from metadata_cases import create
 
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.metadata.controller import (
-    LEADER_UNKNOWN_TEXT,
-    ControllerStartError,
-    MetadataController,
-)
+from liftbridge.broker.metadata.controller import LEADER_UNKNOWN_TEXT, MetadataController
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
+from liftbridge.broker.metadata.journal_opening import ControllerStartError
 from liftbridge.broker.metadata.raft_node import REPLAY_SECONDS, REPLAY_TO_SNAPSHOT
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
@@ -53,7 +50,7 @@ async def started(data: DataDirectory, **changes: object) -> MetadataController:
 async def test_stream_survives_restart(data):
     controller = await started(data)
     settings = StreamSettings(retention_max_bytes=0, min_isr=1, nats_zero_suffix=False)
-    stream = await controller.create_stream(
+    stream = await controller.catalog.create_stream(
         name="orders", subject="shop.*", group="g", partitions=2, settings=settings
     )
     assert (stream.creation_ns, stream.settings, stream.group) == (NOW, settings, "g")
@@ -65,7 +62,7 @@ async def test_stream_survives_restart(data):
     again = await started(data, bootstrap=False)
     assert again.state.snapshot() == snapshot
     assert again.state.stream("orders") == stream
-    assert await again.delete_stream("orders") == stream
+    assert await again.catalog.delete_stream("orders") == stream
     await again.close()
 
     third = await started(data)
@@ -90,18 +87,18 @@ async def test_stream_survives_restart(data):
 )
 async def test_refused_operation_is_not_journaled(data, changes, code):
     controller = await started(data)
-    await controller.create_stream(name="taken", subject="taken", replication_factor=-1)
+    await controller.catalog.create_stream(name="taken", subject="taken", replication_factor=-1)
     before = {path: path.read_bytes() for path in (data.path / "metadata").iterdir()}
     seen = []
     controller.subscribe(lambda *arguments: seen.append(arguments), lambda: None)
     with pytest.raises(MetadataError) as caught:
-        await controller.create_stream(**{"name": "fresh", "subject": "fresh", **changes})
+        await controller.catalog.create_stream(**{"name": "fresh", "subject": "fresh", **changes})
     assert caught.value.code is code
     with pytest.raises(MetadataError) as caught:
-        await controller.delete_stream("fresh")
+        await controller.catalog.delete_stream("fresh")
     assert caught.value.code is Reason.NOT_FOUND
     with pytest.raises(MetadataError) as caught:
-        await controller.delete_stream("__cursors")
+        await controller.catalog.delete_stream("__cursors")
     assert caught.value.code is Reason.INVALID_ARGUMENT
     assert {path: path.read_bytes() for path in (data.path / "metadata").iterdir()} == before
     assert seen == []
@@ -110,7 +107,9 @@ async def test_refused_operation_is_not_journaled(data, changes, code):
 
 async def test_stream_is_encrypted_with_a_key(data):
     controller = await started(data, encryption_refusal="")
-    stream = await controller.create_stream(name="a", subject="a", settings=StreamSettings(encryption=True))
+    stream = await controller.catalog.create_stream(
+        name="a", subject="a", settings=StreamSettings(encryption=True)
+    )
     assert stream.settings.encryption
     await controller.close()
 
@@ -118,7 +117,9 @@ async def test_stream_is_encrypted_with_a_key(data):
 async def test_refusal_of_encryption_has_the_reason(data):
     controller = await started(data)
     with pytest.raises(MetadataError, match=NO_KEY) as caught:
-        await controller.create_stream(name="a", subject="a", settings=StreamSettings(encryption=True))
+        await controller.catalog.create_stream(
+            name="a", subject="a", settings=StreamSettings(encryption=True)
+        )
     assert caught.value.code is Reason.FAILED_PRECONDITION
     await controller.close()
 
@@ -126,7 +127,7 @@ async def test_refusal_of_encryption_has_the_reason(data):
 async def test_settings_of_false_and_zero_require_no_feature(data):
     controller = await started(data)
     off = StreamSettings(encryption=False, compact_enabled=False, auto_pause_time_ms=0)
-    stream = await controller.create_stream(name="orders", subject="orders", settings=off)
+    stream = await controller.catalog.create_stream(name="orders", subject="orders", settings=off)
     assert stream.settings == off
     await controller.close()
 
@@ -143,11 +144,11 @@ async def test_subscribers_are_notified_before_the_caller(data):
         heard.append((index, type(operation), stream.name))
 
     controller.subscribe(hear, lambda: None)
-    await controller.create_stream(name="a", subject="a")
+    await controller.catalog.create_stream(name="a", subject="a")
     assert heard == [(FIRST, CreateStreamOperation, "a")]
     stream = await controller.propose(create("b", partitions=controller.state.stream("a").partitions))
     await controller.propose(DeleteStreamOperation("b", stream.stream_id))
-    await controller.delete_stream("a")
+    await controller.catalog.delete_stream("a")
     expected = [(CreateStreamOperation, "b"), (DeleteStreamOperation, "b"), (DeleteStreamOperation, "a")]
     assert heard[1:] == [(index, *each) for index, each in enumerate(expected, FIRST + 1)]
     await controller.close()
@@ -159,7 +160,7 @@ async def test_one_of_several_concurrent_creates_succeeds(data):
 
     async def attempt():
         try:
-            outcomes.append((await controller.create_stream(name="a", subject="a")).name)
+            outcomes.append((await controller.catalog.create_stream(name="a", subject="a")).name)
         except MetadataError as error:
             outcomes.append(error.code)
 
@@ -181,7 +182,7 @@ async def test_cancelled_operation_leaves_state_and_journal_equal(data):
                 trio.from_thread.run_sync(scope.cancel)
 
         controller.consensus.journal._hook = cancel
-        await controller.create_stream(name="a", subject="a")
+        await controller.catalog.create_stream(name="a", subject="a")
         await trio.lowlevel.checkpoint()
     assert scope.cancelled_caught
     assert list(controller.state.streams) == ["a"]
@@ -191,7 +192,7 @@ async def test_cancelled_operation_leaves_state_and_journal_equal(data):
     with trio.CancelScope() as scope:
         # Cancelled before it began: nothing happens.
         scope.cancel()
-        await controller.create_stream(name="b", subject="b")
+        await controller.catalog.create_stream(name="b", subject="b")
     assert scope.cancelled_caught
     assert list(controller.state.streams) == ["a"]
     snapshot = controller.state.snapshot()
@@ -203,18 +204,18 @@ async def test_cancelled_operation_leaves_state_and_journal_equal(data):
 
 async def test_failed_journal_refuses_the_change_and_is_reopened(data):
     controller = await started(data)
-    await controller.create_stream(name="a", subject="a")
+    await controller.catalog.create_stream(name="a", subject="a")
     seen = []
     controller.subscribe(lambda *arguments: seen.append(arguments), lambda: None)
     read_only = os.open(data.path / "metadata" / f"journal-{0:020}", os.O_RDONLY)
     os.dup2(read_only, controller.consensus.journal._descriptor)
     os.close(read_only)
     with pytest.raises(MetadataError, match="could not be written") as caught:
-        await controller.create_stream(name="b", subject="b")
+        await controller.catalog.create_stream(name="b", subject="b")
     assert caught.value.code is Reason.INTERNAL
     assert list(controller.state.streams) == ["a"]
     assert seen == []
-    await controller.create_stream(name="c", subject="c")
+    await controller.catalog.create_stream(name="c", subject="c")
     await controller.close()
     again = await started(data)
     assert list(again.state.streams) == ["a", "c"]
@@ -228,8 +229,8 @@ async def test_closed_controller_has_no_leader(data):
     await controller.close()
     assert not controller.is_leader
     for attempt in (
-        lambda: controller.create_stream(name="a", subject="a"),
-        lambda: controller.delete_stream("a"),
+        lambda: controller.catalog.create_stream(name="a", subject="a"),
+        lambda: controller.catalog.delete_stream("a"),
         lambda: controller.propose(create()),
     ):
         with pytest.raises(MetadataError) as caught:
@@ -240,7 +241,7 @@ async def test_closed_controller_has_no_leader(data):
 async def test_snapshots_bound_the_journal_and_keep_the_state(data):
     controller = await started(data, snapshot_entries=5)
     for number in range(24 - FIRST):
-        await controller.create_stream(name=f"s{number}", subject="s", partitions=3)
+        await controller.catalog.create_stream(name=f"s{number}", subject="s", partitions=3)
     snapshot = controller.state.snapshot()
     await controller.close()
     names = sorted(path.name for path in (data.path / "metadata").iterdir())
@@ -258,8 +259,8 @@ async def test_snapshot_is_taken_when_replay_would_be_slow(data):
 
     async def changed(name, seconds):
         """Whether a change that takes so long makes a snapshot due."""
-        controller._metadata.replay_seconds += seconds
-        await controller.create_stream(name=name, subject="s")
+        controller._state_machine.replay_seconds += seconds
+        await controller.catalog.create_stream(name=name, subject="s")
         path = data.path / "metadata" / f"snapshot-{controller.state.applied_index:020}"
         return path.exists()
 
@@ -279,13 +280,13 @@ async def test_snapshot_is_taken_when_replay_would_be_slow(data):
 
 async def test_failed_snapshot_has_no_effect(data, caplog):
     controller = await started(data, snapshot_entries=FIRST + 1)
-    await controller.create_stream(name="a", subject="a")
+    await controller.catalog.create_stream(name="a", subject="a")
     # The place of the snapshot is taken by a directory.
     blocked = data.path / "metadata" / f"snapshot-{FIRST + 1:020}"
     (blocked / "in the way").mkdir(parents=True)
-    await controller.create_stream(name="b", subject="b")
+    await controller.catalog.create_stream(name="b", subject="b")
     assert "no snapshot" in caplog.text
-    await controller.create_stream(name="c", subject="c")
+    await controller.catalog.create_stream(name="c", subject="c")
     snapshot = controller.state.snapshot()
     await controller.close()
     (blocked / "in the way").rmdir()
@@ -345,7 +346,7 @@ async def test_metadata_of_another_cluster_is_rejected(data, tmp_path):
 async def test_damaged_journal_stops_the_start_and_is_named(data):
     controller = await started(data)
     for name in "abc":
-        await controller.create_stream(name=name, subject=name)
+        await controller.catalog.create_stream(name=name, subject=name)
     await controller.close()
     path = data.path / "metadata" / f"journal-{0:020}"
     whole = path.read_bytes()
@@ -359,7 +360,7 @@ async def test_damaged_journal_stops_the_start_and_is_named(data):
 async def stored_behind_its_back(data: DataDirectory, payload: bytes) -> int:
     """Have an operation in the journal that the controller would not have put there; its index."""
     controller = await started(data)
-    await controller.create_stream(name="a", subject="a")
+    await controller.catalog.create_stream(name="a", subject="a")
     journal = controller.consensus.journal
     index = journal.last_index + 1
     journal.save(None, [RaftLogEntry(index, controller.consensus.core.term, EntryKind.COMMAND, payload)])
@@ -379,13 +380,13 @@ async def test_journaled_operation_that_cannot_apply_is_skipped(data):
     controller = await started(data)
     stream = controller.state.stream("a")
     assert stream.partitions[0].leader == "node1"
-    assert (await controller.create_stream(name="b", subject="b")).name == "b"
+    assert (await controller.catalog.create_stream(name="b", subject="b")).name == "b"
     await controller.close()
 
 
 async def test_full_disk_refuses_operations_until_space_is_free(data, monkeypatch):
     controller = await started(data)
-    await controller.create_stream(name="a", subject="a")
+    await controller.catalog.create_stream(name="a", subject="a")
 
     def full(*arguments):
         raise JournalError("the disk is full")
@@ -394,9 +395,9 @@ async def test_full_disk_refuses_operations_until_space_is_free(data, monkeypatc
         patch.setattr(MetadataJournal, "save", full)
         for name in ("b", "c"):
             with pytest.raises(MetadataError, match="the disk is full"):
-                await controller.create_stream(name=name, subject="x")
+                await controller.catalog.create_stream(name=name, subject="x")
     assert list(controller.state.streams) == ["a"]
-    await controller.create_stream(name="c", subject="c")
+    await controller.catalog.create_stream(name="c", subject="c")
     await controller.close()
 
     with monkeypatch.context() as patch:
@@ -404,8 +405,8 @@ async def test_full_disk_refuses_operations_until_space_is_free(data, monkeypatc
         again = await started(data)
         assert list(again.state.streams) == ["a", "c"], "what is there can be read"
         with pytest.raises(MetadataError, match="the disk is full"):
-            await again.delete_stream("a")
-    await again.delete_stream("a")
+            await again.catalog.delete_stream("a")
+    await again.catalog.delete_stream("a")
     await again.close()
 
 

@@ -129,7 +129,7 @@ class ApiServicer(PublishServicer):
         replicas = input_message.replicationFactor
         if cap := self._config.streams.replication_factor_cap:
             replicas = min(replicas, cap)
-        stream = await self._controller.create_stream(
+        stream = await self._controller.catalog.create_stream(
             name=input_message.name,
             subject=subject,
             more_subjects=more_subjects,
@@ -153,7 +153,7 @@ class ApiServicer(PublishServicer):
     async def DeleteStream(
         self, input_message: api_pb2.DeleteStreamRequest, request: RpcRequest
     ) -> api_pb2.DeleteStreamResponse:
-        await self._controller.delete_stream(input_message.name)
+        await self._controller.catalog.delete_stream(input_message.name)
         return api_pb2.DeleteStreamResponse()
 
     async def PauseStream(

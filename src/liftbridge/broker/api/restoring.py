@@ -176,7 +176,7 @@ class RestoreHandler:
     def _check(self, definition: api_pb2.CreateStreamRequest) -> None:
         if lack := self._streams.lack_of_room(definition.partitions):
             raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
-        self._controller.check_creation(
+        self._controller.catalog.check_creation(
             name=definition.name,
             subjects=subjects_of_request(definition),
             group=definition.group,
@@ -186,7 +186,7 @@ class RestoreHandler:
         )
 
     def _replicas(self, definition: api_pb2.CreateStreamRequest) -> int:
-        return min(definition.replicationFactor, max(1, len(self._controller.serving_brokers)))
+        return min(definition.replicationFactor, max(1, len(self._controller.catalog.serving_brokers)))
 
     async def begin(self, definition: bytes, restore_id: bytes = b"") -> tuple[str, int]:
         """Create an empty, read-only stream for a restore. Returns its name and its replication factor.
@@ -210,7 +210,7 @@ class RestoreHandler:
             await self._delete(existing)
         subjects = subjects_of_request(request)
         for stream_id in ids:
-            stream = await self._controller.create_stream(
+            stream = await self._controller.catalog.create_stream(
                 name=request.name,
                 subject=subjects[0],
                 more_subjects=subjects[1:],
@@ -258,7 +258,7 @@ class RestoreHandler:
     async def _delete(self, stream: StreamRecord) -> None:
         found = self._controller.state.streams.get(stream.name)
         if found is not None and found.stream_id == stream.stream_id:
-            await self._controller.delete_stream(stream.name)
+            await self._controller.catalog.delete_stream(stream.name)
 
     async def store(self, request: cluster_pb2.RestoreMessagesRequest) -> int:
         """Store messages at their offsets, wait until they are committed, and return the next offset.

@@ -56,7 +56,7 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.boot_marker import boot_id
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.datadir.manifest import store_manifest
-from liftbridge.broker.metadata.controller import ControllerStartError, MetadataController
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER
 from liftbridge.broker.metadata.initial_journal import (
     BootstrapError,
@@ -66,6 +66,7 @@ from liftbridge.broker.metadata.initial_journal import (
     refill_known,
 )
 from liftbridge.broker.metadata.journal import JournalDamagedError, JournalIncompleteError, MetadataJournal
+from liftbridge.broker.metadata.journal_opening import ControllerStartError
 from liftbridge.broker.peers import PeerLinkManager, ServerIdentity
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import DetourTable, RequestRouter, UnreachableError
@@ -324,8 +325,8 @@ class ClusterMember:
             stream_defaults=stored_defaults(self._config.streams),
             send=self.peers.send,
             links=self.peers,
-            guarantees=self._guarantees,
-            reaches=lambda broker: broker in self.peers.linked,
+            guarantees_of=self._guarantees,
+            is_reachable=lambda broker: broker in self.peers.linked,
         )
 
     async def run(

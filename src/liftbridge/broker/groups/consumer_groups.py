@@ -361,7 +361,7 @@ class ConsumerGroupManager:
     def _brokers(self) -> Sequence[str]:
         """The brokers that can coordinate a group."""
         # If all brokers are drained, fall back to this one, because a group needs a coordinator.
-        return self._controller.serving_brokers or [self._controller.broker]
+        return self._controller.catalog.serving_brokers or [self._controller.broker]
 
     def _group(self, group_id: str) -> ConsumerGroupRecord:
         group = self._controller.state.groups.get(group_id)

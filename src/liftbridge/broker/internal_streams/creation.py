@@ -117,17 +117,17 @@ async def _create(
         raise InternalStreamError(f"stream {name} cannot have {partitions} partitions: {lack}")
 
     def creation(state: ClusterState) -> CreateStreamOperation:
-        return controller.creation(
+        return controller.catalog.build_creation(
             state,
             name=name,
             subject=f"{controller.namespace}.{token}",
-            replication_factor=min(replication_factor, len(controller.serving_brokers)),
+            replication_factor=min(replication_factor, len(controller.catalog.serving_brokers)),
             partitions=partitions,
             settings=settings,
         )
 
     try:
-        created = await controller.create_if_missing(name, creation)
+        created = await controller.catalog.create_if_missing(name, creation)
         stream = controller.state.stream(name)
     except MetadataError as error:
         raise InternalStreamError(f"stream {name} cannot be created: {error.text}") from error

@@ -172,7 +172,7 @@ class MirrorCreator:
             own = {*overrides.given(), *([OWN_SUBJECTS] if own_subject else [])}
             followed = MirrorSyncState(subjects, frozenset(own), all_state=description.has_all_state)
         # Count servers that are down too, so that an outage does not permanently reduce the replica count.
-        servers = self._controller.planned_brokers
+        servers = self._controller.catalog.planned_broker_count
         return _MirrorDefinition(
             name,
             (own_subject,) if own_subject else subjects,
@@ -213,7 +213,7 @@ class MirrorCreator:
     def _check(self, wanted: _MirrorDefinition) -> None:
         self._controller.state.check_name_is_free(wanted.name)
         self._check_room(wanted.partitions)
-        self._controller.check_creation(
+        self._controller.catalog.check_creation(
             name=wanted.name,
             subjects=wanted.subjects,
             group=wanted.group,
@@ -223,7 +223,7 @@ class MirrorCreator:
         )
 
     async def _create(self, wanted: _MirrorDefinition) -> StreamRecord:
-        stream = await self._controller.create_stream(
+        stream = await self._controller.catalog.create_stream(
             name=wanted.name,
             subject=wanted.subjects[0],
             more_subjects=wanted.subjects[1:],
@@ -264,7 +264,7 @@ class MirrorCreator:
                         PartitionProblemCause.MIRROR_REFUSED, reason, "copy it to another name, and delete it"
                     )
                 _logger.info("the source has replaced stream %s, so its mirror is replaced too", original)
-                await self._controller.delete_stream(name)
+                await self._controller.catalog.delete_stream(name)
             own = (mirror_of(parent).followed or MirrorSyncState()).own
             overrides = StreamSettings(
                 **{key: value for key, value in parent.settings.given().items() if key in own}
@@ -291,7 +291,7 @@ class MirrorCreator:
             check_add_partitions(stream.name, stream.subject, count)
             self._check_room(count - first)
             factor = max(len(each.target) for each in stream.partitions)
-            placed = self._controller.placed(state, count - first, factor)
+            placed = self._controller.catalog.place_partitions(state, count - first, factor)
             return AddPartitionsOperation(stream.name, stream.stream_id, first, placed)
 
         if count > len(mirror.partitions) and await self._controller.change(operation) is not None:

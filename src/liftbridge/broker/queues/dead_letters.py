@@ -168,11 +168,11 @@ class DeadLetterStore:
 
         def creation(state: ClusterState) -> CreateStreamOperation:
             inheriting = replace(of, settings=StreamSettings())
-            return controller.creation(
+            return controller.catalog.build_creation(
                 state,
                 name=name,
                 subject=dead_letter_subject(controller.namespace, of.stream_id),
-                replication_factor=min(wanted, len(controller.serving_brokers) or 1),
+                replication_factor=min(wanted, len(controller.catalog.serving_brokers) or 1),
                 partitions=1,
                 settings=StreamSettings(
                     compact_enabled=False,
@@ -185,7 +185,9 @@ class DeadLetterStore:
                 ),
             )
 
-        created = name not in controller.state.streams and await controller.create_if_missing(name, creation)
+        created = name not in controller.state.streams and await controller.catalog.create_if_missing(
+            name, creation
+        )
         stream = controller.state.stream(name)
         if created and (replicas := len(stream.partitions[0].target)) < wanted:
             logger.warning(

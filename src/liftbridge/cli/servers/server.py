@@ -26,8 +26,8 @@ from liftbridge.broker.config.written_values import suspicions
 from liftbridge.broker.datadir.identity import DataDirectoryError
 from liftbridge.broker.internal_streams.creation import InternalStreamError
 from liftbridge.broker.lifecycle import ServerPhaseTracker
-from liftbridge.broker.metadata.controller import ControllerStartError
 from liftbridge.broker.metadata.initial_journal import BootstrapError
+from liftbridge.broker.metadata.journal_opening import ControllerStartError
 from liftbridge.broker.obs import logs, notify
 from liftbridge.broker.obs.endpoint import MonitoringEndpoint
 from liftbridge.broker.services import ServerStartError, ServiceRegistry, background

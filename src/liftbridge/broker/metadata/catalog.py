@@ -1,0 +1,259 @@
+"""Creates and deletes streams: validates a request, places the partitions and builds the operation.
+
+This runs on the server that the client has called, and `controller.py` commits the operation.
+
+Invariant: an operation contains all that depends on this server, such as UUIDs, times and defaults, so that
+every server reaches the same state by applying it.
+
+Tests: tests/broker/metadata/test_metadata_controller.py, tests/broker/metadata/test_forwarding.py.
+"""
+
+from __future__ import annotations
+
+import secrets
+import uuid
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+
+from liftbridge.broker.metadata.state_machine import Decide
+from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.model import DurabilitySettings, MirrorRecord, StreamRecord, StreamSettings
+from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
+from liftbridge.core.metadata.placement import ReplicaPlacement, place
+from liftbridge.core.metadata.state import ClusterState, Outcome
+from liftbridge.core.metadata.topology import Topology
+from liftbridge.core.metadata.validation import (
+    check_create_stream,
+    check_delete_stream,
+    resolve_replication_factor,
+)
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
+
+
+@dataclass(frozen=True)
+class CatalogConfig:
+    """What new streams depend on, apart from the request and the metadata.
+
+    Attributes:
+        clock: returns ns since the epoch, for creation times.
+        encryption_refusal: why this server cannot encrypt streams. Empty when it can.
+        stream_defaults: the defaults that new streams store (`stored_defaults`).
+        guarantees_of: returns the guarantees of a stream with the given settings, under this server's
+            configuration.
+        is_reachable: whether a broker is reachable now.
+    """
+
+    namespace: str
+    clock: Callable[[], int]
+    encryption_refusal: str
+    stream_defaults: StreamSettings
+    guarantees_of: Callable[[StreamSettings], DurabilitySettings]
+    is_reachable: Callable[[str], bool]
+
+
+class StreamCatalog:
+    """Creates and deletes streams. The arguments after `config` are the members of `MetadataController`."""
+
+    def __init__(
+        self,
+        config: CatalogConfig,
+        state: ClusterState,
+        broker: str,
+        change: Callable[[Decide], Awaitable[Outcome | None]],
+        refresh: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._broker = broker
+        self._change = change
+        self._refresh = refresh
+
+    async def create_if_missing(
+        self, name: str, creation: Callable[[ClusterState], CreateStreamOperation]
+    ) -> bool:
+        """Create a stream that several servers may need at once. Returns whether this call has created it.
+
+        On return, the metadata has the stream unless it was deleted again. Raises MetadataError.
+        """
+        try:
+            outcome = await self._change(lambda state: None if name in state.streams else creation(state))
+        except MetadataError as error:
+            if error.code is not Reason.ALREADY_EXISTS:
+                raise
+            await self._refresh()  # another server's operation was committed after the decision here
+            return False
+        return outcome is not None
+
+    async def create_stream(
+        self,
+        *,
+        name: str,
+        subject: str,
+        group: str = "",
+        replication_factor: int = 0,
+        partitions: int = 0,
+        settings: StreamSettings | None = None,
+        stream_id: uuid.UUID | None = None,
+        more_subjects: Sequence[str] = (),
+        mirror: MirrorRecord | None = None,
+        is_copy: bool = False,
+    ) -> StreamRecord:
+        """Create a stream for a client.
+
+        `stream_id` is a UUID that no stream has had, or None for a random one. `mirror` makes the stream a
+        mirror. The other arguments are the fields of CreateStreamRequest, 0 or empty if unset. Raises
+        MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, ALREADY_EXISTS, INTERNAL.
+        """
+        settings = settings or StreamSettings()
+        partitions = self.check_creation(
+            name=name,
+            subjects=[subject, *more_subjects],
+            group=group,
+            partitions=partitions,
+            settings=settings,
+            is_copy=is_copy,
+        )
+
+        def creation(state: ClusterState) -> CreateStreamOperation:
+            operation = self.build_creation(
+                state,
+                name=name,
+                subject=subject,
+                group=group,
+                replication_factor=replication_factor,
+                partitions=partitions,
+                settings=settings,
+                stream_id=stream_id,
+                more_subjects=more_subjects,
+            )
+            operation = replace(operation, mirror=mirror)
+            defaults = replace(self._config.stream_defaults, nats_copies=None)
+            if partitions == 1 or is_copy:
+                defaults = replace(defaults, nats_zero_suffix=None)
+            for setting, value in defaults.given().items():
+                if value and getattr(settings, setting) is None:
+                    complete = replace(operation, settings=replace(operation.settings, **{setting: value}))
+                    operation = complete if state.permits(complete) else operation
+            return operation
+
+        return _stream(await self._change(creation))
+
+    def check_creation(
+        self,
+        *,
+        name: str,
+        subjects: Sequence[str],
+        group: str,
+        partitions: int,
+        settings: StreamSettings,
+        is_copy: bool,
+    ) -> int:
+        """Run the checks of `create_stream` that need no cluster state. Returns the number of partitions."""
+        partitions = check_create_stream(
+            name=name,
+            subject=subjects[0],
+            group=group,
+            partitions=partitions,
+            settings=settings,
+            namespace=self._config.namespace,
+            more_subjects=subjects[1:],
+            is_copy=is_copy,
+        )
+        if settings.encryption and (reason := self._config.encryption_refusal):
+            text = f"this server has no master key to encrypt the stream with: {reason}"
+            if is_copy:
+                text += f". To store {name!r} as plain text instead, give --no-encryption"
+            raise MetadataError(Reason.FAILED_PRECONDITION, text)
+        return partitions
+
+    def build_creation(
+        self,
+        state: ClusterState,
+        *,
+        name: str,
+        subject: str,
+        group: str = "",
+        replication_factor: int,
+        partitions: int,
+        settings: StreamSettings,
+        stream_id: uuid.UUID | None = None,
+        more_subjects: Sequence[str] = (),
+    ) -> CreateStreamOperation:
+        """Return the operation that creates a stream, with its partitions placed on available brokers.
+
+        The arguments are those of `create_stream`, which has checked them. Raises MetadataError:
+        ALREADY_EXISTS, and the errors of `place_partitions`.
+        """
+        # Programs repeat the creation at every start, and must get the same answer while a broker is down or
+        # drained. As in the original API, only an impossible replication factor is reported before the name.
+        members = sum(broker.state is not BrokerState.REMOVED for broker in state.brokers.values())
+        if -1 <= replication_factor <= members:
+            state.check_name_is_free(name)
+        return CreateStreamOperation(
+            name=name,
+            subject=subject,
+            group=group,
+            stream_id=stream_id or uuid.uuid4(),
+            creation_ns=self._config.clock(),
+            settings=settings,
+            partitions=self.place_partitions(state, partitions, replication_factor),
+            guarantees=self._config.guarantees_of(settings),
+            more_subjects=tuple(more_subjects),
+        )
+
+    def place_partitions(
+        self, state: ClusterState, partitions: int, replication_factor: int
+    ) -> tuple[ReplicaPlacement, ...]:
+        """Place new partitions of a stream on the available brokers.
+
+        Raises MetadataError: INVALID_ARGUMENT when there are too few brokers for the replicas,
+        FAILED_PRECONDITION when no broker accepts partitions.
+        """
+        brokers = self.serving_brokers
+        if not brokers:
+            raise MetadataError(
+                Reason.FAILED_PRECONDITION,
+                "no broker accepts new partitions: each is fenced, drained or being removed",
+            )
+        marked = sum(broker.alive and broker.marked for broker in self._state.brokers.values())
+        down = self.planned_broker_count - len(brokers)
+        replicas = resolve_replication_factor(replication_factor, len(brokers), marked, down)
+        # A broker that has just died stays active until its session expires.
+        unreachable = [
+            broker for broker in brokers if broker != self._broker and not self._config.is_reachable(broker)
+        ]
+        topology = Topology(state.brokers.values(), unreachable)
+        return place(partitions, replicas, [state.load(broker) for broker in brokers], topology)
+
+    @property
+    def serving_brokers(self) -> Sequence[str]:
+        """The brokers that accept partitions. Until any broker has registered, that is just this server."""
+        brokers = self._state.brokers.values()
+        return [broker.id for broker in brokers if broker.serves] if brokers else [self._broker]
+
+    @property
+    def planned_broker_count(self) -> int:
+        """The number of brokers that can host partitions, including those that are currently down."""
+        brokers = self._state.brokers.values()
+        return max(1, sum(each.state is not BrokerState.REMOVED and not each.marked for each in brokers))
+
+    async def delete_stream(self, name: str) -> StreamRecord:
+        """Delete a stream for a client.
+
+        Returns the deleted stream. Raises MetadataError: INVALID_ARGUMENT, NOT_FOUND, INTERNAL.
+        """
+        check_delete_stream(name)
+        request = secrets.randbits(64)
+
+        def deletion(state: ClusterState) -> DeleteStreamOperation:
+            operation = DeleteStreamOperation(name, state.stream(name).stream_id, request, noted=True)
+            # Omit the field `noted` while the cluster has older brokers that do not support it.
+            return operation if state.permits(operation) else replace(operation, noted=False)
+
+        return _stream(await self._change(deletion))
+
+
+def _stream(outcome: Outcome | None) -> StreamRecord:
+    assert isinstance(outcome, StreamRecord), outcome
+    return outcome

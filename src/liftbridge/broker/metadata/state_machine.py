@@ -1,0 +1,177 @@
+"""Applies committed Raft entries and snapshots to the metadata, and notifies subscribers.
+
+It keeps the results of recent operations, so that a server can look up one that it has forwarded.
+
+Invariants:
+- Subscribers are called in index order, and never for a refused operation.
+- An operation or snapshot that this version does not understand is an error, and is never skipped.
+
+Tests: tests/broker/metadata/test_metadata_controller.py, tests/broker/metadata/test_forwarding.py.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeAlias
+
+from google.protobuf.message import DecodeError
+
+from liftbridge.broker.metadata.forwarding import OUTCOME_UNKNOWN_TEXT
+from liftbridge.broker.metadata.journal_format import snapshot_path
+from liftbridge.broker.metadata.journal_opening import ControllerStartError
+from liftbridge.core.metadata import operations
+from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, FEATURE_LEVEL, level_of
+from liftbridge.core.metadata.operations import Operation, OperationError
+from liftbridge.core.metadata.state import ClusterState, Outcome, SnapshotError
+from liftbridge.core.raft import RaftStateSnapshot
+from liftbridge.proto.internal_pb2 import ClusterSnapshot
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
+
+# How many results of applied operations are kept, so that a broker can look up one that it forwarded.
+OUTCOMES_KEPT = 4096
+
+Subscriber = Callable[[int, Operation, Outcome], None]
+# Returns the operation to commit in the given state, if any.
+Decide: TypeAlias = Callable[[ClusterState], Operation | None]
+
+
+@dataclass(slots=True)
+class AppliedOperation:
+    """An applied operation with its result."""
+
+    index: int
+    operation: Operation
+    outcome: Outcome | MetadataError
+
+    def unwrap(self) -> Outcome:
+        """Return the result. Raises the MetadataError of a refused operation."""
+        if isinstance(self.outcome, MetadataError):
+            raise MetadataError(*self.outcome.args)
+        return self.outcome
+
+
+class MetadataStateMachine:
+    """The metadata as the replicated state machine.
+
+    Attributes:
+        subscribers: called for every operation that has changed it.
+        restore_subscribers: called when a snapshot has replaced it.
+        store_level: awaited before its feature level rises.
+        replay_seconds: the processor time for applying the operations, without their subscribers.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.state = ClusterState()
+        self.subscribers: list[Subscriber] = []
+        self.restore_subscribers: list[Callable[[], None]] = []
+        self.store_level: Callable[[int], Awaitable[None]] | None = None
+        self.replay_seconds = 0.0
+        self._directory = directory
+        self._recent: OrderedDict[int, AppliedOperation] = OrderedDict()
+        self._snapshot_level = 0  # the feature level of the latest snapshot
+        self._complete_after = 0  # `_recent` has all operations after this index
+
+    def outcome_at(self, index: int) -> Outcome:
+        """Return the result of a recently applied operation by its index. Raises MetadataError."""
+        applied = self._recent.get(index)
+        if applied is None:  # it arrived in a snapshot, or has been evicted
+            raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+        return applied.unwrap()
+
+    def outcome_of(self, operation: Operation, since: int) -> Outcome | None:
+        """Return the result of an operation that was applied after the index `since`. Returns None if it was
+        refused or not applied. Raises MetadataError when the result is no longer available."""
+        for applied in reversed(self._recent.values()):
+            if applied.index <= since:
+                break
+            if applied.operation == operation and not isinstance(applied.outcome, MetadataError):
+                return applied.outcome
+        if since < self._complete_after:
+            raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+        return None
+
+    async def prepare(self, change: bytes | RaftStateSnapshot) -> None:
+        """Call `store_level` if an operation or a snapshot is about to raise the feature level."""
+        if self.store_level is None or self.state.in_effect(FEATURE_LEVEL):
+            return
+        try:
+            if isinstance(change, RaftStateSnapshot):
+                level = ClusterSnapshot.FromString(change.state).feature_level
+            else:
+                self.state.check(operation := operations.decode(change))
+                level = level_of(operation)
+        except (DecodeError, OperationError, MetadataError):
+            return  # `apply` or `restore` refuses it
+        if self.state.feature_level < level <= FEATURE_LEVEL:
+            await self.store_level(level)
+
+    def apply(self, index: int, data: bytes) -> AppliedOperation:
+        """Apply an operation.
+
+        Raises ControllerStartError when another version wrote an operation that this one does not know.
+        """
+        started_at = time.thread_time()
+        try:
+            operation = _decode_supported(data)
+        except OperationError as error:
+            raise ControllerStartError(
+                f"operation {index} of the metadata journal in {self._directory} cannot be applied: {error}"
+            ) from error
+        outcome: Outcome | MetadataError
+        try:
+            outcome = self.state.apply(index, operation)
+        except MetadataError as error:
+            outcome = error
+        self.replay_seconds += time.thread_time() - started_at
+        if not isinstance(outcome, MetadataError):
+            for subscriber in self.subscribers:
+                subscriber(index, operation, outcome)
+        applied = self._recent[index] = AppliedOperation(index, operation, outcome)
+        if len(self._recent) > OUTCOMES_KEPT:
+            self._complete_after, _ = self._recent.popitem(last=False)
+        return applied
+
+    def needs_snapshot(self) -> bool:
+        """Whether a snapshot is needed because the feature level has risen since the last one.
+
+        An older release that finds an unsupported level in the snapshot exits before it opens any log. From
+        EXPLICIT_UPGRADE_LEVEL on, the format version does that job instead (`datadir/format_version.py`).
+        """
+        return self._snapshot_level < self.state.feature_level < EXPLICIT_UPGRADE_LEVEL
+
+    def snapshot(self) -> bytes:
+        """Serialize the complete metadata for a Raft snapshot."""
+        self._snapshot_level = self.state.feature_level
+        return self.state.snapshot()
+
+    def restore(self, snapshot: RaftStateSnapshot) -> None:
+        """Replace the metadata with that of a snapshot. Raises ControllerStartError."""
+        path = snapshot_path(self._directory, snapshot.meta.index)
+        try:
+            self.state.restore(snapshot.state)
+        except SnapshotError as error:
+            raise ControllerStartError(f"{path} cannot be used: {error}") from error
+        if self.state.applied_index > snapshot.meta.index:
+            raise ControllerStartError(
+                f"{path} holds the state of index {self.state.applied_index}, which does not match its "
+                "name; restore the directory from a copy"
+            )
+        self._complete_after = self.state.applied_index
+        self._snapshot_level = self.state.feature_level
+        for subscriber in self.restore_subscribers:
+            subscriber()
+
+
+def _decode_supported(data: bytes) -> Operation:
+    operation = operations.decode(data)
+    if level_of(operation) > FEATURE_LEVEL:
+        raise OperationError(
+            f"it needs feature level {level_of(operation)}, and this version of liftbridge has "
+            f"{FEATURE_LEVEL}; start the version that wrote it, or a newer one"
+        )
+    return operation
