@@ -164,7 +164,7 @@ class LiftbridgeServer:
         logger.info("stopped")
 
     async def _end_when_removed(self, cluster: ClusterMember) -> None:
-        logger.error("stopping permanently: %s", await cluster.wait_removed())
+        logger.error("stopping permanently: %s", await cluster.removal.wait())
         self.stop()
 
     @asynccontextmanager

@@ -28,7 +28,7 @@ async def test_server_waits_only_while_a_peer_stays(autojump_clock, caplog, erro
     routers.faults["s1"] = fail
     states = {"s0": BrokerState.ACTIVE, "s1": BrokerState.ACTIVE, "s2": BrokerState.FENCED}
     brokers = {name: SimpleNamespace(id=name, state=state) for name, state in states.items()}
-    cluster = SimpleNamespace(removal="", requests=routers["s0"])
+    cluster = SimpleNamespace(removal=SimpleNamespace(reason=""), requests=routers["s0"])
     controller = SimpleNamespace(broker="s0", state=SimpleNamespace(brokers=brokers))
 
     began = trio.current_time()
@@ -46,6 +46,6 @@ async def test_connected_server_that_does_not_answer_counts_as_staying(autojump_
     routers = Routers("own", "other")
     routers.faults = {"other": fault}
     state = SimpleNamespace(brokers={"down": SimpleNamespace(id="down", state=BrokerState.FENCED)})
-    cluster = SimpleNamespace(requests=routers["own"], removal="")
+    cluster = SimpleNamespace(requests=routers["own"], removal=SimpleNamespace(reason=""))
     await SafeShutdownWaiter(cluster, SimpleNamespace(state=state)).wait(60)
     assert trio.current_time() == 60

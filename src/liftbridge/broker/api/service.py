@@ -33,6 +33,7 @@ from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.cluster.shutdown import hand_over_leaderships
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerifier
@@ -123,11 +124,8 @@ class ApiService(BaseServerService):
 
     def _add_services(self, publisher: InternalStreamPublisher) -> None:
         """Create the components that depend on the internal streams, and register the gRPC servicers."""
-        config, controller, partitions = (
-            self._services.config,
-            self._cluster_service.controller,
-            self._partitions,
-        )
+        config, partitions = self._services.config, self._partitions
+        controller = self._cluster_service.controller
         broker, state, streams = controller.broker, controller.state, partitions.streams
         data, requests = self._services.data, self._cluster_service.cluster.requests
         internal = InternalPartitionAccessor(state, streams, partitions.pausing.ready)
@@ -197,8 +195,10 @@ class ApiService(BaseServerService):
         if self._queues is not None:
             await self._queues.stop()
         with self._services[FitnessService].until_cut_off:
-            await self._cluster_service.cluster.transfer_leadership(
-                self._partitions.transfer.transfer_all, self._partitions.readiness.wait
+            await hand_over_leaderships(
+                self._cluster_service.cluster,
+                self._partitions.transfer.transfer_all,
+                self._partitions.readiness.wait,
             )
         # A server that was removed from the cluster leads nothing any more, but may still hold messages that
         # it must hand to the new leaders of its former partitions.

@@ -99,7 +99,9 @@ class FitnessService(BaseServerService):
 
     async def _poll(self) -> None:
         while True:
-            if self._cluster.is_running and not (self._cluster.removal or self._cluster.sessions.has_left):
+            if self._cluster.is_running and not (
+                self._cluster.removal.reason or self._cluster.sessions.has_left
+            ):
                 self._check_lease()
             if self._services.stopping and self.cut_off is not None:
                 self.until_cut_off.cancel()

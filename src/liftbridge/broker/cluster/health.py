@@ -49,7 +49,9 @@ class ClusterHealthService(BaseServerService):
 
     async def _run(self) -> None:
         while not self._services.stopping:
-            if self._services.serving and not self._cluster.removal:  # during startup, the metadata is stale
+            if (
+                self._services.serving and not self._cluster.removal.reason
+            ):  # during startup, the metadata is stale
                 self._check_servers()
             await trio.sleep(POLL_INTERVAL)
 

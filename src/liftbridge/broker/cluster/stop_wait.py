@@ -51,7 +51,7 @@ class SafeShutdownWaiter:
         logged = ""
         with trio.move_on_after(seconds) as limit:
             while (
-                not self._cluster.removal
+                not self._cluster.removal.reason
                 and (reason := await self._wait_reason())
                 and await self._any_peer_stays()
             ):

@@ -8,7 +8,7 @@ Releases before 0.4.0 do not read that file. They do load the metadata snapshot 
 they open any log, and exit if its header has an unknown version. So from format version 5 on, the directory
 also has a barrier: a snapshot header with the highest possible index. Lower format versions need no barrier,
 because those releases refuse a real snapshot with a level that they do not support
-(`broker/metadata/controller.py`).
+(`broker/metadata/state_machine.py`).
 
 Invariant: the format version never decreases, and is on disk before anything that needs it.
 
