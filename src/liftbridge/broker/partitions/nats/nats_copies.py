@@ -23,6 +23,7 @@ import math
 
 import trio
 
+from liftbridge.broker.events import AutoResetEvent
 from liftbridge.native._wire import MAX_UNCONFIRMED_BYTES, NatsRepublishBuffer
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.nats.link import FLUSH_TIMEOUT
@@ -55,7 +56,7 @@ class NatsRepublishQueue(NatsRepublishBuffer):
         self._ingest = ingest
         ingest.on_lost = self._abandon_ingest
         self._change_at = -math.inf  # when the other connection is due
-        self._woken = trio.Event()
+        self._woken = AutoResetEvent()
         self._confirmed = trio.Event()
         self._reported = 0  # the value of `dropped` that was last logged
 
@@ -63,18 +64,14 @@ class NatsRepublishQueue(NatsRepublishBuffer):
         """Wake the task `run`. The base class calls this."""
         self._woken.set()
 
-    async def _wait_woken(self) -> None:
-        self._woken = trio.Event()
-        await self._woken.wait()
-
     async def run(self) -> None:
         """Periodically confirm with a PING that NATS has received the copies, until cancelled."""
         while True:
             while self.is_echoed and not (self.count or self.is_urgent):
-                await self._wait_woken()
+                await self._woken.wait()
             with trio.move_on_after(CONFIRM_DELAY):
                 while not self.is_urgent:
-                    await self._wait_woken()
+                    await self._woken.wait()
             await self._publishes.wait_connected()
             await self._confirm()
             self.is_urgent = False
@@ -102,6 +99,7 @@ class NatsRepublishQueue(NatsRepublishBuffer):
     async def _confirm(self) -> None:
         self.send()
         generation, size, count = self.generation, self.size, self.count
+        self._extend_echo()
         self.is_paused = self._due_connection(size) is not self._connection
         try:
             # The ingest connection may not be read for a long time, if a disk is stuck.
@@ -113,9 +111,15 @@ class NatsRepublishQueue(NatsRepublishBuffer):
             if self.generation == generation:  # otherwise the PONG came from a new connection
                 self.confirm(size, count)
                 if self.is_paused:
+                    self._extend_echo()
                     self._change_to(self._due_connection(size) if self.is_echoed else self._publishes)
         self.is_paused = False
         self.send()
+
+    def _extend_echo(self) -> None:
+        """Keep the echo on for longer, if a message has needed it since the last call."""
+        if self.is_echoed and self.needs_echo:
+            self.needs_echo, self._change_at = False, trio.current_time() + ECHO_HOLD_SECONDS
 
     def _due_connection(self, size: int) -> NatsConnection:
         """Return the connection for the next copies, if `size` bytes have accumulated."""
@@ -124,8 +128,6 @@ class NatsRepublishQueue(NatsRepublishBuffer):
         is_usable = ingest.ready and ingest.server_name == self._publishes.server_name
         if not self.is_echoed:
             return ingest if is_usable and now < self._change_at and not self.needs_echo else self._publishes
-        if self.needs_echo:
-            self.needs_echo, self._change_at = False, now + ECHO_HOLD_SECONDS
         return ingest if is_usable and now >= self._change_at and size >= BUSY_BYTES else self._publishes
 
     def _change_to(self, connection: NatsConnection) -> None:
