@@ -408,7 +408,7 @@ def unanswered_proposal_ignored():
 def truncates_to_the_high_watermark():
     """A follower truncates its log at its own high watermark (W-R02)."""
 
-    @around(FollowerStateMachine, "_diverging")
+    @around(FollowerStateMachine, "_handle_divergence")
     def diverging(original, self, message):
         return original(self, replace(message, end_offset=self._high_watermark + 1))
 

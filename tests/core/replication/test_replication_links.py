@@ -16,33 +16,33 @@ from liftbridge.core.replication.lease import PartitionLeaderLease
 
 def test_lease_starts_when_heartbeat_is_sent():
     lease = PartitionLeaderLease(2.0)
-    assert not lease.valid(0.0)
-    lease.confirmed(0, 10.0)
+    assert not lease.is_valid(0.0)
+    lease.renew(0, 10.0)
     assert lease.until == 12.0
-    assert lease.valid(11.9)
-    assert not lease.valid(12.0)
-    lease.confirmed(0, 9.0)  # an answer that was overtaken
-    assert lease.valid(11.9)
+    assert lease.is_valid(11.9)
+    assert not lease.is_valid(12.0)
+    lease.renew(0, 9.0)  # an answer that was overtaken
+    assert lease.is_valid(11.9)
 
 
 def test_lease_ends_with_the_registration():
     lease = PartitionLeaderLease(2.0)
-    lease.registered(4)
-    lease.confirmed(3, 10.0)
-    assert not lease.valid(10.5)
-    lease.confirmed(4, 10.0)
-    lease.registered(4)
-    assert lease.valid(10.5)
-    lease.registered(7)
-    assert not lease.valid(10.5)
+    lease.set_broker_epoch(4)
+    lease.renew(3, 10.0)
+    assert not lease.is_valid(10.5)
+    lease.renew(4, 10.0)
+    lease.set_broker_epoch(4)
+    assert lease.is_valid(10.5)
+    lease.set_broker_epoch(7)
+    assert not lease.is_valid(10.5)
 
 
 def test_in_sync_replicas_extend_lease_without_controller():
     lease = PartitionLeaderLease(2.0)
-    lease.confirmed(0, 10.0)
-    assert lease.valid(12.5, [11.0, 12.0])
-    assert not lease.valid(13.0, [11.0, 12.0])
-    assert not lease.valid(12.5, [])
+    lease.renew(0, 10.0)
+    assert lease.is_valid(12.5, [11.0, 12.0])
+    assert not lease.is_valid(13.0, [11.0, 12.0])
+    assert not lease.is_valid(12.5, [])
 
 
 # -- acks

@@ -464,7 +464,7 @@ def test_r15_lost_connection_costs_one_fetch_position():
 def test_disconnected_leader_acks_nothing_after_its_lease():
     world = World(min_isr=2)
     lease = PartitionLeaderLease(2.0)
-    lease.confirmed(0, 0.0)
+    lease.renew(0, 0.0)
     written(world)
     leader = world.nodes["a"].leader
     assert leader.acks(lease, 1.0).leader == 9

@@ -115,7 +115,7 @@ class FitnessService(BaseServerService):
                 await self._storage.try_to_write()
 
     def _check_lease(self) -> None:
-        if self._controller.consensus.alone or self._cluster.lease.valid(trio.current_time()):
+        if self._controller.consensus.alone or self._cluster.lease.is_valid(trio.current_time()):
             if self.cut_off is not None:
                 logger.info("this server can reach a controller again")
             self._polls_without_lease, self.cut_off = 0, None

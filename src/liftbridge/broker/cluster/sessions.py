@@ -187,7 +187,7 @@ class BrokerSessionManager:
         epoch = self._registration.epoch
         if epoch is None or not self.state.sends_heartbeats:
             return
-        self._lease.registered(epoch)
+        self._lease.set_broker_epoch(epoch)
         sent_at = trio.current_time()
         request = internal_pb2.Heartbeat(
             broker=self._controller.broker,
@@ -224,7 +224,7 @@ class BrokerSessionManager:
         """Renew the lease for a confirmed heartbeat, once this broker has applied the entry at `index`."""
         with trio.move_on_at(sent_at + self._timeouts.lease), suppress(NotRaftLeaderError):
             await self._consensus.wait_applied(index)
-            self._lease.confirmed(epoch, sent_at)
+            self._lease.renew(epoch, sent_at)
 
     async def _ask_controller(
         self, heartbeat: internal_pb2.Heartbeat

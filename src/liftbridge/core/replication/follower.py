@@ -265,7 +265,7 @@ class FollowerStateMachine:
         if self.damaged:
             return NOTHING
         if isinstance(message, FetchFencedResponse):
-            return self._fenced(message)
+            return self._handle_fenced(message)
         if message.leader_epoch != self.epoch or message.session != self._session:
             return NOTHING  # the session has ended
         if self._log.last_epoch > self.epoch:
@@ -275,24 +275,24 @@ class FollowerStateMachine:
         if isinstance(message, ReplicationDataMessage):
             if message.sent > self._leader_time:
                 self._leader_time = message.sent
-            return self._data(message)
+            return self._handle_data(message)
         if isinstance(message, FetchAcceptedResponse):
             self._accepted = True
-            self._committed(message.high_watermark)
+            self._advance_high_watermark(message.high_watermark)
             return NOTHING
         if isinstance(message, LogStartAheadResponse):
             if self._log.next_offset >= message.log_start:
-                return self._refetch()  # data that was in flight has extended the log in the meantime
-            return self._begin_at(message.log_start)
-        return self._diverging(message)
+                return self._restart_session()  # data that was in flight has extended the log in the meantime
+            return self._reset_log(message.log_start)
+        return self._handle_divergence(message)
 
     def appended(self) -> int:
         """Advance the high watermark after the caller has carried out an `AppendBatchesAction`, and return
         it."""
-        self._committed(self._leader_committed)
+        self._advance_high_watermark(self._leader_committed)
         return self._high_watermark
 
-    def _committed(self, high_watermark: int) -> None:
+    def _advance_high_watermark(self, high_watermark: int) -> None:
         if high_watermark > self._leader_committed:
             self._leader_committed = high_watermark
         if self._leader_committed > self._high_watermark:
@@ -300,43 +300,43 @@ class FollowerStateMachine:
             if last > self._high_watermark:
                 self._high_watermark = min(last, self._leader_committed)
 
-    def _fenced(self, message: FetchFencedResponse) -> Action:
+    def _handle_fenced(self, message: FetchFencedResponse) -> Action:
         if message.session != self._session and message.reason is not FenceReason.OLD_SESSION:
             return NOTHING
         if message.reason is FenceReason.OLD_SESSION:
             # Start a new session only if the rejected one is still the current session.
-            return self._refetch() if message.session == self._session else NOTHING
+            return self._restart_session() if message.session == self._session else NOTHING
         self._session = None
         # Retry if the leader's metadata may be lagging: it does not know this leader epoch or this replica
         # yet. Any other rejection means that this broker's own metadata is outdated.
         retry = message.reason in (FenceReason.UNKNOWN_LEADER_EPOCH, FenceReason.NOT_A_REPLICA)
         return WaitForMetadataAction(message.reason, retry)
 
-    def _refetch(self, reason: BatchRejectReason | None = None) -> RestartSessionAction:
+    def _restart_session(self, reason: BatchRejectReason | None = None) -> RestartSessionAction:
         self._session = None
         return RestartSessionAction(reason)
 
-    def _data(self, data: ReplicationDataMessage) -> Action:
+    def _handle_data(self, data: ReplicationDataMessage) -> Action:
         self.leader_start = data.log_start
         end, epoch = self._log.next_offset, self._log.last_epoch
-        fresh = 0
+        new_batches = 0
         for batch in data.batches:
             # Skip the checks in the common case: a nonempty batch of this epoch that continues the log.
             if not (batch.first == end < batch.next_offset and epoch <= batch.epoch == self.epoch):
-                if not fresh and self._is_duplicate(batch, end, epoch):
+                if not new_batches and self._is_duplicate(batch, end, epoch):
                     if self._epoch_at(batch) != batch.epoch:
-                        return self._refetch(BatchRejectReason.CONFLICT)
+                        return self._restart_session(BatchRejectReason.CONFLICT)
                     continue
                 reason = self._reject_reason(batch, end, epoch)
                 if reason is not None:
-                    return self._refetch(reason)
+                    return self._restart_session(reason)
             end, epoch = batch.next_offset, batch.epoch
-            fresh += 1
+            new_batches += 1
         if data.high_watermark > self._leader_committed:
             self._leader_committed = data.high_watermark
-        if fresh:
-            return APPEND_ONE if fresh == 1 else AppendBatchesAction(fresh)
-        self._committed(data.high_watermark)
+        if new_batches:
+            return APPEND_ONE if new_batches == 1 else AppendBatchesAction(new_batches)
+        self._advance_high_watermark(data.high_watermark)
         return NOTHING
 
     def _reject_reason(self, batch: BatchInfo, end: int, epoch: int) -> BatchRejectReason | None:
@@ -365,33 +365,34 @@ class FollowerStateMachine:
         at = bisect_right(epochs, batch.first, key=lambda entry: entry[1])
         return epochs[at - 1][0] if at else batch.epoch
 
-    def _diverging(self, message: LogDivergedResponse) -> Action:
+    def _handle_divergence(self, message: LogDivergedResponse) -> Action:
+        """Decide where to truncate a log that has messages which the leader lacks, as after a failover."""
         log = self._log
         if message.epoch < 0:
-            return self._begin_at(message.end_offset)
+            return self._reset_log(message.end_offset)
         _, own_end = end_of_epoch(log.epochs, message.epoch, log.next_offset)
         target = min(own_end, message.end_offset)
         if target <= log.start_offset:
-            return self._begin_at(target)
+            return self._reset_log(target)
         if message.epoch >= log.last_epoch and target >= log.next_offset:
-            return self._refetch(BatchRejectReason.NO_PROGRESS)
+            return self._restart_session(BatchRejectReason.NO_PROGRESS)
         if target <= self._high_watermark:
             if not self._may_truncate(target):
-                return self._damage(target)
+                return self._fail_replica(target)
             self._high_watermark = self._leader_committed = target - 1
         self._session = None
         return TruncateLogAction(target)
 
-    def _begin_at(self, offset: int) -> Action:
+    def _reset_log(self, offset: int) -> Action:
         """Discard the whole log, which has nothing in common with the leader's, and continue at `offset`.
 
         The discarded records either precede the leader's log or were never committed.
         """
         if not self._may_truncate(offset):
-            return self._damage(offset)
+            return self._fail_replica(offset)
         log = self._log
         if log.start_offset == log.next_offset == offset and log.last_epoch == NO_EPOCH:
-            return self._refetch(BatchRejectReason.NO_PROGRESS)
+            return self._restart_session(BatchRejectReason.NO_PROGRESS)
         self._high_watermark = self._leader_committed = min(self._high_watermark, offset - 1)
         self._session = None
         return ResetLogAction(offset)
@@ -399,7 +400,7 @@ class FollowerStateMachine:
     def _may_truncate(self, offset: int) -> bool:
         return may_truncate(self._log, offset, self._high_watermark + 1, self._partition)
 
-    def _damage(self, offset: int) -> FailReplicaAction:
+    def _fail_replica(self, offset: int) -> FailReplicaAction:
         self.damaged = True
         self._session = None
         return FailReplicaAction(offset, self._high_watermark)

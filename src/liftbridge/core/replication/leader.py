@@ -293,7 +293,7 @@ class LeaderStateMachine:
         """Whether the lease is valid, so that the leader may send acks without consulting other brokers."""
         if self.retired:
             return False
-        return now < lease.until or lease.valid(now, self.followed_at(self.isr.successors))
+        return now < lease.until or lease.is_valid(now, self.followed_at(self.isr.successors))
 
     def followed(self, broker: str, session: int, since: float) -> None:
         """Record that a follower still followed this leader in `session` at the time `since`.

@@ -43,18 +43,18 @@ class PartitionLeaderLease:
         self.until = NEVER
         self._broker_epoch = 0
 
-    def registered(self, broker_epoch: int) -> None:
+    def set_broker_epoch(self, broker_epoch: int) -> None:
         """Record the broker epoch of the current registration. A new epoch voids earlier confirmations."""
         if broker_epoch != self._broker_epoch:
             self._broker_epoch = broker_epoch
             self.until = NEVER
 
-    def confirmed(self, broker_epoch: int, sent: float) -> None:
-        """Extend the lease, because the controller has confirmed the heartbeat sent at the time `sent`."""
+    def renew(self, broker_epoch: int, sent_at: float) -> None:
+        """Extend the lease, because the controller has confirmed the heartbeat sent at the time `sent_at`."""
         if broker_epoch == self._broker_epoch:
-            self.until = max(self.until, sent + self._duration)
+            self.until = max(self.until, sent_at + self._duration)
 
-    def valid(self, now: float, followed_at: Iterable[float] = ()) -> bool:
+    def is_valid(self, now: float, followed_at: Iterable[float] = ()) -> bool:
         """Whether a leader may act at `now`.
 
         `followed_at` has, for each possible next leader (`IsrTracker.successors`), the latest time at which

@@ -465,7 +465,7 @@ class SimulatedBroker:
     def _count_confirmed(self) -> None:
         for applied, epoch, sent in self._confirmed:
             if applied <= self.machine.index:
-                self.lease.confirmed(epoch, sent)
+                self.lease.renew(epoch, sent)
                 self.checks.leased(self)
         self._confirmed = [each for each in self._confirmed[-20:] if each[0] > self.machine.index]
 
@@ -502,12 +502,12 @@ class SimulatedBroker:
         if record is None or record.incarnation != self.incarnation:
             if self.epoch:  # a delayed registration of an earlier process has been applied
                 self.epoch = 0
-                self.lease.registered(0)
+                self.lease.set_broker_epoch(0)
             return
         if record.epoch != self.epoch:
             self.note("registered", record.epoch)
             self.epoch = record.epoch
-            self.lease.registered(record.epoch)
+            self.lease.set_broker_epoch(record.epoch)
             self.sessions = sessions_of(record.epoch)
             self._home.replace(_BOOT, [self._boot])
             for replica in self.replicas.values():
