@@ -45,6 +45,7 @@ cdef extern from "native/shared/clock.h" nogil:
     ctypedef struct clock_errors:
         int count
         clock_error* errors
+        int64_t confirmed
 
     int64_t clock_stored(const clock_errors* clock, int64_t timestamp, int64_t bound)
 
@@ -306,9 +307,16 @@ cdef class ClockSkewPeriodTable:
         cdef int i
         if len(errors) > CLOCK_ERRORS_MAX:
             raise ValueError(f"too many clock errors: {len(errors)}, the limit is {CLOCK_ERRORS_MAX}")
-        self.known.count = <int>len(errors)
+        self.known.count, self.known.confirmed = <int>len(errors), INT64_MAX
         for i in range(self.known.count):
             self.known.errors[i].first, self.known.errors[i].last, self.known.errors[i].behind = errors[i]
+
+    def confirmed_until(self, int64_t time):
+        """Return a copy by which no record has expired whose stored expiry is after `time`."""
+        cdef ClockSkewPeriodTable limited = ClockSkewPeriodTable()
+        limited.known = self.known
+        limited.known.confirmed = time
+        return limited
 
     def stored(self, int64_t timestamp, int64_t bound):
         """Correct a record's timestamp for the known clock errors. The result is at most `bound`."""

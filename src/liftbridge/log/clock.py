@@ -74,6 +74,11 @@ class ClockSkewHistory:
                 smallest = min(smallest, max(each.first, time_ns - each.behind))
         return smallest
 
+    def largest_until(self, time_ns: int) -> int:
+        """Return what the clock would show at `time_ns` without the steps back that it has yet to make up."""
+        steps = (-each.behind for each in self.errors if each.certain and time_ns <= each.last)
+        return time_ns + max([0, *steps])
+
 
 def _merge_errors(one: ClockSkewPeriod, other: ClockSkewPeriod) -> ClockSkewPeriod:
     """Merge two periods of clock skew into one that covers both and assumes the slower clock."""
@@ -88,11 +93,13 @@ def _merge_errors(one: ClockSkewPeriod, other: ClockSkewPeriod) -> ClockSkewPeri
 class TimestampCorrector:
     """The clock history that corrects timestamps. `certain_errors` is the part that corrects expiry times.
 
-    `check` makes the owner of the history look for a jump now. Any thread may call it.
+    `check` makes the owner of the history look for a jump now. `confirmed_time` returns the time that the
+    clocks of all servers have reached. Any thread may call them.
     """
 
     def __init__(self) -> None:
         self.check: Callable[[], object] = lambda: None
+        self.confirmed_time: Callable[[], int] = lambda: _NEVER
         self.history = ClockSkewHistory()
         self._errors = self.certain_errors = ClockSkewPeriodTable()
 

@@ -28,6 +28,7 @@ from typing import Any
 from liftbridge._log import (
     ATTRIBUTE_EXPIRY,
     CLOCK_TOLERANCE_NS,
+    ClockSkewPeriodTable,
     CorruptBatchError,
     KeyTable,
     LogSegment,
@@ -108,6 +109,20 @@ class LogReader:
             opened.stored_until = segments.stored_until(sealed, self._clock)
         return opened
 
+    def _expiry_clock(self, segment: LogSegment, only: RecordFilter | None) -> ClockSkewPeriodTable:
+        """Return what decides, besides the time, which records of a read have expired.
+
+        This server's clock is not enough where that deletes a key for good: a watcher relies on the tombstone
+        that follows a skipped record, and a copy stores a placeholder instead of the value.
+        """
+        options, clock = self._state.options, self._clock
+        if options.compact and segment.attributes & ATTRIBUTE_EXPIRY:
+            is_copy = only is not None and only.keeps_placeholders
+            if is_copy or options.deletes_expired_keys:
+                confirmed = clock.confirmed_time()  # may notice a jump, which replaces `certain_errors`
+                return clock.certain_errors.confirmed_until(confirmed)
+        return clock.certain_errors
+
     def _open_active(self, active: LogSegment, nowait: bool) -> LogSegment | None:
         self._writer.used = True
         if active.fileno() >= 0:
@@ -182,7 +197,7 @@ class LogReader:
             segment = self._open_segment_at(segments, offset, nowait)
             if segment is None:
                 continue
-            clock = self._clock.certain_errors
+            clock = self._expiry_clock(segment, only)
             read = methodcaller(
                 "read_frames",
                 offset,
@@ -229,7 +244,7 @@ class LogReader:
             segment = self._open_segment_at(segments, offset, nowait)
             if segment is None:
                 continue
-            clock = self._clock.certain_errors
+            clock = self._expiry_clock(segment, only)
             read = methodcaller(
                 "read_frames_reverse",
                 offset,

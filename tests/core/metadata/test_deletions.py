@@ -27,7 +27,22 @@ REMOVED = DeletionAgreement(clean=7, removed=7, expired_ns=1100)
 )
 def test_step(before, deletions_end, reports, expected):
     reports = list(itertools.starmap(CompactionReport, reports))
-    assert next_agreement(before, deletions_end, reports, RETENTION) == expected
+    assert (
+        next_agreement(before, deletions_end, reports, RETENTION, announced_ns=9999, slowest_ns=1) == expected
+    )
+
+
+@pytest.mark.parametrize(("slowest", "expected"), [(1099, None), (1100, REMOVED)])
+def test_other_servers_check_the_clock_of_a_single_replica(slowest, expected):
+    reports = [CompactionReport(9, 9999)]
+    assert next_agreement(WAITING, 7, reports, RETENTION, announced_ns=9999, slowest_ns=slowest) == expected
+
+
+@pytest.mark.parametrize("agreed_before", [0, 900])
+def test_expired_record_without_its_tombstone_stays(agreed_before):
+    before, reports = WAITING._replace(expired_ns=agreed_before), [CompactionReport(9, 1100)] * 2
+    step = next_agreement(before, 7, reports, RETENTION, announced_ns=500, slowest_ns=1100)
+    assert step == REMOVED._replace(expired_ns=500)
 
 
 def test_only_a_reader_that_began_early_and_is_still_behind_may_have_missed_a_deletion():

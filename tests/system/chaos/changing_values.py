@@ -56,7 +56,6 @@ class ChangingValues:
         self._unchanged: list[bytes] = []
         self._to_erase: list[bytes] = []  # by offset, once compaction has had time
         self._erased: dict[bytes, bool] = {}  # whether the cluster has confirmed that
-        self._long_lived: set[bytes] = set()
         self._expiring: dict[bytes, int] = {}  # when the expiring value was acked (ns)
         self._watched: dict[str, dict[bytes, Message]] = {"steady": {}, "stalling": {}}
         self._stalled_until = -math.inf
@@ -153,8 +152,6 @@ class ChangingValues:
         subject = f"{self.stream}.k{next(self._numbers):05}"
         key, headers = subject.encode(), self._chance.choice(({}, {}, {"Nats-TTL": b"25m"}))
         self._possible[key], sent = {None, b"first " + key}, time.time_ns()
-        if headers:
-            self._long_lived.add(key)
         ack = await client.publish_to_subject(
             subject, b"first " + key, headers=headers, ack_policy=AckPolicy.ALL, timeout=2
         )
@@ -245,10 +242,10 @@ class ChangingValues:
         await self._eventually("the files", search)
 
     async def _check_watcher(self, name: str) -> list[str]:
-        """Watchers are not told of erasures, and a leader whose clock is ahead withholds expiring values."""
-        watched = self._watched[name]
-        excused = self._erased.keys() | (self._long_lived - watched.keys())
-        return self._differences(watched, [key for key in self._possible if key not in excused])
+        """Watchers are not told of erasures."""
+        return self._differences(
+            self._watched[name], [key for key in self._possible if key not in self._erased]
+        )
 
     async def _check_as_leader(self, client: Client, name: str) -> list[str]:
         await client.cluster.elect(self.stream, leader=name)

@@ -22,6 +22,7 @@ from statistics import median_low
 
 import trio
 
+from liftbridge.broker.datadir.clock import boot_clock
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.services import ServerProblem
@@ -60,8 +61,16 @@ class ClockSkewMonitor:
         self.problem: ServerProblem | None = None
         self.lead_ns = 0
         self.compared: set[str] = set()
+        self._slowest_offset: int | None = None  # from the time since boot
         self._shared_check = CoalescedCall(self.check)
         requests.serve(CLOCK, self._answer)
+
+    def slowest_other(self) -> int:
+        """Return the time by the slowest of the other servers that responded last, or 0 if none ever has.
+
+        Jumps of this server's clock do not affect it. Any thread may call this.
+        """
+        return 0 if self._slowest_offset is None else boot_clock() + self._slowest_offset
 
     async def _answer(self, _: None) -> int:
         return self._clock()
@@ -79,17 +88,22 @@ class ClockSkewMonitor:
     async def check(self) -> None:
         """Compare the clocks once."""
         ahead: dict[str, int] = {}
+        offsets: list[int] = []
 
         async def measure(server: str) -> None:
-            sent = self._clock()
+            sent, since_boot = self._clock(), boot_clock()
             other = await self._requests.ask(server, CLOCK, None, REQUEST_TIMEOUT)
             if not isinstance(other, NoResponse):
                 ahead[server] = min(max(other, sent), self._clock()) - other
+                offsets.append(other - since_boot)
+                if self._slowest_offset is None:  # a silent server must not delay the first result
+                    self._slowest_offset = offsets[0]
 
         async with trio.open_nursery() as nursery:
             for server in self._requests.linked():
                 nursery.start_soon(measure, server)
         self.lead_ns, self.compared = max([0, *ahead.values()]), {self._requests.own, *ahead}
+        self._slowest_offset = min(offsets, default=self._slowest_offset)
         before, self.problem = self.problem, _problem(ahead)
         if self.problem is not None and before is None:
             logger.warning("this server has a problem: %s", self.problem)

@@ -87,9 +87,11 @@ class PartitionService(BaseServerService):
             clock_lead=lambda: self._clocks.lead_ns,
             compacted=self._agree_on_deletions,
         )
+        corrector = storage.log_resources.clock
         self._expirer = KeyExpirer(
-            self._clocks, storage.clock.now, self._cleaner.hasten, self._is_only_server
+            self._clocks, storage.clock.now, corrector, self._cleaner.hasten, self._is_only_server
         )
+        corrector.confirmed_time = self._expirer.confirmed_time
         self.publisher = NatsPublisher(
             connections.publishes, connections.streams, config.clustering.namespace, services.read_cycle
         )
@@ -173,6 +175,7 @@ class PartitionService(BaseServerService):
         self.tasks.start_soon(self._standbys.run)
         self.tasks.start_soon(self._recorder.run)
         self.tasks.start_soon(self._expirer.run)
+        self.tasks.start_soon(self._compare_clocks_early)
         self.tasks.start_soon(self._progress.run)
         self.tasks.start_soon(self._mark_cut_off)
         self.tasks.start_soon(self._autopause.run, self.pausing.pause_idle)
@@ -183,10 +186,15 @@ class PartitionService(BaseServerService):
         if not self._clocks.compared:
             await self._clocks.wait_checked()
 
+    async def _compare_clocks_early(self) -> None:
+        """Compare the clocks as soon as there is a link, because keys do not expire before that."""
+        while not self._clocks.slowest_other():
+            self.tasks.start_soon(self._clocks.wait_checked)
+            await self._cluster.peers.wait_links_changed()
+
     def _is_only_server(self) -> bool:
-        return (
-            sum(each.state is not BrokerState.REMOVED for each in self._controller.state.brokers.values()) < 2
-        )
+        brokers = list(self._controller.state.brokers.values())  # worker threads call this too
+        return sum(each.state is not BrokerState.REMOVED for each in brokers) < 2
 
     async def _agree_on_deletions(self, partition: PartitionReplica, deletions_end: int) -> None:
         await self._deletions.advance(partition, deletions_end)

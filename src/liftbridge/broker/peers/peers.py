@@ -246,6 +246,10 @@ class PeerLinkManager:
             raise UnreachableError("there is no connection to it")
         return await link.ask(kind, payload)
 
+    async def wait_links_changed(self) -> None:
+        """Wait until a link is opened or lost."""
+        await self._links.wait_changed()
+
     async def ask_anybody(self, kind: str, payload: bytes) -> bytes:
         """Send a request to one of `AddressBook.anybody()`. Raises as `ask` does."""
         link: PeerControlLink | None = None

@@ -14,6 +14,7 @@ Only one range is between the two steps at a time, so a deletion stays for up to
 Invariants:
 - Both offsets only increase, and `removed` never exceeds `clean`.
 - A step needs a report from every replica, and no single clock can hasten it.
+- An expired record outlives the wait for its tombstone. `expired_ns` goes back if a slow clock requires that.
 """
 
 from __future__ import annotations
@@ -33,21 +34,32 @@ class CompactionReport(NamedTuple):
 
 
 def next_agreement(
-    before: DeletionAgreement, deletions_end: int, reports: Collection[CompactionReport], retention_ns: int
+    before: DeletionAgreement,
+    deletions_end: int,
+    reports: Collection[CompactionReport],
+    retention_ns: int,
+    *,
+    announced_ns: int,
+    slowest_ns: int,
 ) -> DeletionAgreement | None:
     """Return the next step that the reports of all replicas allow, or None.
 
-    `deletions_end` is the offset after the last deletion that the leader has compacted and kept, or 0.
+    Arguments:
+        deletions_end: the offset after the last deletion that the leader has compacted and kept, or 0.
+        announced_ns: records that expire after this time still need their tombstones.
+        slowest_ns: the time by the slowest clock of the cluster, which checks that of a single replica.
     """
     end = before.clean if before.since_ns else max(before.clean, deletions_end)
     if not (before.since_ns or deletions_end) or any(each.clean < end for each in reports):
         return None
     clocks = [each.now_ns for each in reports]
+    if len(reports) == 1:
+        clocks.append(slowest_ns)
     if not 0 < before.since_ns <= max(clocks):  # a time in the future is from a clock that was wrong
         return before._replace(clean=end, since_ns=max(clocks))
     if min(clocks) - before.since_ns < retention_ns:
         return None
-    return DeletionAgreement(clean=end, removed=end, expired_ns=min(clocks))
+    return DeletionAgreement(clean=end, removed=end, expired_ns=min(*clocks, announced_ns))
 
 
 def may_have_missed(agreement: DeletionAgreement, next_offset: int, clean_at_start: int) -> bool:

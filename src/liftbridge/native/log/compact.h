@@ -201,7 +201,11 @@ static inline int64_t deletes_from(const compaction_rules *rules, const compact_
 {
     if (rules->tombstones && record->keyed && !(record->flags & RECORD_HAS_VALUE))
         return 0;
-    return record->expiry ? clock_expiry(rules->clock, record->timestamp, record->expiry, rules->now) : INT64_MAX;
+    if (record->expiry == 0)
+        return INT64_MAX;
+    /* The replicas agree on stored times, so what only this one knows of its clock must not delete a key sooner. */
+    int64_t corrected = clock_expiry(rules->clock, record->timestamp, record->expiry, rules->now);
+    return record->keyed && corrected < record->expiry ? record->expiry : corrected;
 }
 
 static inline int record_survives(const key_map *map, const compaction_rules *rules, const compact_record *record)

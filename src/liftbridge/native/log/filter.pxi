@@ -30,6 +30,10 @@ cdef class RecordFilter(FilterRules):
         """Return each expired record that has a key as a message without a value, whose Nats-TTL is 1 ns."""
         self.state.placeholders = True
 
+    @property
+    def keeps_placeholders(self):
+        return bool(self.state.placeholders)
+
     def keep_offsets(self, const int64_t[::1] offsets):
         """Let only the records at these ascending offsets pass. None lifts that restriction."""
         self.offsets = offsets

@@ -50,6 +50,7 @@ typedef struct {
     int tracks_expiry;
     int lacks_expiries;    /* some slots have no expiry although their records do, until they are merged again */
     int64_t expiry_margin; /* how far this machine's clock may be ahead, in ns */
+    int64_t margin_until;  /* the last reading of the clock for which that holds; a later one may follow a jump */
     uint32_t part, parts;  /* unless `parts` is 0, the table has only the shards with this remainder */
     key_shard shards[KEY_SHARDS];
 } key_table;
@@ -206,7 +207,7 @@ static uint64_t keys_newest(key_table *table, const uint8_t *key, size_t length,
         int64_t expiry = slot_expiry(shard, slot);
         if (key_is_erased(&table->erased_keys, stored_hash, key, length, link_offset(link)))
             link = 0;
-        else if (expiry && now - expiry >= table->expiry_margin)
+        else if (expiry && now <= table->margin_until && now - expiry >= table->expiry_margin)
             link |= LINK_TOMBSTONE;
     }
     pthread_mutex_unlock(&table->lock);

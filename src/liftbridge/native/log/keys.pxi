@@ -25,6 +25,7 @@ cdef extern from "native/log/keys.h" nogil:
         bint tracks_expiry
         bint lacks_expiries
         int64_t expiry_margin
+        int64_t margin_until
         uint32_t part
         uint32_t parts
         key_shard* shards
@@ -131,14 +132,10 @@ cdef class KeyTable:
     def lacks_expiries(self, bint value):
         (<key_table*> self.table).lacks_expiries = value
 
-    @property
-    def expiry_margin(self):
-        """How many ns after its expiry a record counts as deleted for the condition of an append."""
-        return (<key_table*> self.table).expiry_margin
-
-    @expiry_margin.setter
-    def expiry_margin(self, int64_t value):
-        (<key_table*> self.table).expiry_margin = value
+    def set_expiry_margin(self, int64_t margin, int64_t until):
+        """Until the clock shows `until`, let conditions treat a record as deleted `margin` ns after its expiry."""
+        (<key_table*> self.table).expiry_margin = margin
+        (<key_table*> self.table).margin_until = until
 
     @property
     def next_expiry(self) -> int:

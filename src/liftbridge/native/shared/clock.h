@@ -24,6 +24,7 @@ typedef struct {
 typedef struct {
     int count;
     clock_error errors[CLOCK_ERRORS_MAX];
+    int64_t confirmed; /* a record whose stored expiry is later has not expired, whatever this machine's clock says */
 } clock_errors;
 
 /* Returns ns since the epoch. C code reads the wall clock only here. */
@@ -52,9 +53,11 @@ static inline int64_t clock_stored(const clock_errors *clock, int64_t timestamp,
     return known ? stored : bound;
 }
 
-/* Corrects a record's expiry time by the same amount as its timestamp. */
+/* Corrects a record's expiry time by the same amount as its timestamp. INT64_MAX if it is not confirmed. */
 static inline int64_t clock_expiry(const clock_errors *clock, int64_t timestamp, int64_t expiry, int64_t bound)
 {
+    if (expiry > clock->confirmed)
+        return INT64_MAX;
     int64_t moved = clock_stored(clock, timestamp, bound), corrected;
     if (moved == timestamp)
         return expiry;

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 import trio
 
 from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.maintenance.key_expiry import announced_until
+from liftbridge.broker.partitions.reading.availability import wait_committed
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.requests import PeerRequest, RequestRouter, answered
 from liftbridge.broker.services import ServerProblem
@@ -25,6 +27,7 @@ from liftbridge.core.metadata.features import DELETIONS_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.stream_operations import AgreeOnDeletionsOperation
+from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 
@@ -66,24 +69,26 @@ class DeletionCoordinator:
         history = partition.replica_log.services.log_resources.clock.history
         retention = now - history.smallest_since(now - partition.settings.log.tombstone_retention_ns)
         own = CompactionReport(partition.replica_log.high_watermark + 1, now)
-        wanted = next_agreement(before, deletions_end, [own], retention)
+        announced, newest = announced_until(partition), partition.replica_log.newest_offset
+        decide = partial(
+            next_agreement, before, deletions_end, retention_ns=retention, announced_ns=announced
+        )
+        wanted = decide([own], slowest_ns=now)
         if wanted is None or not self._controller.state.in_effect(DELETIONS_LEVEL):
             return
         if len(metadata.isr) < len(metadata.replicas):
             self._held_back.add(key)
             return
         question = internal_pb2.CompactionQuestion(partition=encode_key(key), wanted=wanted.clean)
-        with trio.move_on_after(STEP_TIMEOUT), suppress(MetadataError):
+        with trio.move_on_after(STEP_TIMEOUT), suppress(MetadataError, RpcFailedError):
             responses = await self._requests.ask_all(metadata.replicas, COMPACTION, question)
             reports = [CompactionReport(each.clean, each.now_ns) for each in answered(responses).values()]
             if len(reports) < len(metadata.replicas):
                 return
-            if len(reports) == 1:  # the other servers check the clock in place of followers
+            if len(reports) == 1:  # otherwise a silent server without a replica would delay the step
                 await self._clocks.wait_checked()
-                reports.append(own._replace(now_ns=now - self._clocks.lead_ns))
-            if step := next_agreement(before, deletions_end, reports, retention):
-                limit = max(before.expired_ns, announced_until(partition))
-                step = step._replace(expired_ns=min(step.expired_ns, limit))
+            if step := decide(reports, slowest_ns=now - self._clocks.lead_ns):
+                await wait_committed(partition, newest, replica=False)  # `announced` relies on these messages
                 await self._controller.propose(
                     AgreeOnDeletionsOperation(stream.name, *key, metadata.leader_epoch, step)
                 )
@@ -105,8 +110,10 @@ class DeletionCoordinator:
     def problem(self) -> ServerProblem | None:
         """Return the problem that replicas are away and hold back a step, or None."""
         waiting, away = [], set[str]()
-        self._held_back = set(filter(self._find, self._held_back))
-        for partition in filter(None, map(self._find, self._held_back)):
+        for key in list(self._held_back):
+            if (partition := self._find(key)) is None:
+                self._held_back.remove(key)
+                continue
             metadata = partition.metadata
             absent = {*metadata.replicas} - {*metadata.isr, *metadata.adding}
             if absent and partition.leader_role is not None:

@@ -8,8 +8,9 @@ Invariants:
   most one for each expiry, whichever server leads.
 - A message must have expired by the clocks of all servers that respond. Those include the in-sync replicas,
   and at least one other server if the cluster has one.
+- Reads skip a message by the same rule (`confirmed_time`), so a tombstone follows what a watcher did not get.
 
-Tests: tests/virtual/test_virtual_deletions.py.
+Tests: tests/virtual/test_virtual_deletions.py, tests/virtual/test_virtual_expiry_clocks.py.
 """
 
 from __future__ import annotations
@@ -32,18 +33,21 @@ from liftbridge.broker.periodic import next_check
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.placeholders import is_placeholder
 from liftbridge.log import BatchBuilder, LogError
+from liftbridge.log.clock import TimestampCorrector
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.names import EXPIRED_HEADER
-from liftbridge.util.quantities import INT64_MAX
+from liftbridge.util.quantities import INT64_MAX, SECOND
 
 POLL_INTERVAL = 0.5
+# A clock that advances by more than this between two polls may have jumped.
+MARGIN_LIFE_NS = SECOND
 RETRY_DELAY = 5.0
 # A slice covers this many offsets, and holds the event loop for a few milliseconds.
 SLICE_OFFSETS = 256
 MAX_UNCOMMITTED = 16384
-# After the clock has jumped ahead, the table lists keys that have not expired yet. This limits their cost.
+# After the clock has jumped, the table lists keys that have not expired yet. This limits their cost.
 MAX_REREADS_PER_SECOND = 20_000
 
 logger = logging.getLogger("liftbridge.cleaner")
@@ -60,15 +64,26 @@ class KeyExpirer:
         self,
         clocks: ClockSkewMonitor,
         clock: Callable[[], int],
+        corrector: TimestampCorrector,
         update_index: Callable[[PartitionReplica], None],
         is_only_server: Callable[[], bool],
     ) -> None:
         self._clocks, self._clock, self._update_index = clocks, clock, update_index
-        self._is_only_server = is_only_server
+        self._corrector, self._is_only_server = corrector, is_only_server
         self._partitions: dict[PartitionReplica, None] = {}
         self._busy: set[PartitionReplica] = set()
         self._added = trio.Event()
         self._scans = trio.CapacityLimiter(1)
+
+    def confirmed_time(self) -> int:
+        """Return the latest stored expiry that may count as reached. Any thread may call this.
+
+        Other servers do not know that this clock was set back, so only a single server allows for that.
+        """
+        now = self._clock()
+        if self._is_only_server():
+            return self._corrector.history.largest_until(now)
+        return min(now, self._clocks.slowest_other())
 
     def add(self, partition: PartitionReplica) -> None:
         """Watch a partition for as long as this server leads it and its settings call for that."""
@@ -84,7 +99,7 @@ class KeyExpirer:
                     self._added = trio.Event()
                     await self._added.wait()
                     await self._clocks.wait_checked()
-                now = self._clock() - self._clocks.lead_ns
+                now = self.confirmed_time()
                 async for partition in in_slices(self._partitions):
                     if (table := _table_of(partition)) is None:
                         del self._partitions[partition]
@@ -101,9 +116,11 @@ class KeyExpirer:
 
     def _set_margin(self, partition: PartitionReplica, table: KeyTable) -> None:
         """Let conditions treat a key as deleted before its tombstone, as far as the clock can be trusted."""
-        errors = partition.replica_log.services.log_resources.clock.history.errors
-        jump = max([0, *(each.behind for each in errors if each.certain)])
-        table.expiry_margin = self._clocks.lead_ns + jump if self._is_clock_verified(partition) else INT64_MAX
+        now = self._clock()
+        lead = max(0, now - self.confirmed_time())
+        jump = max([0, *(each.behind for each in self._corrector.history.errors if each.certain)])
+        until = now + MARGIN_LIFE_NS if self._is_clock_verified(partition) else 0
+        table.set_expiry_margin(lead + jump, until)
 
     def _is_clock_verified(self, partition: PartitionReplica) -> bool:
         metadata, compared = partition.metadata, self._clocks.compared
@@ -111,10 +128,9 @@ class KeyExpirer:
 
     async def _expire(self, partition: PartitionReplica, leader: LeaderRole, table: KeyTable) -> None:
         try:
-            now = self._clock()
             await self._clocks.wait_checked()
             if self._is_clock_verified(partition):
-                expired = partial(table.expired, min(now, self._clock()) - self._clocks.lead_ns)
+                expired = partial(table.expired, self.confirmed_time())
                 offsets = await trio.to_thread.run_sync(expired, limiter=self._scans)
                 unexpired = await self._delete_keys(partition, leader, table, offsets)
                 await trio.sleep(unexpired / MAX_REREADS_PER_SECOND)
