@@ -214,3 +214,27 @@ async def test_forwarded_reader_is_told_of_a_missed_deletion(cluster):
     async with open_call("s2", "Subscribe", stream=STREAM, **position) as call:
         with pytest.raises(CallEndedError, match="compaction has removed later deletions"):
             await call.receive()
+
+
+@pytest.mark.parametrize("missed", ["a-deletion", "nothing"])
+@scenario
+async def test_reader_keeps_its_state_from_one_forwarding_server_to_the_next(cluster, missed):
+    async with compacted_stream(cluster) as client:
+        await put(client, b"", b"before the reader")
+    for name in "s1", "s3":
+        cluster.network.refuse("client", name)
+    async with cluster.client("s2") as client, client.subscribe(STREAM, start="latest_per_key") as changes:
+        assert (await anext(changes)).value == OLD
+        await stop(cluster, "s2")
+        await start(cluster, "s2")
+        cluster.network.heal("client", "s3")
+        cluster.network.refuse("client", "s2")
+        await put(client, b"" if missed == "a-deletion" else b"new")
+        await fill_and_wait(client)
+        assert (await client.partition(STREAM)).leader == "s1"
+        assert not files_with(cluster, "s1", b"before the reader")
+        if missed == "nothing":
+            assert (await anext(changes)).value == b"new"
+        else:
+            with pytest.raises(lc.DeletionsMissedError):
+                await anext(changes)
