@@ -60,3 +60,14 @@ def test_edit_warns_and_turns_on_nats_plain(target):
     response = Operator(target).EditStream(stream=name, add_subjects=[other], settings={"nats_plain": True})
     assert response.settings.nats_plain
     assert_warned(target, response, name, other)
+
+
+@pytest.mark.parametrize(("first", "second"), [("{}.>", "{}.a.b"), ("{}.a.b", "{}.>"), ("{}.*.b", "{}.a.*")])
+def test_wildcards_get_one_warning_for_each_kind_of_conflict(target, first, second):
+    api, prefix = target.api(), fresh()
+    for _ in range(2):
+        create(api, subject=first.format(prefix), natsAcks=ON, natsCopies=api_pb2.NullableBool(value=False))
+    request = api_pb2.CreateStreamRequest(name=fresh(), subject=second.format(prefix), natsAcks=ON)
+    acks, copies = api.CreateStream(request).warnings
+    assert "--no-nats-acks" in acks
+    assert "--nats-copies" in copies

@@ -123,7 +123,7 @@ class ReplicaManager:
         self._eraser = eraser
         self._expirer = expirer
         self._space = storage.space
-        self.answering = NatsAckSubjectLookup(state, config)
+        self.answering = NatsAckSubjectLookup(state, config, publisher.paths.recorders)
         self._services = ReplicaDependencies(
             ingest,
             connections.acks,

@@ -13,6 +13,7 @@ Tests: tests/system/server/test_server_nats_neighbour.py.
 from __future__ import annotations
 
 import shlex
+from collections.abc import Callable
 
 from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import has_nats_acks
@@ -26,9 +27,12 @@ from liftbridge.core.metadata.validation import shown
 class NatsAckSubjectLookup:
     """An index of the streams that ack plain NATS messages (the setting `nats-acks`)."""
 
-    def __init__(self, state: ClusterState, config: ServerConfig) -> None:
+    def __init__(
+        self, state: ClusterState, config: ServerConfig, recorders: Callable[[str], list[str]]
+    ) -> None:
         self._state = state
         self._config = config
+        self._recorders = recorders  # returns the names of the streams that record a subject
         self._subjects: dict[str, RecordedSubjectSet] = {}  # acked subjects, by stream name
         self._index = -1
 
@@ -45,45 +49,49 @@ class NatsAckSubjectLookup:
         return subject.decode() in self._subjects[stream.name]
 
     def overlap_warnings(self, stream: StreamRecord) -> list[str]:
-        """Return warnings about other streams that record some of the subjects of `stream`."""
-        return self._ack_warnings(stream) + self._copy_warnings(stream)
-
-    def _copy_warnings(self, stream: StreamRecord) -> list[str]:
-        """Return a warning if one of two overlapping streams keeps its gRPC messages from the other."""
+        """Return one warning for each kind of conflict with streams that share subjects with `stream`."""
         index = SubjectIndex()
         index.put_stream(stream)
-        for other in self._state.streams.values():
-            source, recorder = (stream, other) if stream.settings.nats_copies is False else (other, stream)
-            if source.settings.nats_copies is not False or other.name == stream.name:
-                continue
-            if stream.mirror is None and other.mirror is None and _overlaps(other, index):
-                return [
-                    f"stream {shown(recorder.name)} records subjects of {shown(source.name)}, but does not "
-                    "get what gRPC clients publish to that stream; `liftbridge stream edit "
-                    f"{shlex.quote(source.name)} --nats-copies` changes that"
-                ]
-        return []
+        neighbours, warnings = self._neighbours(stream), []
+        for describe in (self._ack_conflict, _copy_conflict):
+            for other in neighbours:
+                if (warning := describe(stream, other)) and _overlaps(other, index):
+                    warnings.append(warning)
+                    break
+        return warnings
 
-    def _ack_warnings(self, stream: StreamRecord) -> list[str]:
-        """Return a warning if another stream acks some of the same messages as `stream`."""
-        if not self._answers(stream):
-            return []
-        index = SubjectIndex()
-        index.put_stream(stream)
-        for other in self._state.streams.values():
-            if other.name == stream.name or (stream.group and other.group == stream.group):
-                continue
-            if self._answers(other) and _overlaps(other, index):
-                return [
-                    f"streams {shown(stream.name)} and {shown(other.name)} both have nats-acks, and their "
-                    "subjects overlap. A publisher that does not set Nats-Expected-Stream takes the first "
-                    "answer, which may come from either; switch one off with `liftbridge stream edit NAME "
-                    "--no-nats-acks`"
-                ]
-        return []
+    def _neighbours(self, stream: StreamRecord) -> list[StreamRecord]:
+        """Return the streams that may overlap with `stream`. One wildcard stands for all its partitions."""
+        subjects = (*stream.subjects, *(f"{subject}.*" for subject in stream.subjects))
+        names = {name for subject in subjects for name in self._recorders(subject)} - {stream.name}
+        return [self._state.streams[name] for name in sorted(names) if name in self._state.streams]
+
+    def _ack_conflict(self, stream: StreamRecord, other: StreamRecord) -> str | None:
+        """Return a warning if both streams would ack a message on a subject that they share."""
+        if not (self._answers(stream) and self._answers(other)) or (
+            stream.group and other.group == stream.group
+        ):
+            return None
+        return (
+            f"streams {shown(stream.name)} and {shown(other.name)} both have nats-acks, and their subjects "
+            "overlap. A publisher that does not set Nats-Expected-Stream takes the first answer, which may "
+            "come from either; switch one off with `liftbridge stream edit NAME --no-nats-acks`"
+        )
 
     def _answers(self, stream: StreamRecord) -> bool:
         return stream.mirror is None and has_nats_acks(self._config, stream)
+
+
+def _copy_conflict(stream: StreamRecord, other: StreamRecord) -> str | None:
+    """Return a warning if one of the streams would keep its gRPC messages from the other."""
+    source, recorder = (stream, other) if stream.settings.nats_copies is False else (other, stream)
+    if source.settings.nats_copies is not False or stream.mirror is not None or other.mirror is not None:
+        return None
+    return (
+        f"stream {shown(recorder.name)} records subjects of {shown(source.name)}, but does not get what gRPC "
+        f"clients publish to that stream; `liftbridge stream edit {shlex.quote(source.name)} --nats-copies` "
+        "changes that"
+    )
 
 
 def _overlaps(stream: StreamRecord, index: SubjectIndex) -> bool:
