@@ -1,6 +1,7 @@
 """Followers listen on NATS, so that plain messages outlast the failures and transfers of their leader."""
 
 import itertools
+import re
 from collections import Counter
 from datetime import timedelta
 
@@ -183,6 +184,33 @@ async def test_records_may_arrive_before_their_messages(cluster):
     await trio.sleep(0.5)
     cluster.network.heal()
     assert await fail_over(cluster, plain) == [b"first", b"second", b"last"]
+
+
+@scenario
+async def test_anchors_for_leaf_nodes_outlast_transfers_and_end_with_the_stream(cluster):
+    anchors, ended = [], []
+
+    def add_leaf_node(target, data):
+        anchors.extend(re.findall(rb"SUB plain\.\*  (\d+)", data))
+        ended.extend(re.findall(rb"UNSUB (\d+)", data))
+        return data.replace(b'"leafnodes":0', b'"leafnodes":1')
+
+    cluster.network.rewrite = add_leaf_node
+    plain = await flowing(cluster)
+    async with cluster.client() as client:
+        for leader in ("s1", "s3"):
+            await elect(client, leader, PLAIN)
+            await trio.sleep(1)
+        assert len(anchors) == 3
+        cluster.lose_nats("s3")
+        await trio.sleep(0.5)
+        cluster.network.heal()
+        await trio.sleep(3)
+        assert (await plain.finish(), plain.gauge("nats_gaps_total")) == ([], 0)
+        ended.clear()
+        await client.delete_stream(PLAIN)
+    await trio.sleep(2)
+    assert Counter(ended) >= Counter(anchors[:3])
 
 
 @scenario

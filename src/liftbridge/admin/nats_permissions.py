@@ -12,6 +12,8 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from liftbridge.protocol.subjects import NATS_ACCOUNT_STATISTICS
+
 ACK_INBOXES = "_INBOX.>"
 """The default subjects on which NATS clients receive replies."""
 
@@ -48,7 +50,7 @@ def users(namespace: str, subjects: Sequence[str]) -> Sequence[NatsUser]:
     return (
         NatsUser(
             "server",
-            SubjectPermissions([internal, ACK_INBOXES, *subjects]),
+            SubjectPermissions([internal, ACK_INBOXES, NATS_ACCOUNT_STATISTICS, *subjects]),
             SubjectPermissions([internal, *subjects]),
         ),
         # NATS treats an empty allow list as allowing everything, so deny everything explicitly.

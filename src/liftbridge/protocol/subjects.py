@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+# Every NATS server that has connections of the sender's account responds to a request on this subject.
+NATS_ACCOUNT_STATISTICS = "$SYS.REQ.ACCOUNT.PING.STATZ"
+
 
 def has_wildcards(tokens: Sequence[str]) -> bool:
     return "*" in tokens or ">" in tokens

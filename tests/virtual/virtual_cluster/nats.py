@@ -1,7 +1,7 @@
 """A model of one NATS server.
 
 It has wildcards, queue groups, headers, `echo` and the status "no responders", but no clustering, logins or
-limits for slow consumers.
+limits for slow consumers. It reports that it has no leaf nodes.
 
 Invariant: a command that the model lacks fails the run, and is never ignored.
 """
@@ -106,6 +106,8 @@ class Nats:
     def _publish(
         self, sender: NatsClient, subject: bytes, reply: list[bytes], headers: int, body: bytes
     ) -> None:
+        if subject == b"$SYS.REQ.ACCOUNT.PING.STATZ":
+            subject, reply, body = reply[0], [], b'{"data":{"account_statz":[{"leafnodes":0}]}}'
         groups: dict[object, list[tuple[NatsClient, bytes]]] = {}
         tokens = subject.split(b".")
         for client in self._clients:

@@ -97,6 +97,14 @@ cdef class SubscriptionSink:
         """Handle the messages of a socket read. The parser calls this on `owner`, which may be the sink itself."""
 
 
+@cython.final
+cdef class DiscardingSink(SubscriptionSink):
+    """A sink that ignores its messages."""
+
+    def __cinit__(self):
+        self.owner = self
+
+
 cdef class MessageCollectingSink(SubscriptionSink):
     """A sink that keeps messages as Python objects, for subscriptions with little traffic."""
 

@@ -52,7 +52,7 @@ from liftbridge.native._wire import MessageCollectingSink, NatsParser, Subscript
 from liftbridge.net.nats.gaps import DeliveryGap
 from liftbridge.net.nats.link import FLUSH_TIMEOUT, MIN_VERSION, NatsLink
 from liftbridge.net.nats.outage import OutageLogger
-from liftbridge.net.nats.probes import anybody_may_publish, read_max_payload
+from liftbridge.net.nats.probes import LeafNodes, anybody_may_publish, find_leaf_nodes, read_max_payload
 from liftbridge.net.nats.subscriptions import SubscriptionTable
 from liftbridge.net.nats.transport import (
     EstablishedConnection,
@@ -238,6 +238,13 @@ class NatsConnection:
         """Check whether unauthenticated clients may publish to a subject, by publishing an empty message."""
         link = self._link
         return link is not None and await anybody_may_publish(link.opened, self._credentials, subject)
+
+    async def find_leaf_nodes(self) -> LeafNodes | None:
+        """Ask NATS whether it has leaf nodes. Returns None if it is unreachable."""
+        if self._link is None:
+            return None
+        inbox = f"{self.inboxes}.{secrets.token_hex(11)}"
+        return await find_leaf_nodes(self._link.opened, self._name, self._credentials, inbox)
 
     @property
     def messages(self) -> int:

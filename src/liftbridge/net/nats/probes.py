@@ -6,7 +6,9 @@ connects, makes one check and disconnects.
 
 from __future__ import annotations
 
+import enum
 import json
+import re
 from dataclasses import replace
 from typing import Any
 from urllib.parse import urlsplit
@@ -20,8 +22,22 @@ from liftbridge.net.nats.transport import (
     NatsCredentials,
     open_connection,
 )
+from liftbridge.protocol.subjects import NATS_ACCOUNT_STATISTICS
 
 PROBE_TIMEOUT = 5.0
+
+_PONG = re.compile(rb"PONG")
+_LEAF_NODES = re.compile(rb'"leafnodes": *[1-9]')
+_REFUSAL = re.compile(rb"-ERR 'Permissions Violation")
+
+
+class LeafNodes(enum.Enum):
+    """Whether a NATS account has leaf nodes."""
+
+    ABSENT = "NATS has no leaf nodes"
+    PRESENT = "NATS has leaf nodes"
+    UNKNOWN = "it is unknown whether NATS has leaf nodes"
+    FORBIDDEN = f"NATS may have leaf nodes; let this server publish to {NATS_ACCOUNT_STATISTICS} to find out"
 
 
 async def read_max_payload(
@@ -69,12 +85,36 @@ async def anybody_may_publish(
     return probed is not None and b"PONG" in probed[1] and b"-ERR" not in probed[1]
 
 
+async def find_leaf_nodes(
+    known: EstablishedConnection, name: str, credentials: NatsCredentials, inbox: str
+) -> LeafNodes | None:
+    """Ask all NATS servers whether they have leaf nodes. Returns None if the connection fails.
+
+    The number of servers is unknown, so it takes `PROBE_TIMEOUT` to find none.
+    """
+    request = f"SUB {inbox} 1\r\nPUB {NATS_ACCOUNT_STATISTICS} {inbox} 0\r\n\r\n".encode()
+    if (probed := await _probe(known.address, name, credentials, request, (_LEAF_NODES, _REFUSAL))) is None:
+        return None
+    _, received = probed
+    if _LEAF_NODES.search(received):
+        return LeafNodes.PRESENT
+    if _REFUSAL.search(received):
+        return LeafNodes.FORBIDDEN
+    if b'"leafnodes"' in received:
+        return LeafNodes.ABSENT
+    return LeafNodes.UNKNOWN if _PONG.search(received) else None
+
+
 async def _probe(
-    address: NatsAddress, name: str, credentials: NatsCredentials, commands: bytes
+    address: NatsAddress,
+    name: str,
+    credentials: NatsCredentials,
+    commands: bytes,
+    ends: tuple[re.Pattern[bytes], ...] = (_PONG,),
 ) -> tuple[dict[str, Any], bytes] | None:
     """Connect and send `commands` followed by a PING.
 
-    Returns the server's INFO and everything that it sent up to the PONG, or None if the connection failed.
+    Returns the server's INFO and what it sent up to one of `ends`, or None if the connection failed.
     """
     try:
         opened = await open_connection([address], name, credentials, PROBE_TIMEOUT)
@@ -84,7 +124,7 @@ async def _probe(
     opened.stream.output.write(commands + b"PING\r\n")
     try:
         with trio.move_on_after(PROBE_TIMEOUT):
-            while b"PONG" not in received and (data := await opened.stream.receive()):
+            while not any(end.search(received) for end in ends) and (data := await opened.stream.receive()):
                 received += data
     except OSError:
         return None

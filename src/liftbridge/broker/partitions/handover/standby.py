@@ -92,6 +92,11 @@ class Standby:
         is_excluded = metadata.readonly or metadata.paused or self.replica.stream.group
         return is_replicated and not is_excluded and self._is_enabled()
 
+    @property
+    def is_wanted(self) -> bool:
+        """Whether the replicas listen, and this one leads or could be elected."""
+        return self.is_usable and self.replica.metadata.is_candidate(self.replica.services.replicator.broker)
+
     def _current_rules(self) -> tuple[object, ...]:
         """Return what determines which messages the partition stores, and as which records."""
         stream, settings = self.replica.stream, self.replica.settings
@@ -128,7 +133,7 @@ class Standby:
     def update(self, *, follows: bool) -> None:
         """Start or stop listening after a change of the metadata, the settings or the role."""
         replica, connection = self.replica, self.replica.services.ingest.connection
-        is_wanted = self.is_usable and replica.metadata.is_candidate(replica.services.replicator.broker)
+        is_wanted = self.is_wanted
         if self.subscriptions is not None and (not is_wanted or self._rules != self._current_rules()):
             if not self.is_usable:
                 self._report_discarded()

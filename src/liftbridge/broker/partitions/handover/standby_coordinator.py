@@ -43,6 +43,7 @@ from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.features import STANDBY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.native._wire import StandbyMemory, SubscriptionSink
+from liftbridge.net.nats.anchors import SubjectAnchors
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import standby_pb2
 
@@ -86,6 +87,10 @@ class StandbyCoordinator:
         self._connection.on_interrupted = self._interrupt
         self._connection.recovered_sinks = self._recovered_sinks
         self.shared = SharedSubscriptions(self.is_enabled)
+        self._anchors = SubjectAnchors(
+            self._connection,
+            lambda: (each for stream in self._state.streams.values() for each in stream.subjects),
+        )
         self._find = find
         self._standbys: dict[PartitionReplica, Standby] = {}
         self._running: set[Hashable] = set()
@@ -126,6 +131,7 @@ class StandbyCoordinator:
         standby = self._standbys.pop(partition)
         standby.end_refusals()
         standby.reset()
+        self.hasten()  # to end its anchors
         partition.standby = None
         partition.update_standby()
         if partition.leader_role is not None:
@@ -145,7 +151,7 @@ class StandbyCoordinator:
                 standby.reset()
 
     def _recovered_sinks(self) -> set[SubscriptionSink]:
-        sinks: set[SubscriptionSink] = set()
+        sinks: set[SubscriptionSink] = {self._anchors.sink}
         for partition, standby in self._standbys.items():
             if standby.subscriptions is not None:
                 sinks.add(standby.subscriptions.sink)
@@ -158,6 +164,7 @@ class StandbyCoordinator:
     async def run(self) -> None:
         """Attend to all standbys regularly, until cancelled."""
         async with trio.open_nursery() as tasks:
+            tasks.start_soon(self._anchors.run)
             while True:
                 self._wakeup = trio.Event()
                 if not self._quick_rounds:
@@ -169,7 +176,8 @@ class StandbyCoordinator:
                 if self._quick_rounds:
                     await trio.sleep(ALIGNMENT_INTERVAL)
 
-    async def _run_round(self, tasks: trio.Nursery) -> None:
+    async def _update_standbys(self) -> None:
+        subjects: set[str] = set()
         async for partition in in_slices(self._standbys):
             if partition.closed and partition in self._standbys:
                 self._deactivate(partition)
@@ -177,6 +185,12 @@ class StandbyCoordinator:
                 _report_refusals(partition, partition.standby)
                 if partition.standby.subscriptions is None:
                     partition.update_standby()
+                if partition.standby.is_wanted:
+                    subjects.update(partition.stream.partition_subjects(partition.metadata.id))
+        self._anchors.set_subjects(subjects)
+
+    async def _run_round(self, tasks: trio.Nursery) -> None:
+        await self._update_standbys()
         states = [
             (partition, each, each.state)
             for partition, each in self._standbys.items()
