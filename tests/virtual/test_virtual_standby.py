@@ -98,6 +98,37 @@ async def test_any_follower_may_be_elected_if_one_has_listened(cluster, deaf):
 
 
 @scenario
+async def test_incomplete_standby_stores_nothing_older_than_the_end_of_its_log(cluster):
+    plain = await flowing(cluster, pause=0.002)
+    for name in cluster.names:
+        cluster.lose_nats(name)
+    await trio.sleep(0.01)
+    cluster.network.heal(cluster.nats, *cluster.others(LEADER))
+    await trio.sleep(1)
+    cluster.network.heal()
+    await wait_line("no other replica was listening")
+    await trio.sleep(0.02)
+    cluster.kill(LEADER)
+    plain.stop()
+    await trio.sleep(FAILOVER)
+    assert await plain.finish(allow_gaps=True) == []
+
+
+@scenario
+async def test_deposed_leader_reports_no_gap_for_what_its_successor_has_stored(cluster):
+    plain = await flowing(cluster)
+    cluster.cut_off(LEADER, keep_nats=True)
+    await trio.sleep(2.5)
+    cluster.lose_nats(LEADER)
+    await trio.sleep(0.1)
+    cluster.network.heal(LEADER, cluster.nats)
+    await trio.sleep(FAILOVER)
+    cluster.network.heal()
+    await wait_healthy(cluster)
+    assert await plain.finish() == []
+
+
+@scenario
 async def test_transfers_keep_the_order_of_messages_with_and_without_acks(cluster):
     plain = await listening(cluster, nats_acks=True)
     sent, is_over = [b"first"], False

@@ -300,6 +300,16 @@ cdef class StandbyBuffer:
                 self.index(entry)
                 entry.offset, entry.is_doubtful = NO_RECORD, True
 
+    def newest_match(self) -> int:
+        """Return the position of the newest message that is matched with a record, or 0."""
+        cdef StandbyEntry* entry = self.messages.oldest
+        cdef uint64_t position = 0
+        while entry != NULL:
+            if SETTLED < entry.offset < NO_RECORD:
+                position = entry.position
+            entry = entry.newer
+        return position
+
     def position_of(self, int64_t offset):
         """Return the position of the oldest unawaited message that is matched with a record at `offset`, or None."""
         cdef StandbyEntry* entry = self.messages.oldest

@@ -55,7 +55,7 @@ class Standby:
 
     Attributes:
         outage: on a leader, what it has to recover before it stores further plain messages.
-        repetitions: how often this leader may have stored messages twice.
+        repetitions: how often this leader may have stored messages twice, or has skipped some.
         listeners: on a leader, when each replica last showed that it knows of the plain messages.
         complete_listeners: those of them that hold all that the log lacks.
     """
@@ -209,6 +209,16 @@ class Standby:
         if self._refused is not None:
             self._refused.log()
             self._refused = None
+
+    def take_over(self, outage: Outage) -> None:
+        """Begin a leadership with an outage.
+
+        An incomplete standby may hold messages that the previous leader has missed before it stored later
+        ones. They would be out of order, so they become part of the gap.
+        """
+        may_be_gap = outage.reason and not self.state.is_complete
+        skipped = self.buffer.forget_messages(self.buffer.newest_match()) if may_be_gap else None
+        self.outage = outage if skipped is None else replace(outage, since=min(outage.since, skipped[0]))
 
     def prepare_replay(self) -> None:
         """Make the unmatched messages exactly those that have to be stored."""

@@ -147,4 +147,5 @@ class OutageRecovery:
         if outage.reason:
             # Without an alignment, a record that waits for its message may be of one that was never heard.
             self._buffer.forget_records(self._buffer.position)
+            standby.repetitions += 1  # so that listeners forget what could only be stored out of order
             standby.report_gap(outage.since, self._replica.services.clock(), f"{outage.reason}, and {cause}")

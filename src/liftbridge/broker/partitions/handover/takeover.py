@@ -104,7 +104,7 @@ class Takeover:
             standby = self._standbys.activate(partition)
             self._standbys.hasten()
             if merges or (standby.is_usable and not shares_group):
-                standby.outage = outage
+                standby.take_over(outage)
             else:
                 standby.reset()
                 self._report(outage, now)
