@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from test_virtual_standby import FAILOVER, LEADER, create
+from test_virtual_standby import FAILOVER, LEADER, create, delayed_transfer
 from virtual_cluster import servers
 from virtual_cluster.faults import FAULTS
 from virtual_cluster.plain_stream import PLAIN
@@ -34,6 +34,20 @@ async def test_refused_messages_are_a_gap(cluster, setup, fault):
     await trio.sleep(1)
     assert await plain.finish(allow_gaps=True) == []
     assert 1 <= plain.gauge("nats_gaps_total") <= (1 if (setup, fault) == ("alone", "full-disk") else 4)
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+@scenario
+async def test_time_without_a_leader_is_a_gap_in_a_load_balance_group(cluster, fault):
+    plain = await create(cluster, group="g")
+    plain.start(0.1)
+    await trio.sleep(1)
+    FAULTS[fault].begin(cluster, LEADER)
+    await trio.sleep(2 * FAILOVER)
+    FAULTS[fault].end(cluster, LEADER)
+    await wait_healthy(cluster)
+    assert await plain.finish(allow_gaps=True) == []
+    assert "other streams of the load-balance group" in "".join(world.lines)
 
 
 @scenario
@@ -105,14 +119,8 @@ async def test_messages_that_neither_leader_can_hold_are_a_gap(cluster):
     plain = await create(cluster, OFF)
     await plain.send(b"first")
     await trio.sleep(1)
-    async with cluster.client() as client, trio.open_nursery() as tasks:
-        cluster.network.cut_one_way("s1", cluster.nats)  # which delays its subscription
-        tasks.start_soon(elect, client, "s1", PLAIN)
-        await wait_line("plain/0 stopped leading at offset 1")
+    async with delayed_transfer(cluster):
         for _ in range(18):
             await plain.send(bytes(10**6))
-        await trio.sleep(0.3)
-        cluster.network.heal()
-    await trio.sleep(1)
     assert len(await plain.stored()) == 17
     assert "than a leader can hold" in "".join(world.lines)

@@ -3,6 +3,7 @@
 import itertools
 import re
 from collections import Counter
+from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
@@ -42,6 +43,19 @@ async def flowing(cluster, config=None, *, pause=0.05, values=None, **settings):
     plain.start(pause, values)
     await plain.wait_listeners(settings.get("replication_factor", 3) - 1)
     return plain
+
+
+@asynccontextmanager
+async def delayed_transfer(cluster):
+    """Run a block while the leader holds messages for s1, which waits for a response from NATS."""
+    async with cluster.client() as client, trio.open_nursery() as tasks:
+        cluster.network.cut_one_way("s1", cluster.nats)
+        tasks.start_soon(elect, client, "s1", PLAIN)
+        await wait_line("plain/0 stopped leading at offset 1")
+        yield
+        await trio.sleep(0.3)
+        cluster.network.heal()
+    await trio.sleep(1)
 
 
 async def fail_over(cluster, plain):
@@ -150,6 +164,35 @@ async def test_transfers_keep_the_order_of_messages_with_and_without_acks(cluste
     await trio.sleep(1)
     assert await plain.stored() == sent
     assert not plain.gaps
+
+
+@scenario
+async def test_transfer_keeps_the_order_if_the_leaders_hear_publishers_in_different_orders(cluster):
+    def hide(target, data):  # as if it had come first there, and had been stored but not replicated
+        return re.sub(rb"MSG [^\r]*\r\nb-1\r\n", b"", data) if target == LEADER else data
+
+    plain = await listening(cluster)
+    await trio.sleep(1)
+    cluster.network.rewrite = hide
+    async with delayed_transfer(cluster):
+        for value in (b"a-1", b"b-1", b"b-2"):
+            await plain.send(value)
+    assert await plain.stored() == [b"first", b"b-1", b"a-1", b"b-2"]
+
+
+@pytest.mark.parametrize("listeners", ["on", "off"])
+@scenario
+async def test_predecessor_loses_nats_during_a_transfer(cluster, listeners):
+    plain = await create(cluster, {"nats.standby.max.bytes": 0} if listeners == "off" else None)
+    await plain.send(b"first")
+    await trio.sleep(2)
+    async with delayed_transfer(cluster):
+        await plain.send(b"held")
+        await trio.sleep(0.05)
+        cluster.lose_nats(LEADER)
+        await plain.send(b"missed")
+    assert await plain.stored() == [b"first", b"held", *[b"missed"] * (listeners == "on")]
+    assert len(plain.gaps) == (listeners == "off")
 
 
 @scenario

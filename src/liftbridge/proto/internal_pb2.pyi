@@ -1446,20 +1446,22 @@ class PartitionsLeft(_message.Message):
     def __init__(self, partitions: _Optional[_Iterable[_Union[PartitionLeft, _Mapping]]] = ...) -> None: ...
 
 class PartitionLeft(_message.Message):
-    __slots__ = ("partition", "group", "messages", "later", "nats_cluster", "overflowed")
+    __slots__ = ("partition", "group", "messages", "later", "nats_cluster", "overflowed", "interrupted")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     LATER_FIELD_NUMBER: _ClassVar[int]
     NATS_CLUSTER_FIELD_NUMBER: _ClassVar[int]
     OVERFLOWED_FIELD_NUMBER: _ClassVar[int]
+    INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
     partition: ReplicaId
     group: str
     messages: bytes
     later: bool
     nats_cluster: str
     overflowed: bool
-    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., group: _Optional[str] = ..., messages: _Optional[bytes] = ..., later: bool = ..., nats_cluster: _Optional[str] = ..., overflowed: bool = ...) -> None: ...
+    interrupted: bool
+    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., group: _Optional[str] = ..., messages: _Optional[bytes] = ..., later: bool = ..., nats_cluster: _Optional[str] = ..., overflowed: bool = ..., interrupted: bool = ...) -> None: ...
 
 class ReadRange(_message.Message):
     __slots__ = ("partition", "leader_epoch", "first", "next", "skip", "epochs", "same_epochs_only", "unclean_epoch")

@@ -36,7 +36,7 @@ class Broker:
         self.connection = connection
         self.requests = RequestRouter("own", self._send, lambda: ["old", "new"], None)
         self.succession = LeaderHandoverBuffer(
-            controller, connection, connection, self.requests, FailureDetectionTimeouts(60)
+            controller, connection, connection, self.requests, FailureDetectionTimeouts(60), lambda *_: True
         )
         self.other = None
 

@@ -24,6 +24,7 @@ Invariants:
 - A message that NATS delivers to either leader is stored once, as long as both are alive and connected.
 - A new leader waits for its predecessor only for a short time.
 - Held messages that no successor requests are dropped, counted and logged, and are never acked.
+- The new leader reports a possible loss as a gap, or the old one if the new one's version cannot.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
+from liftbridge.core.metadata.features import STANDBY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.native._wire import PartitionSink
@@ -54,6 +56,7 @@ MAX_RESPONSE_BYTES = 16 << 20
 # How long the old leader stays subscribed beside the new one. It outlasts the 10 ms for which NATS holds a
 # message because of slow subscribers, but is no longer, since the messages of the two leaders have no order.
 OVERLAP = 0.02
+OVERFLOWED = "more messages arrived during a leadership transfer than a leader can hold"
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -66,6 +69,8 @@ class _HeldPartitionMessages:
         sids, group: the NATS subscriptions and their queue group. `sids` is empty after unsubscribing.
         release: stops the messages that come from subscriptions shared with other partitions.
         refused: the sink's count of refused messages when it began to hold.
+        reconnects: that count of the NATS connection then, or None if it was down.
+        report: gets the response to the successor, or None if that has not asked.
         epoch: the leader epoch in which this broker led.
         messages: the messages that arrived before unsubscribing.
         until: the deadline at which they are dropped.
@@ -80,6 +85,8 @@ class _HeldPartitionMessages:
     until: float
     release: Callable[[], None]
     refused: int
+    reconnects: int | None
+    report: Callable[[internal_pb2.PartitionLeft | None], None] = lambda _: None
     messages: bytes = b""
     taken: trio.Event = field(default_factory=trio.Event)
 
@@ -90,6 +97,7 @@ class LeaderHandoverBuffer:
     Arguments:
         ingest: the connection that delivers messages to partitions.
         acks: the connection for negative acks.
+        is_routed_to: see `NatsRouteMonitor`.
     """
 
     def __init__(
@@ -99,12 +107,14 @@ class LeaderHandoverBuffer:
         acks: NatsConnection,
         requests: RequestRouter,
         timeouts: FailureDetectionTimeouts,
+        is_routed_to: Callable[[str, str], bool],
     ) -> None:
         self.timeouts = timeouts
         self._controller = controller
         self._ingest = ingest
         self._acks = acks
         self._requests = requests
+        self._is_routed_to = is_routed_to
         self._held: dict[PartitionKey, _HeldPartitionMessages] = {}
         self._finishing = trio.Lock()
         self._wakeup = trio.Event()
@@ -117,6 +127,18 @@ class LeaderHandoverBuffer:
     def is_alive(self, broker: str) -> bool:
         """Whether a broker is active, so that messages can be exchanged with it."""
         return self._controller.state.registry.alive(broker)
+
+    def loss_reason(self, peer: str, left: internal_pb2.PartitionLeft | None) -> str:
+        """Return why a handover in a queue group to or from `peer` may have lost messages, or ""."""
+        if left is None:
+            return "its previous leader has not handed over what it held"
+        if left.overflowed:
+            return OVERFLOWED
+        if left.interrupted:
+            return "its previous leader lost the connection to NATS during a transfer"
+        if not self._is_routed_to(peer, left.nats_cluster):
+            return "its leadership moved across a NATS leaf node or gateway"
+        return ""
 
     # -- on the old leader
 
@@ -135,8 +157,21 @@ class LeaderHandoverBuffer:
         assert key not in self._held, f"{name} still has held messages from an earlier handover"
         sink.holding = True
         expiry = trio.current_time() + self.timeouts.handover_expiry
-        self._held[key] = _HeldPartitionMessages(name, sink, sids, group, epoch, expiry, release, refused)
+        reconnects = self._ingest.reconnects if self._ingest.ready else None
+        self._held[key] = _HeldPartitionMessages(
+            name, sink, sids, group, epoch, expiry, release, refused, reconnects
+        )
         self._wakeup.set()
+
+    def report_for(self, successor: str, key: PartitionKey, report_gap: Callable[[str], object]) -> None:
+        """After `hold`, have a possible loss reported here if the successor's version reports none."""
+
+        def report(left: internal_pb2.PartitionLeft | None) -> None:
+            if reason := self.loss_reason(successor, left):
+                report_gap(reason)
+
+        if self._controller.state.brokers[successor].feature_level < STANDBY_LEVEL:
+            self._held[key].report = report
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
         """Wait until the held messages of these partitions are fetched by their new leaders, or expire."""
@@ -222,6 +257,7 @@ class LeaderHandoverBuffer:
                 if held.until <= now:
                     del self._held[key]
                     self._drop(held, "its new leader has not asked for")
+                    held.report(None)
             with trio.move_on_at(min((held.until for held in self._held.values()), default=float("inf"))):
                 await self._wakeup.wait()
 
@@ -249,12 +285,14 @@ class LeaderHandoverBuffer:
             if size > MAX_RESPONSE_BYTES and size > len(held.messages):
                 answer.partitions.add(partition=encode_key(key), later=True)
                 continue
-            answer.partitions.add(
+            left = answer.partitions.add(
                 partition=encode_key(key),
                 messages=held.messages,
-                nats_cluster=self._ingest.cluster_name,
                 overflowed=held.sink.counts.messages_refused > held.refused,
+                interrupted=not self._ingest.ready or self._ingest.reconnects != held.reconnects,
             )
+            held.report(left)  # which would take `nats_cluster` for that of the successor
+            left.nats_cluster = self._ingest.cluster_name
             del self._held[key]
             held.taken.set()
         return answer

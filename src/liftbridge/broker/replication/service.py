@@ -53,6 +53,7 @@ class ReplicationService(BaseServerService):
             connections.acks,
             cluster.requests,
             cluster.timeouts,
+            cluster_service.nats_paths.is_routed_to,
         )
         self.repairer = DamagedLogRepairer(cluster.requests, cluster_service.controller)
         self.stalled_leaders = StalledLeaderDetector(

@@ -69,7 +69,6 @@ class StandbyCoordinator:
 
     Attributes:
         drain: waits until this server has received the messages that are on their way to it.
-        is_routed_to: see `NatsRouteMonitor`.
     """
 
     def __init__(
@@ -97,7 +96,6 @@ class StandbyCoordinator:
         self._quick_rounds = 0
         self._wakeup = trio.Event()
         self.drain = CoalescedCall(partial(cluster_service.nats_paths.drain, self._timeout / 2))
-        self.is_routed_to = cluster_service.nats_paths.is_routed_to
         requests.serve(INVITE, self._answer_invitation)
         requests.serve(CHECKPOINT, self._answer_checkpoint)
         requests.serve(FETCH, self._answer_fetch)

@@ -24,7 +24,7 @@ import trio
 from liftbridge.broker.partitions.handover.standby import GAP_MARGIN, Outage
 from liftbridge.broker.partitions.handover.standby_coordinator import MAX_AWAITED_MESSAGES, StandbyCoordinator
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP
-from liftbridge.broker.partitions.replica.leader_role import OVERFLOWED, LeaderRole
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.epochs import epoch_before
@@ -55,6 +55,7 @@ class Takeover:
         key, held, log = key_of(partition), b"", partition.log
         newest_epoch, since = epoch_before(log.epochs, log.next_offset), log.last_timestamp
         predecessor, partition.predecessor = partition.predecessor, ""
+        is_whole = False
         try:
             has_listened = await self._has_listened(predecessor)
             group = await handover.join(predecessor, key) if predecessor and not has_listened else ""
@@ -72,13 +73,14 @@ class Takeover:
                 with trio.CancelScope(shield=True):  # cancelling would lose the buffered messages
                     left = await handover.take(predecessor, key)
                 held += b"" if left is None else left.messages
+                is_whole = left is not None and not (left.overflowed or left.interrupted)
                 if group:
                     self._check_handover(predecessor, left, since)
         finally:
             if role.ended:
                 handover.add(key, held)
             else:
-                role.store_held(held)
+                role.store_held(held, is_whole=is_whole)
         await self._standbys.recover(role)
 
     async def _has_listened(self, predecessor: str) -> bool:
@@ -116,15 +118,8 @@ class Takeover:
 
     def _check_handover(self, predecessor: str, left: PartitionLeft | None, since: int) -> None:
         """Report a gap if the handover in a queue group may have lost plain messages."""
-        if left is None:
-            reason = f"its previous leader {predecessor} has not handed over what it held"
-        elif left.overflowed:
-            reason = OVERFLOWED
-        elif not self._standbys.is_routed_to(predecessor, left.nats_cluster):
-            reason = "its leadership moved across a NATS leaf node or gateway"
-        else:
-            return
-        if self._partition.metadata.readonly or self._is_first:
+        reason = self._services.held_messages.loss_reason(predecessor, left)
+        if not reason or self._partition.metadata.readonly or self._is_first:
             return
         outage = Outage(max(since, self._partition.stream.creation_ns), reason)
         report = partial(self._report, outage, self._services.clock())
@@ -144,8 +139,7 @@ class Takeover:
         stream, metadata, log = self._partition.stream, self._partition.metadata, self._partition.log
         closed_until = max(metadata.pause_times.latest_ns, metadata.readonly_times.latest_ns)
         is_resumed = closed_until > max(log.last_timestamp, now - RESUME_NS)
-        has_receiver = shares_group or stream.group  # the predecessor, or another stream of the group
-        is_harmless = has_receiver or metadata.readonly or is_resumed or self._is_first
+        is_harmless = shares_group or metadata.readonly or is_resumed or self._is_first
         reason = "" if is_harmless else "the partition had no leader"
         return Outage(max(log.last_timestamp, closed_until, stream.creation_ns), reason)
 
@@ -154,6 +148,8 @@ class Takeover:
         if outage.reason:
             is_alone = len(self._partition.metadata.replicas) == 1
             cause = "it has only one replica" if is_alone else "no other replica was listening"
+            if self._partition.stream.group:
+                cause = "NATS may not have given its share to other streams of the load-balance group"
             end += GAP_MARGIN  # for NATS to learn of the subscriptions
             standby.report_gap(outage.since, end, f"{outage.reason}, and {cause}")
 

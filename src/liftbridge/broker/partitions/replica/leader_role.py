@@ -44,6 +44,7 @@ from liftbridge.broker.partitions.replica.mirror_progress import MirrorProgress
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
+from liftbridge.broker.replication.held_messages import OVERFLOWED
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, ProtocolError, StandbyMode
@@ -51,7 +52,6 @@ from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import Reason
 
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
-OVERFLOWED = "more messages arrived during a leadership transfer than a leader can hold"
 # The task that completes delayed batches stays for this many seconds, because the next batch may need it.
 IDLE_TIMER_SECONDS = 1.0
 # Health problems from these sources are cleared when the leadership ends.
@@ -280,9 +280,13 @@ class LeaderRole(ReplicaRole):
         if not self.ended and self._sink.holding:
             self.store_held()
 
-    def store_held(self, before: bytes = b"") -> None:
+    def store_held(self, before: bytes = b"", *, is_whole: bool = False) -> None:
         """Stop buffering, and store the messages that were buffered during a leadership transfer: first those
-        from previous leaders (`before`), then this leader's own."""
+        from previous leaders (`before`), then this leader's own.
+
+        `is_whole` says that the previous leader has missed none while it held them. Another message that has
+        arrived here among them is then one that it had stored without committing, so that goes first.
+        """
         has_overflowed = self._sink.counts.messages_refused > self.refused_before_holding
         self._sink.holding, since = False, self._log.last_timestamp
         if before and (standby := self._recovering_standby) is not None:
@@ -290,10 +294,11 @@ class LeaderRole(ReplicaRole):
             self.note_recovered(before)
             if standby.state.is_complete:  # it may hold older ones, which were never committed
                 first = standby.buffer.position_of(self._log.next_offset)
-                before = (
-                    standby.buffer.take(self._position_at_start if first is None else first, sys.maxsize)
-                    + before
-                )
+                if first is None:
+                    first = self._position_at_start
+                elif is_whole:
+                    first = max(first, min(self._position_at_start, standby.buffer.newest_match()))
+                before = standby.buffer.take(first, sys.maxsize) + before
             self.store_recovered(before)
             before = b""
         self._replay(before + self._sink.take_held())
