@@ -36,7 +36,7 @@ async def test_refused_messages_are_a_gap(cluster, setup, fault):
     assert 1 <= plain.gauge("nats_gaps_total") <= (1 if (setup, fault) == ("alone", "full-disk") else 4)
 
 
-@pytest.mark.parametrize("fault", ["kill", "pause"])
+@pytest.mark.parametrize("fault", ["kill", "pause", "cut-from-servers"])
 @scenario
 async def test_time_without_a_leader_is_a_gap_in_a_load_balance_group(cluster, fault):
     plain = await create(cluster, group="g")

@@ -232,6 +232,15 @@ class Standby:
                 lambda reason: self.report_gap(since, services.clock(), reason),
             )
 
+    def report_lost_share(self, unfollowed_seconds: float) -> None:
+        """Report what NATS has given to a deposed leader, which has stayed in its load-balance group."""
+        stream, metadata, services = self.replica.stream, self.replica.metadata, self.replica.services
+        is_replaced = metadata.leader not in ("", services.replicator.broker)
+        if stream.group and is_replaced and not metadata.readonly and unfollowed_seconds > 0:
+            now = services.clock()
+            since = int(max(now - unfollowed_seconds * 1e9, stream.creation_ns))
+            self.report_gap(since, now, "a deposed leader was still in its load-balance group")
+
     def prepare_replay(self) -> None:
         """Make the unmatched messages exactly those that have to be stored."""
         self.forget_duplicates()

@@ -337,6 +337,8 @@ class LeaderRole(ReplicaRole):
         self._refuse_waiting(cause)
         super().end()
         self.refusals, self._subscriptions = self._subscriptions, None
+        if self.standby is not None and self.refusals is not None:
+            self.standby.report_lost_share(trio.current_time() - self.followed_at(frozenset()))
 
     def hand_over(self, cause: str) -> NatsSubscriptions:
         """Stop storing, and send negative acks for all unacknowledged messages.
