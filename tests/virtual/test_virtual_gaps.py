@@ -91,8 +91,9 @@ async def test_transfer_in_a_queue_group_is_a_gap_unless_nats_reroutes(cluster, 
     assert len(plain.gaps) == "".join(world.lines).count("leaf node or gateway") == (outcome == "gap")
 
 
+@pytest.mark.parametrize("fault", ["kill", "pause", "nats-forgotten"])
 @scenario
-async def test_messages_that_a_predecessor_fails_to_hand_over_are_a_gap(cluster):
+async def test_messages_that_a_predecessor_fails_to_hand_over_are_a_gap(cluster, fault):
     plain = await create(cluster, OFF)
     plain.start(0.02)
     await trio.sleep(1)
@@ -107,11 +108,14 @@ async def test_messages_that_a_predecessor_fails_to_hand_over_are_a_gap(cluster)
     async with cluster.client() as client, trio.open_nursery() as tasks:
         tasks.start_soon(elect, client, "s1", PLAIN)
         await subscribed.wait()
-        cluster.kill(LEADER)
+        FAULTS[fault].begin(cluster, LEADER)
         tasks.cancel_scope.cancel()
     await trio.sleep(FAILOVER)
+    FAULTS[fault].end(cluster, LEADER)
+    await wait_healthy(cluster)
     assert await plain.finish(allow_gaps=True) == []
     assert "has not handed over" in "".join(world.lines)
+    assert max(end - begin for begin, end in plain.gaps) < FAILOVER
 
 
 @scenario

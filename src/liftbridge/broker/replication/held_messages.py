@@ -18,7 +18,8 @@ received.
 
 A leader that was declared dead holds nothing, and its successor uses a new queue group. Otherwise NATS would
 still give messages to a broker that does not respond. The successor does the same if step 2 gets no response.
-Both then receive every message, so the old leader must not store its copies if it leads again.
+Both then receive every message, so the old leader must not store its copies if it leads again. The
+successor also leaves the group after step 3 if NATS may not have got the old leader's request to unsubscribe.
 
 Invariants:
 - A message that NATS delivers to either leader is stored once, as long as both are alive and connected.
@@ -69,7 +70,7 @@ class _HeldPartitionMessages:
         sids, group: the NATS subscriptions and their queue group. `sids` is empty after unsubscribing.
         release: stops the messages that come from subscriptions shared with other partitions.
         refused: the sink's count of refused messages when it began to hold.
-        reconnects: that count of the NATS connection then, or None if it was down.
+        reconnects: that count of the NATS connection then, or None if it was not intact.
         report: gets the response to the successor, or None if that has not asked.
         epoch: the leader epoch in which this broker led.
         messages: the messages that arrived before unsubscribing.
@@ -157,7 +158,7 @@ class LeaderHandoverBuffer:
         assert key not in self._held, f"{name} still has held messages from an earlier handover"
         sink.holding = True
         expiry = trio.current_time() + self.timeouts.handover_expiry
-        reconnects = self._ingest.reconnects if self._ingest.ready else None
+        reconnects = self._ingest.reconnects if self._ingest.is_intact else None
         self._held[key] = _HeldPartitionMessages(
             name, sink, sids, group, epoch, expiry, release, refused, reconnects
         )
@@ -289,7 +290,7 @@ class LeaderHandoverBuffer:
                 partition=encode_key(key),
                 messages=held.messages,
                 overflowed=held.sink.counts.messages_refused > held.refused,
-                interrupted=not self._ingest.ready or self._ingest.reconnects != held.reconnects,
+                interrupted=not self._ingest.is_intact or self._ingest.reconnects != held.reconnects,
             )
             held.report(left)  # which would take `nats_cluster` for that of the successor
             left.nats_cluster = self._ingest.cluster_name

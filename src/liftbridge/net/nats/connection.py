@@ -214,6 +214,11 @@ class NatsConnection:
         return self._link is not None and self._link.silent
 
     @property
+    def is_intact(self) -> bool:
+        """Whether the connection is ready, and has no subscriptions on a silent link, even a former one."""
+        return self.ready and not any(link.silent for link in self._links)
+
+    @property
     def servers(self) -> list[NatsAddress]:
         """All known servers, in the order of attempts: the configured ones, then the discovered ones."""
         urls = {address.url for address in self._servers}

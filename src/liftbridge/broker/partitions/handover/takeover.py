@@ -76,6 +76,8 @@ class Takeover:
                 is_whole = left is not None and not (left.overflowed or left.interrupted)
                 if group:
                     self._check_handover(predecessor, left, since)
+                    if (left is None or left.interrupted) and not role.ended:
+                        role.set_group(partition.queue_group)  # NATS may keep the predecessor in `group`
         finally:
             if role.ended:
                 handover.add(key, held)
