@@ -370,7 +370,7 @@ def everything_is_committed():
 @cluster
 def acks_without_lease():
     """A leader acks alone however long it has heard of nobody (W-R19)."""
-    override(LeaderStateMachine, LeaderStateMachine.leased, lambda self, lease, now: True)
+    override(LeaderStateMachine, LeaderStateMachine.has_lease, lambda self, lease, now: True)
 
 
 @cluster

@@ -165,7 +165,7 @@ def test_exception_of_a_server_is_a_finding(monkeypatch):
 
 
 def test_follower_without_progress_is_a_finding(monkeypatch):
-    monkeypatch.setattr(FollowerStateMachine, "progress", lambda follower: None)
+    monkeypatch.setattr(FollowerStateMachine, "changed_position", lambda follower: None)
     monkeypatch.setattr(FollowerStateMachine, "position", lambda follower: None)
     problems = (run(seed, "network").problem for seed in range(8))
     assert any(

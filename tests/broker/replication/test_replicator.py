@@ -163,7 +163,7 @@ async def test_followers_get_the_high_watermark_when_a_replica_leaves_the_isr(tm
         await answered(link, KEY)
         assert leading.high_watermark == -1, "s3 has said nothing"
 
-        leading.metadata(led.metadata._replace(isr=("s2", "s1"), epoch=EPOCH + 1))
+        leading.apply_metadata(led.metadata._replace(isr=("s2", "s1"), epoch=EPOCH + 1))
         while True:
             for where, message, payload in await link.receive():
                 link.dealt_with(len(payload))

@@ -52,7 +52,7 @@ def test_batch_that_does_not_fit_restarts_the_session(batches, reason):
     machine = follower(log_of((2, 6)))
     assert machine.receive(data(*batches, high_watermark=8)) == RestartSessionAction(reason)
     assert machine.receive(data((6, 7, EPOCH))) is NOTHING
-    assert machine.progress() is None
+    assert machine.changed_position() is None
     fetch = machine.begin()
     assert (fetch.session, fetch.next_offset, fetch.last_epoch) == (2, 6, 2)
     assert machine.receive(data((6, 7, EPOCH), session=2)) == AppendBatchesAction(1)
@@ -99,7 +99,7 @@ def test_high_watermark_stops_at_end_of_own_log():
     assert machine.receive(data((6, 8, EPOCH), high_watermark=9)) == AppendBatchesAction(1)
     assert machine.high_watermark == 5
     log.store(Stored(6, EPOCH, ("x", "y")))
-    assert machine.appended() == 7
+    assert machine.on_appended() == 7
 
 
 def test_high_watermark_starts_below_log_end_and_does_not_fall():
@@ -135,7 +135,7 @@ def test_log_is_never_truncated_below_high_watermark():
     assert machine.receive(LogDivergedResponse(EPOCH, 1, 2, 7)) == FailReplicaAction(6, 7)
     assert machine.damaged
     assert machine.receive(data((10, 11, EPOCH))) is NOTHING
-    assert machine.progress() is None
+    assert machine.changed_position() is None
     assert machine.position() is None
 
 
@@ -231,15 +231,15 @@ def test_fence_of_earlier_session_is_ignored():
 def test_progress_is_reported_once():
     log = log_of((2, 6))
     machine = follower(log)
-    assert machine.progress() is None
+    assert machine.changed_position() is None
     log.store(Stored(6, EPOCH, ("x",)))
     log.store(Stored(7, EPOCH, ("y",)))
-    fetch = machine.progress()
+    fetch = machine.changed_position()
     assert fetch is not None
     assert (fetch.session, fetch.next_offset, fetch.synced_offset) == (1, 8, 6)
-    assert machine.progress() is None
+    assert machine.changed_position() is None
     log.sync()
-    fetch = machine.progress()
+    fetch = machine.changed_position()
     assert fetch is not None
     assert fetch.synced_offset == 8
     assert machine.position() == fetch
@@ -250,16 +250,16 @@ def test_synced_offset_is_that_of_own_disk():
     machine = follower(log)
     machine.receive(data((6, 7, EPOCH), high_watermark=6))
     log.store(Stored(6, EPOCH, ("x",)))
-    machine.appended()
-    fetch = machine.progress()
+    machine.on_appended()
+    fetch = machine.changed_position()
     assert fetch is not None
     assert (machine.high_watermark, fetch.synced_offset) == (6, 6)
 
 
 def test_follower_ends_with_its_leader_epoch():
     machine = follower(log_of((2, 6)))
-    assert machine.metadata(partition(epoch=9))
-    assert not machine.metadata(partition(leader_epoch=9, epoch=9))
+    assert machine.apply_metadata(partition(epoch=9))
+    assert not machine.apply_metadata(partition(leader_epoch=9, epoch=9))
 
 
 # -- what it has heard

@@ -41,8 +41,8 @@ def test_replica_with_all_committed_records_joins_isr():
 def test_withdrawn_replica_joins_isr_only_after_it_has_caught_up_again():
     machine = leader(log_of((2, 6)))
     machine.handle_fetch(said("b", 6), 1.0)
-    machine.metadata(partition(("a", "c"), epoch=8), BROKER_EPOCHS, 2.0)
-    machine.followed("b", 1, 1.5)
+    machine.apply_metadata(partition(("a", "c"), epoch=8), BROKER_EPOCHS, 2.0)
+    machine.record_followed("b", 1, 1.5)
     assert machine.propose(2.0) is None
     machine.handle_fetch(said("b", 6, session=2), 3.0)
     assert machine.propose(3.0) == change("a", "c", "b", epoch=8)
@@ -82,7 +82,7 @@ def test_replica_that_was_never_caught_up_does_not_join_isr():
 def test_fenced_or_reregistered_broker_does_not_join_isr(epochs):
     machine = leader(log_of((2, 6)), ("a", "c"))
     machine.handle_fetch(said("b", 6), 1.0)
-    machine.metadata(partition(("a", "c")), epochs, 1.0)
+    machine.apply_metadata(partition(("a", "c")), epochs, 1.0)
     assert machine.propose(1.0) is None
 
 
@@ -110,14 +110,14 @@ def test_idle_replica_with_complete_log_stays_in_isr():
     log = log_of((2, 6))
     machine = leader(log, ("a", "b"))
     machine.handle_fetch(said("b", 6), 1.0)
-    machine.followed("b", 1, 20.0)
+    machine.record_followed("b", 1, 20.0)
     assert machine.propose(30.0) is None
-    machine.followed("b", 2, 40.0)
+    machine.record_followed("b", 2, 40.0)
     assert machine.propose(31.0) == change("a"), "that was another session"
     machine = leader(log, ("a", "b"))
     machine.handle_fetch(said("b", 6), 1.0)
     log.append(EPOCH, "x")
-    machine.followed("b", 1, 20.0)
+    machine.record_followed("b", 1, 20.0)
     assert machine.propose(20.0) == change("a"), "it has not got what there is since"
 
 
@@ -199,7 +199,7 @@ def test_refused_isr_change_is_not_proposed_again_at_once():
     assert machine.isr.maximal == {"a"}
     machine.handle_fetch(said("b", 7), 1.5)
     assert machine.propose(1.5) is None
-    machine.metadata(partition(("a",), epoch=8), BROKER_EPOCHS, 2.0)
+    machine.apply_metadata(partition(("a",), epoch=8), BROKER_EPOCHS, 2.0)
     assert machine.propose(2.0) == change("a", "b", epoch=8)
 
 
@@ -243,7 +243,7 @@ def test_unanswered_isr_change_may_still_be_applied():
     machine.resolve(again, refused(PartitionChangeRefusal.NOT_ALIVE), 5.0)
     log.append(EPOCH, "y")
     assert machine.commit() == 6
-    machine.metadata(partition(("a",), epoch=8), BROKER_EPOCHS, 6.0)
+    machine.apply_metadata(partition(("a",), epoch=8), BROKER_EPOCHS, 6.0)
     assert machine.high_watermark == 7
 
 
@@ -274,5 +274,5 @@ def test_removed_replica_is_forgotten():
     machine = leader(log_of((2, 6)), ("a", "b"))
     machine.handle_fetch(said("b", 6), 1.0)
     machine.handle_fetch(said("c", 6), 1.0)
-    machine.metadata(partition(("a", "b"), replicas=("a", "b"), epoch=9), BROKER_EPOCHS, 1.0)
+    machine.apply_metadata(partition(("a", "b"), replicas=("a", "b"), epoch=9), BROKER_EPOCHS, 1.0)
     assert set(machine.followers) == {"b"}

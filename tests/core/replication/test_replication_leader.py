@@ -140,7 +140,7 @@ def test_fenced_fetch_position_is_answered_and_changes_nothing(changes, reason):
 
 def test_deposed_leader_fences_followers():
     machine = leader(log_of((2, 6)))
-    assert not machine.metadata(partition(leader="b", leader_epoch=9, epoch=9), BROKER_EPOCHS, 0.0)
+    assert not machine.apply_metadata(partition(leader="b", leader_epoch=9, epoch=9), BROKER_EPOCHS, 0.0)
     assert machine.handle_fetch(said("b", 6, 2), 0.0) == FetchFencedResponse(
         EPOCH, 1, FenceReason.NOT_LEADING
     )
@@ -148,7 +148,7 @@ def test_deposed_leader_fences_followers():
 
 def test_older_metadata_does_not_depose_leader():
     machine = leader(log_of((2, 6)))
-    assert machine.metadata(partition(leader="c", leader_epoch=3, epoch=3), BROKER_EPOCHS, 0.0)
+    assert machine.apply_metadata(partition(leader="c", leader_epoch=3, epoch=3), BROKER_EPOCHS, 0.0)
 
 
 # -- committing
@@ -193,7 +193,7 @@ def test_nothing_is_committed_below_min_isr():
     machine.handle_fetch(said("b", 6, 2), 0.0)
     assert machine.under_min_isr
     assert machine.commit() == 3
-    assert machine.metadata(partition(("a", "b"), epoch=6), BROKER_EPOCHS, 0.0)
+    assert machine.apply_metadata(partition(("a", "b"), epoch=6), BROKER_EPOCHS, 0.0)
     assert machine.high_watermark == 5
 
 
@@ -362,16 +362,16 @@ def test_responsive_followers_extend_the_lease():
     for name in "bc":
         machine.handle_fetch(said(name, 6, 2), 9.0)
         machine.handle_fetch(said(name, 6, 2, leader_time=10.0), 11.0)
-    assert machine.leased(lease, 11.9)
-    assert not machine.leased(lease, 12.0)
+    assert machine.has_lease(lease, 11.9)
+    assert not machine.has_lease(lease, 12.0)
 
 
 def test_lease_extension_needs_eligible_replicas_too():
     machine = leader(log_of((2, 6)), ("a", "b"), min_isr=3, elr=("c",))
     machine.handle_fetch(said("b", 6, 2, leader_time=10.0), 11.0)
-    assert not machine.leased(PartitionLeaderLease(2.0), 11.0)
+    assert not machine.has_lease(PartitionLeaderLease(2.0), 11.0)
     machine.handle_fetch(said("c", 6, 2, leader_time=10.0), 11.0)
-    assert machine.leased(PartitionLeaderLease(2.0), 11.0)
+    assert machine.has_lease(PartitionLeaderLease(2.0), 11.0)
 
 
 def test_delayed_fetch_position_does_not_extend_lease():
@@ -379,12 +379,12 @@ def test_delayed_fetch_position_does_not_extend_lease():
     machine = leader(log, ("a", "b"))
     machine.handle_fetch(said("b", 6, 2, leader_time=10.0), 100.0)
     assert machine.followers["b"].last_fetch == 100.0
-    assert not machine.leased(PartitionLeaderLease(2.0), 100.0)
+    assert not machine.has_lease(PartitionLeaderLease(2.0), 100.0)
     # Nor is one that was overtaken, and one whose log does not fit says as much.
     machine.handle_fetch(said("b", 9, leader_time=99.0), 100.0)
     machine.handle_fetch(said("b", 6, 2, leader_time=98.0, session=2), 100.0)
-    assert machine.leased(PartitionLeaderLease(2.0), 100.9)
-    assert not machine.leased(PartitionLeaderLease(2.0), 101.0)
+    assert machine.has_lease(PartitionLeaderLease(2.0), 100.9)
+    assert not machine.has_lease(PartitionLeaderLease(2.0), 101.0)
 
 
 def test_deposed_leader_acks_commits_and_proposes_nothing():
@@ -400,14 +400,14 @@ def test_deposed_leader_acks_commits_and_proposes_nothing():
     assert machine.propose(1000.0) is None
     assert machine.send_from("b") is None
     assert machine.data("b", 1) is None
-    assert not machine.leased(lease, 11.0)
+    assert not machine.has_lease(lease, 11.0)
 
 
 def test_deposed_leader_asks_followers_of_next_epoch_to_retry():
     """The answer to an ISR change deposes the leader. It may lead the next epoch too, and not know that yet.
     A follower of that epoch has to retry."""
     machine = leader(log_of((2, 6)), ("a", "b"))
-    machine.metadata(partition(("a", "b"), leader_epoch=9, epoch=9), BROKER_EPOCHS, 1.0)
+    machine.apply_metadata(partition(("a", "b"), leader_epoch=9, epoch=9), BROKER_EPOCHS, 1.0)
     assert machine.retired
     assert machine.handle_fetch(said("b", 6, 2), 2.0).reason is FenceReason.NOT_LEADING
     assert (

@@ -105,7 +105,7 @@ def test_synced_offset_is_reported_and_counts(tmp_path):
     leader.handle_fetch(follower(other).begin(), 1.0)
     assert leader.commit() == -1
     other.writer.sync()
-    fetch = machine.progress()
+    fetch = machine.changed_position()
     assert fetch is not None
     leader.handle_fetch(fetch, 1.0)
     assert leader.followers["b"].position(durable=True) == 5

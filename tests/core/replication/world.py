@@ -200,9 +200,9 @@ class World:
             return
         if node.role is not None and node.role.epoch == partition.leader_epoch:
             if isinstance(node.role, LeaderStateMachine):
-                node.role.metadata(partition, self.active, self.now)
+                node.role.apply_metadata(partition, self.active, self.now)
             else:
-                node.role.metadata(partition)
+                node.role.apply_metadata(partition)
             self.check()
             return
         node.end_role()
@@ -308,7 +308,7 @@ class World:
         if isinstance(node.role, LeaderStateMachine):
             node.role.commit()
         elif isinstance(node.role, FollowerStateMachine):
-            self._say(name, node.role.progress())
+            self._say(name, node.role.changed_position())
         self.check()
 
     # -- messages
@@ -392,8 +392,8 @@ class World:
         if isinstance(action, AppendBatchesAction):
             for batch in batches[len(batches) - action.count :]:
                 node.log.store(batch)
-            follower.appended()
-            self._say(node.name, follower.progress())
+            follower.on_appended()
+            self._say(node.name, follower.changed_position())
         elif isinstance(action, TruncateLogAction):
             self._check_truncation(node, action.offset)
             node.log.truncate(action.offset)

@@ -241,7 +241,7 @@ class RunningQueue:
     def _leased(self) -> bool:
         followers = self._leading.followers
         lease = self.partition.replica_log.services.replicator.lease
-        return followers is None or followers.machine.leased(lease, trio.current_time())
+        return followers is None or followers.machine.has_lease(lease, trio.current_time())
 
     def step(self) -> None:
         """Deliver jobs, send status updates and wake tasks after a change. This neither waits nor raises."""

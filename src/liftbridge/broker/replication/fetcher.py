@@ -95,7 +95,7 @@ class ReplicaFetcher:
             not self._stopped
             and metadata.leader == self.leader
             and self._server.broker_epoch == self._broker_epoch
-            and self.machine.metadata(metadata)
+            and self.machine.apply_metadata(metadata)
         )
 
     def note_rejected(self, reason: str) -> None:
@@ -128,7 +128,7 @@ class ReplicaFetcher:
 
     def progressed(self) -> None:
         """Report appended or synced messages to the leader."""
-        fetch = self.machine.progress()
+        fetch = self.machine.changed_position()
         if fetch is not None and self.link is not None and not self._stopped:
             self.link.send(self.key, fetch)
 
@@ -181,7 +181,7 @@ class ReplicaFetcher:
         finally:  # after an error, some of the batches may be in the log
             self.partition.role.appended(received, count)
         self._server.other_appends += 1
-        self.machine.appended()
+        self.machine.on_appended()
         self.partition.role.written()
 
     def _spawn(self, task: Callable[[], Awaitable[None]]) -> None:

@@ -294,7 +294,7 @@ class LedPartitionRegistry:
         async for followers in in_slices(self.partitions.values()):
             if self.partitions.get(followers.key) is followers and followers.machine.broker_epochs != epochs:
                 with isolated(followers.partition):
-                    followers.metadata(followers.partition.metadata)
+                    followers.apply_metadata(followers.partition.metadata)
 
 
 class PartitionFollowerTracker:
@@ -389,7 +389,7 @@ class PartitionFollowerTracker:
     def note_followers(self) -> None:
         """Record which followers have live links."""
         for follower, session in self._sessions.items():
-            self.machine.followed(follower.link.broker, session.number, follower.link.followed_at)
+            self.machine.record_followed(follower.link.broker, session.number, follower.link.followed_at)
 
     def commit(self) -> HighestAckableOffsets:
         """Advance the high watermark after a local append or sync, and return the highest ackable offsets."""
@@ -405,10 +405,10 @@ class PartitionFollowerTracker:
                 led.await_lease(self)
         return machine.acks(led.lease, now)
 
-    def metadata(self, metadata: PartitionRecord) -> None:
+    def apply_metadata(self, metadata: PartitionRecord) -> None:
         """Apply changed metadata. This broker is still the leader."""
         before, now = self.machine.high_watermark, trio.current_time()
-        self.machine.metadata(metadata, self._led.broker_epochs(), now)
+        self.machine.apply_metadata(metadata, self._led.broker_epochs(), now)
         self._led.check_isr(self)
         self._moved(before, now)
 

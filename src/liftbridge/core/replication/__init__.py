@@ -12,14 +12,15 @@ On the follower:
 2. If the leader responds with `FetchAcceptedResponse`, it then sends data as long as the link has
    flow-control credit (`credit.CreditScheduler`). Otherwise it responds with `LogDivergedResponse`,
    `LogStartAheadResponse` or `FetchFencedResponse`.
-3. `receive()` returns what to do with a received message. After an append, call `appended()`.
-4. When the log has grown or was synced, `progress()` returns a fetch position in the same session, or None if
+3. `receive()` returns what to do with a received message. After an append, call `on_appended()`.
+4. When the log has grown or was synced, `changed_position()` returns a fetch position in the same session, or
+None if
    there is nothing new. `position()` returns one even if nothing has changed, for the link's heartbeats.
 
 On the leader: write the start of the epoch to the log, then create a `LeaderStateMachine`. After each local
 append or sync, call `commit()`; `acks()` returns which acks may be sent. Call `propose()` periodically and
 after `handle_fetch()`, send its `IsrChange` to the controller in an `AlterIsrOperation`, and pass the result
-to `resolve()`. Pass every metadata change to `metadata()`, which returns whether this broker
+to `resolve()`. Pass every metadata change to `apply_metadata()`, which returns whether this broker
 is still the leader.
 
 A broker takes a role only from metadata that contains its current registration. Having been the leader before

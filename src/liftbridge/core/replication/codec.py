@@ -12,7 +12,7 @@ the message, and both ends pass these on unchanged.
 `ReplicationDataMessage.sent` and `FetchPosition.leader_time` are the same for all partitions of a link and
 must be sent even when it is idle, so they have separate records. The leader sends its clock, and the follower
 echoes it after all pending reports. The echo proves that the follower still followed this leader in every
-declared partition at that time (`LeaderStateMachine.followed`).
+declared partition at that time (`LeaderStateMachine.record_followed`).
 
 Invariants:
 - A link never reuses an alias, so a delayed message for a forgotten partition is recognized and dropped.

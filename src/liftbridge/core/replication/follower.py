@@ -49,7 +49,7 @@ from liftbridge.core.replication.verdict import is_abandoned, may_truncate
 @dataclass(frozen=True, slots=True)
 class AppendBatchesAction:
     """Action: append the last `count` received batches unchanged, then call
-    `FollowerStateMachine.appended`."""
+    `FollowerStateMachine.on_appended`."""
 
     count: int
 
@@ -206,7 +206,7 @@ class FollowerStateMachine:
         log = self._log
         return self.answered and log.last_epoch == self.epoch and log.next_offset > self._leader_committed
 
-    def metadata(self, partition: PartitionRecord) -> bool:
+    def apply_metadata(self, partition: PartitionRecord) -> bool:
         """Handle a change of the metadata. Returns whether the leader epoch is the same."""
         if partition.unclean_epoch >= self._partition.unclean_epoch:
             self._partition = partition
@@ -226,7 +226,7 @@ class FollowerStateMachine:
         assert fetch is not None
         return fetch
 
-    def progress(self) -> FetchPosition | None:
+    def changed_position(self) -> FetchPosition | None:
         """Return a fetch position if the log has grown or was synced since the last one; otherwise None."""
         return None if self._session is None else self._fetch_position(self._session, self._reported)
 
@@ -286,7 +286,7 @@ class FollowerStateMachine:
             return self._reset_log(message.log_start)
         return self._handle_divergence(message)
 
-    def appended(self) -> int:
+    def on_appended(self) -> int:
         """Advance the high watermark after the caller has carried out an `AppendBatchesAction`, and return
         it."""
         self._advance_high_watermark(self._leader_committed)

@@ -122,7 +122,7 @@ class IsrTracker:
         """
         return self.maximal.union(self._partition.elr) - {self._broker}
 
-    def metadata(self, partition: PartitionRecord, broker_epochs: Mapping[str, int]) -> None:
+    def apply_metadata(self, partition: PartitionRecord, broker_epochs: Mapping[str, int]) -> None:
         """Handle a change of the metadata: the partition and the active brokers."""
         self._broker_epochs = broker_epochs
         self._not_before = float("-inf")
@@ -181,7 +181,7 @@ class IsrTracker:
     ) -> None:
         """Handle the outcome of a proposal.
 
-        For an accepted one, call `metadata` with the resulting partition as well.
+        For an accepted one, call `apply_metadata` with the resulting partition as well.
         """
         if change != self._pending:
             return

@@ -285,17 +285,17 @@ class LeaderStateMachine:
             log.next_offset,
             log.synced_offset,
             self.high_watermark,
-            leased=self.leased(lease, now),
+            leased=self.has_lease(lease, now),
             confirmed=now < lease.until,
         )
 
-    def leased(self, lease: PartitionLeaderLease, now: float) -> bool:
+    def has_lease(self, lease: PartitionLeaderLease, now: float) -> bool:
         """Whether the lease is valid, so that the leader may send acks without consulting other brokers."""
         if self.retired:
             return False
         return now < lease.until or lease.is_valid(now, self.followed_at(self.isr.successors))
 
-    def followed(self, broker: str, session: int, since: float) -> None:
+    def record_followed(self, broker: str, session: int, since: float) -> None:
         """Record that a follower still followed this leader in `session` at the time `since`.
 
         The leader normally learns this from `FetchPosition.leader_time`, but a follower that has caught up
@@ -327,16 +327,16 @@ class LeaderStateMachine:
         if partition is not None and partition.epoch > self.isr.epoch:
             # Even a refusal may carry newer partition metadata, for example if a duplicate of this proposal
             # was applied. Adopt it, so that nothing is committed based on the previous ISR.
-            self.metadata(partition, self._broker_epochs, now)
+            self.apply_metadata(partition, self._broker_epochs, now)
         self.commit()
 
-    def guarantee(self, guarantees: DurabilitySettings) -> None:
+    def apply_guarantees(self, guarantees: DurabilitySettings) -> None:
         """Apply a change of the stream's durability settings. Call `commit` afterwards."""
         self._guarantees = guarantees
         self._count_isr()
         self._acks.require(durable=guarantees.synced)
 
-    def metadata(
+    def apply_metadata(
         self, partition: PartitionRecord | None, broker_epochs: Mapping[str, int], now: float
     ) -> bool:
         """Apply a metadata change, which may move the high watermark. Returns whether the broker still leads.
@@ -350,7 +350,7 @@ class LeaderStateMachine:
             return not self.retired
         self._broker_epochs = broker_epochs
         in_sync = self.isr.committed
-        self.isr.metadata(partition, broker_epochs)
+        self.isr.apply_metadata(partition, broker_epochs)
         for broker in in_sync:
             if broker not in self.isr.committed and broker in self.followers:
                 self.followers[broker].left_isr_at = now

@@ -523,7 +523,7 @@ class SimulatedBroker:
                 if self.name in partition.replicas:
                     where = (stream.stream_id, partition.id)
                     here.add(where)
-                    self._replica(where).metadata(stream, partition, active)
+                    self._replica(where).apply_metadata(stream, partition, active)
         for where in [where for where in self.replicas if where not in here]:
             self.replicas.pop(where).end_role()
             if state.stream_by_id(where[0]) is None or where not in here:

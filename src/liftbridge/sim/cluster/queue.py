@@ -176,7 +176,7 @@ class SimulatedQueueLeader:
         assert core is not None
         core.end = self._role.high_watermark + 1
         core.trim(log.start_offset)
-        leased = self._role.leased(self.broker.lease, self.broker.now)
+        leased = self._role.has_lease(self.broker.lease, self.broker.now)
         while leased and (wanted := core.wanted()) is not None:
             now, offsets = self._now(), list(range(*wanted))
             dues = {offset: due * _NS for offset in offsets if (due := self.queue.due(offset))}

@@ -129,17 +129,19 @@ class SimulatedReplica:
 
     # -- roles
 
-    def metadata(self, stream: StreamRecord, partition: PartitionRecord, active: dict[str, int]) -> None:
+    def apply_metadata(
+        self, stream: StreamRecord, partition: PartitionRecord, active: dict[str, int]
+    ) -> None:
         """Handle a change of the metadata."""
         self.guarantees = stream.guarantees
         self.partition = partition
         role = self.role
         if role is not None and role.epoch == partition.leader_epoch:
             if isinstance(role, LeaderStateMachine):
-                role.metadata(partition, active, self.broker.now)
+                role.apply_metadata(partition, active, self.broker.now)
                 self._commit()
             else:
-                role.metadata(partition)
+                role.apply_metadata(partition)
             return
         self.end_role()
         if not self._busy:
@@ -253,7 +255,7 @@ class SimulatedReplica:
         if isinstance(role, LeaderStateMachine):
             self._commit()
         elif role is not None:
-            self._send_position(role.progress())
+            self._send_position(role.changed_position())
         if self.guarantees.synced:
             self.flush()
 
@@ -540,8 +542,8 @@ class SimulatedReplica:
             self._link = None
             self.broker.later(50 * MILLISECOND, self._reconnect, follower)
             return
-        follower.appended()
-        self._send_position(follower.progress())
+        follower.on_appended()
+        self._send_position(follower.changed_position())
         if self.guarantees.synced:
             self.flush()
 

@@ -226,7 +226,7 @@ class LeaderRole(ReplicaRole):
     def apply_metadata(self, metadata: PartitionRecord) -> None:
         """Apply changed partition metadata. Raises the same errors as the constructor."""
         if self.followers is not None:
-            self.followers.metadata(metadata)
+            self.followers.apply_metadata(metadata)
         elif len(metadata.replicas) > 1:
             self._start_replication()  # replicas were added
         if not self.ended:
@@ -251,7 +251,7 @@ class LeaderRole(ReplicaRole):
             self._replica.adjust(self._subscriptions)
             self._report_refused_subjects()
         if self.followers is not None:
-            self.followers.machine.guarantee(self._replica.stream.guarantees)
+            self.followers.machine.apply_guarantees(self._replica.stream.guarantees)
         # The new settings may require fewer syncs or replicas, so pending acks may be ready to send.
         self.commit_stored()
 
