@@ -25,12 +25,14 @@ from pathlib import Path
 
 import purerpc
 import trio
+from deployments import standalone
 from hpack import Encoder
-from partitions import Figures, Server, descriptors, memory_kib, threads
+from partitions import Figures, descriptors, memory_kib, threads
 from tables import machine_line, table
 
 from liftbridge.bench import machine
 from liftbridge.bench.cpu import CpuMeter
+from liftbridge.bench.server import ServerUnderTest
 from liftbridge.bench.sockets import allow_many, greet
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.protocol import http2
@@ -137,7 +139,7 @@ class Clients:
         self._selector.close()
 
 
-async def create(server: Server, partitions: int) -> list[tuple[str, int]]:
+async def create(server: ServerUnderTest, partitions: int) -> list[tuple[str, int]]:
     """Create that many partitions; returns them as stream and number."""
     places: list[tuple[str, int]] = []
     async with purerpc.insecure_channel(*server.grpc) as channel:
@@ -150,7 +152,7 @@ async def create(server: Server, partitions: int) -> list[tuple[str, int]]:
     return places
 
 
-def publish(server: Server, places: list[tuple[str, int]]) -> None:
+def publish(server: ServerUnderTest, places: list[tuple[str, int]]) -> None:
     """One plain message to each partition."""
     with socket.create_connection(server.nats) as connection:
         greet(connection)
@@ -166,7 +168,7 @@ def publish(server: Server, places: list[tuple[str, int]]) -> None:
 class Measurement:
     """One server with its clients, and what was found after each step."""
 
-    def __init__(self, server: Server, options: argparse.Namespace) -> None:
+    def __init__(self, server: ServerUnderTest, options: argparse.Namespace) -> None:
         self.results: dict[str, Figures] = {}
         self._server = server
         self._options = options
@@ -203,7 +205,7 @@ class Measurement:
 
     def _close(self, clients: Clients) -> None:
         clients.close()
-        while descriptors(self._server.process.pid) > self.results["partitions"]["descriptors"] + 10:
+        while descriptors(self._server.pid) > self.results["partitions"]["descriptors"] + 10:
             time.sleep(0.1)
 
     def _idle(self, clients: Clients) -> None:
@@ -216,11 +218,11 @@ class Measurement:
         self._meter, self._began = self._new_meter(), time.perf_counter()
 
     def _new_meter(self) -> CpuMeter:
-        return CpuMeter({"server": self._server.process.pid})
+        return CpuMeter({"server": self._server.pid})
 
     def _look(self, step: str, count: int) -> None:
         """What a step took, and what it has left behind, in all and for each of `count`."""
-        pid, used = self._server.process.pid, self._meter.used()["server"] or 0.0
+        pid, used = self._server.pid, self._meter.used()["server"] or 0.0
         rss = memory_kib(pid)
         self.results[step] = {
             "seconds": time.perf_counter() - self._began,
@@ -237,13 +239,12 @@ class Measurement:
 
 def measure(directory: Path, options: argparse.Namespace, partitions: int) -> dict[str, Figures]:
     """The figures after each step of one server's life."""
-    with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=directory) as name:
-        server = Server(Path(name).resolve())
-        try:
-            measurement = Measurement(server, options)
-            measurement.run(partitions)
-        finally:
-            server.kill()
+    with (
+        tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=directory) as name,
+        standalone(Path(name)) as process,
+    ):
+        measurement = Measurement(process.server, options)
+        measurement.run(partitions)
     return measurement.results
 
 

@@ -2,40 +2,11 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 Curve = tuple[str, Sequence[float], Sequence[float]]
-
-
-def draw_subscribers(path: Path, report: Mapping[str, Any]) -> None:
-    """Throughput of all subscribers and CPU time for each, over their number; `report` is of `fanout.py`."""
-    counts = [int(count) for count in report["subscribers"]]
-
-    def curves(key: str) -> list[Curve]:
-        return [
-            (
-                workload,
-                counts,
-                [
-                    statistics.median(run[key] for run in runs[workload])
-                    for runs in report["subscribers"].values()
-                ],
-            )
-            for workload in ("replay", "tail")
-        ]
-
-    _draw(
-        path,
-        "subscribers of one partition",
-        [
-            ("messages/s, all subscribers", curves("messages_per_second")),
-            ("server CPU us/delivery", curves("server_cpu_us_per_message")),
-            ("server CPU ms/subscriber", curves("server_cpu_ms_per_subscriber")),
-        ],
-    )
 
 
 def draw_partitions(path: Path, reports: Mapping[int, Mapping[str, Any]]) -> None:

@@ -1,9 +1,9 @@
-"""Starts Liftbridge, JetStream or Kafka on loopback ports, with the settings of a deployment.
+"""The deployments of Liftbridge, JetStream, Kafka and Redis that the scripts measure, on loopback ports.
 
 A secured deployment has TLS to clients, between servers, and by default to NATS. Liftbridge then
 also authorizes each call by a policy, and has quotas that nobody reaches. JetStream has no such checks here.
 
-Only released settings and interfaces are used, so that `check.py` can start earlier versions too.
+`liftbridge` uses only released settings and interfaces, so that `check.py` can start earlier versions too.
 """
 
 from __future__ import annotations
@@ -22,9 +22,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from liftbridge.bench.process import ServerProcess
+from liftbridge.bench.server import LiftbridgeProcess
+from liftbridge.bench.server import command as liftbridge_command
 from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, find_nats_server
 
 START_TIMEOUT = 60.0
+RESTART_TIMEOUT = 600.0  # with thousands of partitions or millions of keys
 POLL_INTERVAL = 0.05
 CONFIG = "config.yaml"
 TOPOLOGIES = ("single", "routes", "leaves", "gateways")
@@ -56,7 +60,7 @@ class Settings:
     """The settings of a deployment.
 
     Attributes:
-        sync: Liftbridge's sync policy. With `always`, Kafka syncs each write too.
+        sync: Liftbridge's sync policy. With `always`, Kafka and Redis sync each write too.
         jetstream_syncs: whether JetStream syncs each write. By default, it never waits for the disk.
         nats_tls: whether a secured Liftbridge also uses TLS to NATS.
         topology: with "single", Liftbridge has one NATS server and JetStream only its own. Otherwise each
@@ -73,40 +77,30 @@ class Settings:
     config: Mapping[str, Any] = field(default_factory=dict)
 
 
-@dataclass
-class Server:
-    """A process that can be killed and started again. `health` is the URL that tells when it is ready."""
+class Server(ServerProcess):
+    """A server with a fixed port. `health` is the URL that tells when it is ready."""
 
-    command: list[str]
-    directory: Path
-    port: int
-    health: str | None
-    process: subprocess.Popen[bytes] = field(init=False)
+    def __init__(self, command: list[str], directory: Path, port: int, health: str | None) -> None:
+        super().__init__(command, directory, cwd=directory)
+        self.port = port
+        self.health = health
 
     @property
     def address(self) -> str:
         return f"127.0.0.1:{self.port}"
 
-    def start(self) -> None:
-        with (self.directory / "log").open("ab") as log:
-            self.process = subprocess.Popen(self.command, cwd=self.directory, stdout=log, stderr=log)
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
-    def wait_ready(self) -> None:
+    def wait_ready(self, seconds: float = START_TIMEOUT) -> None:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        deadline = time.monotonic() + START_TIMEOUT
+        deadline = time.monotonic() + seconds
         while self.process.poll() is None and time.monotonic() < deadline:
             with suppress(OSError):
                 if self.health is None:
                     socket.create_connection(("127.0.0.1", self.port)).close()
                 else:
-                    opener.open(self.health, timeout=START_TIMEOUT).close()
+                    opener.open(self.health, timeout=seconds).close()
                 return
             time.sleep(POLL_INTERVAL)
-        raise SystemExit(f"a server did not get ready:\n{(self.directory / 'log').read_text()}")
+        raise self.start_error(seconds)
 
 
 @dataclass(frozen=True)
@@ -122,7 +116,7 @@ class Deployment:
 
     @property
     def pids(self) -> list[int]:
-        return [each.process.pid for each in (*self.nats, *self.servers)]
+        return [each.pid for each in (*self.nats, *self.servers)]
 
 
 def make_secrets(directory: Path) -> None:
@@ -163,11 +157,7 @@ def deploy(
 @contextmanager
 def liftbridge(settings: Settings, directory: Path, secrets: Path, python: str) -> Iterator[Deployment]:
     """Run the Liftbridge of an interpreter."""
-    config: dict[str, Any] = {
-        "streams.sync.policy": settings.sync,
-        "clustering.secret": "only for this benchmark",
-        **settings.config,
-    }
+    config = dict(settings.config)
     if settings.secured:
         config |= {
             "tls.cert": f"{secrets}/server.pem",
@@ -195,16 +185,28 @@ def liftbridge(settings: Settings, directory: Path, secrets: Path, python: str) 
                 "host": "127.0.0.1",
                 "port": grpc,
                 "http.listen": f"127.0.0.1:{http}",
-                "nats.servers": [f"nats://{nats[number % count].address}"],
-                "data.dir": "data",
                 "clustering.server.id": f"n{number}",
                 "clustering.raft.bootstrap.seed": number == 0,
             }
-            command = [python, "-m", "liftbridge.cli.main", "--config", CONFIG]
-            home = _configure(directory / str(number), json.dumps(config | own))
+            home, url = directory.resolve() / str(number), f"nats://{nats[number % count].address}"
+            command = [python, *liftbridge_command(home, settings.sync, url, config | own)[1:]]
             servers.append(_start(stack, Server(command, home, grpc, f"http://127.0.0.1:{http}/readyz")))
             servers[-1].wait_ready()
         yield Deployment(servers, nats)
+
+
+@contextmanager
+def standalone(
+    directory: Path, sync: str = "never", config: Mapping[str, Any] | None = None
+) -> Iterator[LiftbridgeProcess]:
+    """Run one Liftbridge server with embedded NATS, like `liftbridge-bench`. `directory` may have data."""
+    server = LiftbridgeProcess(directory.resolve(), sync, more=config)
+    server.start()
+    try:
+        server.wait_ready(RESTART_TIMEOUT)
+        yield server
+    finally:
+        server.kill()
 
 
 @contextmanager
@@ -251,6 +253,25 @@ def kafka(settings: Settings, directory: Path) -> Iterator[Deployment]:
         for server in servers:
             server.wait_ready()
         yield Deployment(servers)
+
+
+@contextmanager
+def redis(settings: Settings, directory: Path) -> Iterator[Deployment]:
+    """Run one Redis server with an append-only file, without TLS."""
+    (port,) = _free_ports(1)
+    config = {
+        "bind": "127.0.0.1",
+        "port": port,
+        "save": '""',
+        "appendonly": "yes",
+        "appendfsync": "always" if settings.sync == "always" else "everysec",
+        "auto-aof-rewrite-percentage": 0,
+    }
+    home = _configure(directory, "".join(f"{key} {value}\n" for key, value in config.items()))
+    with ExitStack() as stack:
+        server = _start(stack, Server(["redis-server", CONFIG], home, port, None))
+        server.wait_ready()
+        yield Deployment([server])
 
 
 def _kafka_jars() -> Path:

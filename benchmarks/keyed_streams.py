@@ -2,47 +2,48 @@
 
 `scale` compares a partition of many keys with one of 100,000: the rates of `latest` and `append`, and the
 memory per key. It compares the restart after `kill -9` with that of an ordinary stream of the same messages,
-and `failover` does so for three servers. `publish` compares pipelined publishing with an ordinary stream, and
-`ingest` plain NATS messages into eight partitions with one. `expiry` lets a million keys expire at once.
+and `failover` does so for three servers. `publish` compares pipelined publishing with an ordinary stream.
+`expiry` lets a million keys expire at once.
 Requests are encoded beforehand, so that the servers are the limit. No server waits for the disk.
 
-    python benchmarks/keyed_streams.py [scale] [failover] [publish] [ingest] [expiry] [--keys N] [--repeat 3]
+    python benchmarks/keyed_streams.py [scale] [failover] [publish] [expiry] [--keys N] [--repeat 3]
 """
 
 from __future__ import annotations
 
 import argparse
 import random
-import socket
 import statistics
 import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
-from urllib.parse import urlsplit
 
 import anyio
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
-
-from forwarding import cpu_seconds, resident_bytes
-from harness import Nats, Server
+import deployments
+from deployments import RESTART_TIMEOUT, Settings, standalone
+from partitions import memory_kib
 
 from liftbridge import client as lc
+from liftbridge.bench.cpu import cpu_seconds
+from liftbridge.bench.server import LiftbridgeProcess
 from liftbridge.client._connections.connection import open_connection
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
-from liftbridge.protocol.keys import partition_of_key
 
-CONFIG = {"streams.sync.policy": "never"}
+CONFIG = {"cursors.stream.partitions": 0, "streams.compact.min.dirty.percent": 0}
 VALUE = b"." * 100
 FEW_KEYS = 100_000
-MESSAGES = 1_000_000  # in one run of `publish` and `ingest`
+MESSAGES = 1_000_000  # in one run of `publish` and `expiry`
 CHUNK = 10_000  # messages that are sent at once
+
+Server = LiftbridgeProcess | deployments.Server
+
+
+def resident_bytes(server: Server) -> int:
+    return memory_kib(server.pid) * 1024
 
 
 def key_of(number: int) -> bytes:
@@ -76,11 +77,11 @@ async def publish(server: Server, stream: str, chunks: Iterable[bytes], count: i
             pass
         connection.close("done")
     async with lc.connect(server.address) as client:
-        assert await stored(client, stream, 1) == count
+        assert await stored(client, stream) == count
 
 
-async def stored(client: lc.Client, stream: str, partitions: int) -> int:
-    return sum([(await client.partition(stream, each)).high_watermark + 1 for each in range(partitions)])
+async def stored(client: lc.Client, stream: str) -> int:
+    return (await client.partition(stream, 0)).high_watermark + 1
 
 
 async def fill(server: Server, stream: str, count: int, **settings: object) -> None:
@@ -91,7 +92,7 @@ async def fill(server: Server, stream: str, count: int, **settings: object) -> N
 
 async def rate(server: Server, operation: Callable[[], Awaitable[object]]) -> tuple[float, float]:
     """Return the operations per second of 16 tasks, and the server's CPU µs for each."""
-    done, began, before = 0, time.perf_counter(), cpu_seconds(server)
+    done, began, before = 0, time.perf_counter(), cpu_seconds(server.pid)
 
     async def repeat() -> None:
         nonlocal done
@@ -102,7 +103,7 @@ async def rate(server: Server, operation: Callable[[], Awaitable[object]]) -> tu
     async with anyio.create_task_group() as tasks:
         for _ in range(16):
             tasks.start_soon(repeat)
-    return done / (time.perf_counter() - began), (cpu_seconds(server) - before) * 1e6 / done
+    return done / (time.perf_counter() - began), (cpu_seconds(server.pid) - before) * 1e6 / done
 
 
 def read_into_page_cache(directory: Path) -> None:
@@ -127,7 +128,10 @@ async def seconds_to_ack(addresses: list[str], stream: str, failure: Callable[[]
 
 
 async def scale(directory: Path, options: argparse.Namespace) -> None:
-    with Server(directory / "keyed", CONFIG) as keyed, Server(directory / "ordinary", CONFIG) as ordinary:
+    with (
+        standalone(directory / "keyed", config=CONFIG) as keyed,
+        standalone(directory / "ordinary", config=CONFIG) as ordinary,
+    ):
         await fill(keyed, "few", FEW_KEYS, keyed=True)
         await fill(ordinary, "few", FEW_KEYS)
         await fill(keyed, "keyed", options.keys, keyed=True)
@@ -160,6 +164,7 @@ async def scale(directory: Path, options: argparse.Namespace) -> None:
             began = time.perf_counter()
             server.kill()
             server.start()
+            await anyio.to_thread.run_sync(server.wait_ready, RESTART_TIMEOUT)
             await seconds_to_ack([server.address], stream, lambda: None)
             print(f"restart of the {stream} stream, to the first ack: {time.perf_counter() - began:.1f} s")
         per_key = (resident_bytes(keyed) - resident_bytes(ordinary)) / options.keys
@@ -168,31 +173,31 @@ async def scale(directory: Path, options: argparse.Namespace) -> None:
 
 async def failover(directory: Path, options: argparse.Namespace) -> None:
     for stream in ("keyed", "ordinary"):
-        with ExitStack() as stack:
-            own = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
-            config = CONFIG | {"nats.servers": [stack.enter_context(Nats(own / "nats")).url]}
-            servers = {}
-            for name in ("a", "b", "c"):
-                config |= {"clustering.server.id": name, "clustering.raft.bootstrap.seed": name == "a"}
-                servers[name] = stack.enter_context(Server(own / name, config, embedded=False))
-            await fill(servers["a"], stream, options.keys, replication_factor=3, keyed=stream == "keyed")
-            async with lc.connect(servers["a"].address) as client:
+        with (
+            tempfile.TemporaryDirectory(dir=directory) as name,
+            deployments.liftbridge(
+                Settings(servers=3, config=CONFIG), Path(name), directory, sys.executable
+            ) as cluster,
+        ):
+            servers = {f"n{number}": server for number, server in enumerate(cluster.servers)}
+            await fill(servers["n0"], stream, options.keys, replication_factor=3, keyed=stream == "keyed")
+            async with lc.connect(servers["n0"].address) as client:
                 leader = servers.pop((await client.partition(stream, 0)).leader)
             seconds = await seconds_to_ack([each.address for each in servers.values()], stream, leader.kill)
             print(f"leader of the {stream} stream killed, to the first ack: {seconds:.1f} s")
 
 
 async def compare(
-    what: str, server: Server, runs: dict[str, Callable[[str], Awaitable[None]]], repeat: int
+    what: str, server: LiftbridgeProcess, runs: dict[str, Callable[[str], Awaitable[None]]], repeat: int
 ) -> None:
     """Run two ways of storing `MESSAGES` in turns, and print the second beside the first."""
     rates, cpu = {name: [] for name in runs}, dict.fromkeys(runs, 0.0)
-    nats, nats_cpu = SimpleNamespace(pid=server.nats_pid), dict.fromkeys(runs, 0.0)
+    nats, nats_cpu = server.server.nats_pid, dict.fromkeys(runs, 0.0)
     for name, run in [*runs.items()] * repeat:
-        began, before, nats_before = time.perf_counter(), cpu_seconds(server), cpu_seconds(nats)
+        began, before, nats_before = time.perf_counter(), cpu_seconds(server.pid), cpu_seconds(nats)
         await run(name)
         rates[name].append(MESSAGES / (time.perf_counter() - began))
-        cpu[name] += (cpu_seconds(server) - before) * 1e9 / MESSAGES / repeat
+        cpu[name] += (cpu_seconds(server.pid) - before) * 1e9 / MESSAGES / repeat
         nats_cpu[name] += (cpu_seconds(nats) - nats_before) * 1e9 / MESSAGES / repeat
         async with lc.connect(server.address) as client:
             await client.delete_stream(name)
@@ -204,7 +209,7 @@ async def compare(
 
 async def pipelined(directory: Path, options: argparse.Namespace) -> None:
     chunks = {name: list(requests(name, MESSAGES)) for name in ("ordinary", "keyed")}
-    with Server(directory / "publish", CONFIG) as server:
+    with standalone(directory / "publish", config=CONFIG) as server:
 
         async def run(stream: str) -> None:
             async with lc.connect(server.address) as client:
@@ -212,29 +217,6 @@ async def pipelined(directory: Path, options: argparse.Namespace) -> None:
             await publish(server, stream, chunks[stream], MESSAGES)
 
         await compare("pipelined", server, dict.fromkeys(chunks, run), options.repeat)
-
-
-async def ingest(directory: Path, options: argparse.Namespace) -> None:
-    subjects = [b"devices.%d" % (each % 1000) for each in range(CHUNK)]
-    chunk = b"".join(b"PUB %s %d\r\n%s\r\n" % (subject, len(VALUE), VALUE) for subject in subjects)
-    with Server(directory / "ingest", CONFIG) as server:
-
-        async def run(stream: str) -> None:
-            partitions, url = {"one": 1, "eight": 8}[stream], urlsplit(server.nats_url)
-            share = statistics.mean(partition_of_key(subject, partitions) == 0 for subject in subjects)
-            async with lc.connect(server.address) as client:
-                await client.create_stream(stream, "devices.*", partitions=partitions, key_from_subject=2)
-                with socket.create_connection((url.hostname, url.port)) as nats:
-                    nats.sendall(b'CONNECT {"verbose":false}\r\n')
-                    for sent in range(CHUNK, MESSAGES + 1, CHUNK):
-                        nats.sendall(chunk)
-                        # Stay within NATS's buffer for a slow subscriber. Partition 0 shows the progress.
-                        while await stored(client, stream, 1) < (sent - 5 * CHUNK) * share:  # noqa: ASYNC110
-                            await anyio.sleep(0.01)
-                    while await stored(client, stream, partitions) < MESSAGES:  # noqa: ASYNC110
-                        await anyio.sleep(0.01)
-
-        await compare("ingest", server, {"one": run, "eight": run}, options.repeat)
 
 
 async def expiry(directory: Path, options: argparse.Namespace) -> None:
@@ -253,9 +235,9 @@ async def expiry(directory: Path, options: argparse.Namespace) -> None:
         return len(times) >= 2000
 
     async def are_deleted(_: list[float]) -> bool:
-        return await stored(client, "expiring", 1) == 2 * MESSAGES
+        return await stored(client, "expiring") == 2 * MESSAGES
 
-    with Server(directory, CONFIG) as server:
+    with standalone(directory, config=CONFIG) as server:
         await fill(server, "other", MESSAGES)
         async with lc.connect(server.address) as client:
             for stream, header in ("lasting", b"never"), ("expiring", b"%d" % ttl):
@@ -275,7 +257,7 @@ async def expiry(directory: Path, options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parts = {"scale": scale, "failover": failover, "publish": pipelined, "ingest": ingest, "expiry": expiry}
+    parts = {"scale": scale, "failover": failover, "publish": pipelined, "expiry": expiry}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("parts", nargs="*", help=", ".join(parts))
     parser.add_argument("--keys", type=int, default=10_000_000)

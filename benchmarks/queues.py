@@ -21,29 +21,23 @@ from __future__ import annotations
 import argparse
 import asyncio
 import ctypes
-import json
 import multiprocessing
 import shutil
 import signal
-import socket
-import subprocess
 import sys
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
-
+import deployments
 import queues_clients as clients
-from harness import Nats, Server
-from ports import free_port
-from servers import until
+from deployments import Settings
 from tables import machine_line, spread, table
 
 from liftbridge.bench import common, machine
@@ -71,49 +65,28 @@ class Target:
 
 @contextmanager
 def liftbridge(directory: Path, sync: str) -> Iterator[list[Target]]:
-    with Server(directory, {"cursors.stream.partitions": 1, "streams.sync.policy": sync}) as server:
-        pids = server.pid, server.nats_pid
+    with deployments.standalone(directory, sync) as process:
+        pids = process.pid, process.server.nats_pid
         yield [
-            Target("Liftbridge, `publish`", clients.Liftbridge, server.address, pids),
-            Target("Liftbridge, `publisher`", clients.LiftbridgePublisher, server.address, pids),
+            Target("Liftbridge, `publish`", clients.Liftbridge, process.address, pids),
+            Target("Liftbridge, `publisher`", clients.LiftbridgePublisher, process.address, pids),
         ]
 
 
 @contextmanager
 def jetstream(directory: Path, sync: str) -> Iterator[list[Target]]:
-    interval = "always" if sync == "always" else "2m"
-    config = f"jetstream: {{store_dir: {json.dumps(str(directory))}, sync_interval: {interval}}}"
-    with Nats(directory, config) as server:
-        assert server.process is not None
-        yield [Target("JetStream", clients.JetStream, server.url, (server.process.pid,), 0.1)]
+    with deployments.jetstream(Settings(jetstream_syncs=sync == "always"), directory, directory) as server:
+        yield [Target("JetStream", clients.JetStream, f"nats://{server.address}", server.pids, 0.1)]
 
 
 @contextmanager
 def redis(directory: Path, sync: str) -> Iterator[list[Target]]:
-    directory.mkdir(parents=True)
-    port = free_port()
-    settings = {"bind": "127.0.0.1", "port": port, "dir": directory, "save": "", "appendonly": "yes"}
-    settings |= {
-        "appendfsync": "always" if sync == "always" else "everysec",
-        "auto-aof-rewrite-percentage": 0,
-    }
-    flags = [word for name, value in settings.items() for word in (f"--{name}", str(value))]
-    with subprocess.Popen(["redis-server", *flags], stdout=subprocess.DEVNULL) as server:
-        try:
-            until(lambda: _listens(port))
-            address = f"redis://127.0.0.1:{port}"
-            yield [
-                Target("Redis, XACK per job", clients.RedisEach, address, (server.pid,), 0.02),
-                Target("Redis, XACK per read", clients.Redis, address, (server.pid,)),
-            ]
-        finally:
-            server.kill()
-
-
-def _listens(port: int) -> bool:
-    with suppress(ConnectionError), socket.create_connection(("127.0.0.1", port)):
-        return True
-    return False
+    with deployments.redis(Settings(sync=sync), directory) as server:
+        address = f"redis://{server.address}"
+        yield [
+            Target("Redis, XACK per job", clients.RedisEach, address, server.pids, 0.02),
+            Target("Redis, XACK per read", clients.Redis, address, server.pids),
+        ]
 
 
 SYSTEMS = {"liftbridge": liftbridge, "jetstream": jetstream, "redis": redis}

@@ -1,4 +1,4 @@
-"""What `make bench` runs: everything that benchmarks/README.md tells, as the tables that stand there.
+"""What `make bench` runs: the workloads of `liftbridge-bench`, real clients, and many partitions.
 
 Each workload is a process of its own, so that none inherits anything from the one before. Where JetStream
 can do the same it does, taking turns (`suite.py`, `real_clients.py`). The tables go to standard output,
@@ -19,12 +19,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from command import Report, bench
-from curves import draw_partitions, draw_subscribers
+from curves import draw_partitions
 from suite import SECTIONS, Line, Section, outcomes, section_table
 from tables import machine_line
 
-LOG_REPEAT = 3  # times 12 seconds or so
-SCRIPTS = ("clients", "subscribers", "partitions", "log")
+SCRIPTS = ("clients", "partitions")
 NAMES = (*(section.name for section in SECTIONS), *SCRIPTS)
 
 
@@ -43,7 +42,7 @@ def main() -> int:
         if section.name in options.only:
             failed |= _section(section, options, reports)
     options.output.write_text(json.dumps(reports, indent=2) + "\n")
-    for name, run in zip(SCRIPTS, (_clients, _subscribers, _partitions, _log), strict=True):
+    for name, run in zip(SCRIPTS, (_clients, _partitions), strict=True):
         if name in options.only:
             failed |= run(options)
     return int(failed)
@@ -57,12 +56,8 @@ def _options() -> argparse.Namespace:
         "--repeat", type=int, default=5, help="runs; tables show the median and the spread (5)"
     )
     parser.add_argument(
-        "--subscribers", type=int, nargs="+", default=[1, 10, 100, 1000], help="(1 10 100 1000)"
-    )
-    parser.add_argument(
         "--partitions", type=int, nargs="+", default=[100, 1000, 10_000], help="hundreds (100 1000 10000)"
     )
-    parser.add_argument("--log-megabytes", type=int, default=512, help="size of the log alone (512)")
     parser.add_argument(
         "--data-dir", type=Path, default=Path("build"), help="where the servers' data is kept (build)"
     )
@@ -116,44 +111,18 @@ def _clients(options: argparse.Namespace) -> bool:
     return _script("real_clients.py", arguments)
 
 
-def _subscribers(options: argparse.Namespace) -> bool:
-    """Run the curve over the number of subscribers, which prints its tables itself."""
-    path = options.output.with_suffix(".subscribers.json")
-    arguments = ["--subscribers", *map(str, options.subscribers), "--repeat", str(options.repeat)]
-    arguments += ["--messages", str(_share(options, 100_000)), "--blocks", str(_share(options, 200))]
-    if _script("fanout.py", [*arguments, "--data-dir", str(options.data_dir), "--json", str(path)]):
-        return True
-    if options.plots is not None:
-        draw_subscribers(options.plots / "subscribers.png", json.loads(path.read_text()))
-    return False
-
-
 def _partitions(options: argparse.Namespace) -> bool:
     """Run the curve over the number of partitions of a server, which prints its tables itself."""
     reports = {}
     for count in options.partitions:
         path = options.output.with_suffix(f".partitions-{count}.json")
-        arguments = [
-            "--only",
-            "server",
-            "--partitions",
-            str(count),
-            "--idle",
-            str(15.0 * min(1.0, options.share)),
-        ]
+        arguments = ["--partitions", str(count), "--idle", str(15.0 * min(1.0, options.share))]
         if _script("partitions.py", [*arguments, "--directory", str(options.data_dir), "--json", str(path)]):
             return True
         reports[count] = json.loads(path.read_text())
     if options.plots is not None:
         draw_partitions(options.plots / "partitions.png", reports)
     return False
-
-
-def _log(options: argparse.Namespace) -> bool:
-    """Run the benchmark of the log alone, which prints its tables itself."""
-    arguments = ["--directory", str(options.data_dir), "--json", str(options.output.with_suffix(".log.json"))]
-    arguments += ["--megabytes", str(options.log_megabytes), "--repeat", str(min(options.repeat, LOG_REPEAT))]
-    return _script("log_core.py", arguments)
 
 
 def _script(name: str, arguments: Sequence[str]) -> bool:

@@ -3,28 +3,7 @@
 from __future__ import annotations
 
 import statistics
-import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-
-
-@dataclass
-class Spent:
-    """Seconds that a block took by the clock, and of CPU in all threads of this process.
-
-    On a machine that others use as well the second is the cost, and the first what came of it.
-    """
-
-    wall: float = 0.0
-    cpu: float = 0.0
-
-    def __enter__(self) -> Spent:
-        self._began = time.perf_counter(), time.process_time()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        wall, cpu = self._began
-        self.wall, self.cpu = time.perf_counter() - wall, time.process_time() - cpu
 
 
 def spread(values: Sequence[float], decimals: int) -> str:

@@ -35,19 +35,14 @@ HELD = """
 import sys, trio
 from liftbridge.bench import main, server
 
-open_process, wait = trio.lowlevel.open_process, server.ServerReadinessListener.wait_async
-started = []
+wait = server.LiftbridgeProcess.wait_ready_async
 
-async def remember(*arguments, **options):
-    started.append(await open_process(*arguments, **options))
-    return started[-1]
-
-async def hold(*arguments):
-    await wait(*arguments)
-    print(started[-1].pid, flush=True)
+async def hold(process, seconds):
+    await wait(process, seconds)
+    print(process.pid, flush=True)
     await trio.sleep_forever()
 
-trio.lowlevel.open_process, server.ServerReadinessListener.wait_async = remember, hold
+server.LiftbridgeProcess.wait_ready_async = hold
 sys.exit(main.main())
 """
 

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 
+from ports import free_port
 from test_bench_suite import BENCHMARKS
 
 
@@ -16,6 +17,8 @@ def test_systems_are_compared(tmp_path, monkeypatch, capsys):
     queues = importlib.util.module_from_spec(spec)
     monkeypatch.setitem(sys.modules, spec.name, queues)
     spec.loader.exec_module(queues)
+    # Another test could take a port that the system has chosen.
+    monkeypatch.setattr(queues.deployments, "_free_ports", lambda count: [free_port() for _ in range(count)])
     # Otherwise, each of the workers would import the clients.
     queues.PROCESSES = multiprocessing.get_context("forkserver")
     queues.PROCESSES.set_forkserver_preload(["liftbridge.client", "nats"])

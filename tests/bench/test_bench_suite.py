@@ -118,25 +118,14 @@ def test_make_bench_compares_one_replica_with_three(part, tmp_path):
 
 @pytest.mark.soak
 def test_make_bench_draws_curves(tmp_path):
-    names = [name for section in ("subscribers", "partitions", "log") for name in ("--only", section)]
     plots = ["--plots", "plots"] if importlib.util.find_spec("matplotlib") else []
-    many, megabytes = soak(5, 50), soak(3, 96)
-    arguments = ["--share", 0.005, "--repeat", 1, "--subscribers", 1, many, "--partitions", 100]
-    arguments += ["--log-megabytes", megabytes]
-    done = script("run.py", *names, *plots, *arguments, cwd=tmp_path)
+    done = script(
+        "run.py", "--only", "partitions", *plots, "--share", 0.005, "--partitions", 100, cwd=tmp_path
+    )
     assert done.status == 0, done.err
-    for workload in ("replay", "tail"):
-        assert [row[0] for row in rows(done.out, f"many subscribers, {workload}")] == ["1", str(many)]
     assert "### a server with 100 partitions" in done.out
-    assert f"### log, {megabytes} MiB in batches of 256 KiB" in done.out
-    curve = json.loads((tmp_path / "build" / "bench.subscribers.json").read_text())["subscribers"]
-    for runs in curve.values():
-        assert all(run["messages_per_second"] > 0 for workload in runs.values() for run in workload)
-    values = json.loads((tmp_path / "build" / "bench.log.json").read_text())["values"]
-    for work in ("append", "read", "read_reverse", "recover", "compact"):
-        assert all(figures[f"{work}_gib_cpu_s"][0] > 0 for figures in values.values()), work
     if plots:
-        assert {path.name for path in (tmp_path / "plots").iterdir()} == {"subscribers.png", "partitions.png"}
+        assert {path.name for path in (tmp_path / "plots").iterdir()} == {"partitions.png"}
 
 
 class ForkingPopen(subprocess.Popen):

@@ -70,36 +70,39 @@ async def run(options: argparse.Namespace) -> list[WorkloadResult]:
 
 async def _fill(directory: Path, messages: int, size: int) -> str:
     """Store messages in a new stream, and kill the server; return the stream's name."""
-    async with server.run(directory, "never") as life, streams.connect(life.server) as api:
-        target = LiftbridgeTarget(life.server, api)
+    async with server.run(directory, "never") as process, streams.connect(process.server) as api:
+        target = LiftbridgeTarget(process.server, api)
         stream = await api.create()
         load = PublishWorkload(messages=messages, size=size, window=FILL_WINDOW)
         await publish.store(target, stream, load, "filling the log")
-        await life.kill()
+        process.kill()
     return stream
 
 
 async def _run_once(root: Path, number: int, stream: str, messages: int, options: argparse.Namespace) -> Run:
     empty = root / f"empty-{number}"
     empty.mkdir()
-    async with server.run(empty, "never") as life:
-        empty_seconds, empty_cpu = life.start_seconds, cpu_seconds(life.server.pid)
+    async with server.run(empty, "never") as process:
+        empty_seconds, empty_cpu = process.start_seconds, cpu_seconds(process.server.pid)
     full = root / "full"
     logs = sum(path.stat().st_size for path in (full / "data" / "streams").rglob("*.log"))
     if options.scan:
         for path in (full / "data" / "streams").rglob("*.index"):
             path.unlink()
     with ProgressBar(1, f"recovery {number + 1} of {options.repeat}"):
-        async with server.run(full, "never", START_SECONDS) as life, streams.connect(life.server) as api:
-            cpu = cpu_seconds(life.server.pid)
+        async with (
+            server.run(full, "never", START_SECONDS) as process,
+            streams.connect(process.server) as api,
+        ):
+            cpu = cpu_seconds(process.server.pid)
             committed = (await api.offsets(stream))[0] + 1
-            await life.kill()
+            process.kill()
     if committed > messages:
         raise BenchError(f"{messages} messages were acked, but {committed} remain after the kill")
     return {
-        "gib_per_second": logs / GIB / life.start_seconds,
+        "gib_per_second": logs / GIB / process.start_seconds,
         "cpu_seconds_per_gib": None if cpu is None else cpu / (logs / GIB),
-        "seconds": life.start_seconds,
+        "seconds": process.start_seconds,
         "cpu_seconds": cpu,
         "empty_seconds": empty_seconds,
         "empty_cpu_seconds": empty_cpu,

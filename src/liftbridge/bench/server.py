@@ -2,33 +2,33 @@
 
 The benchmark starts the real program `liftbridge` with an embedded NATS server as a child process, with a new
 data directory. NATS has the default limits of an embedded server, and uses loopback ports that the system
-chooses. The variables LIFTBRIDGE_* are removed, because they would silently change the measurement.
+chooses.
 """
 
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 import tempfile
 import time
-from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import trio
 
 from liftbridge.bench.errors import BenchError
+from liftbridge.bench.process import ServerProcess
 from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, WRITE_DEADLINE_SECONDS
-from liftbridge.util.launcher import COMMAND, ServerReadinessListener
+from liftbridge.util.launcher import COMMAND, ServerReadinessListener, ServerReadyNotification
 from liftbridge.util.processes import OWN_GROUP
 
 START_SECONDS = 30.0
 STOP_SECONDS = 20.0
-LAST_LINES = 15
+EXIT_NOTICE_SECONDS = 0.2
 # The cluster secret of benchmark servers, which listen only on the loopback interface.
 SECRET = "liftbridge-bench cluster"  # noqa: S105  # not confidential
 
@@ -89,8 +89,8 @@ def address(text: str, default_port: int) -> tuple[str, int]:
 async def own_server(sync: str, parent: Path) -> AsyncIterator[ServerUnderTest]:
     """Run a server for the duration of the block, in a temporary directory below `parent`."""
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent) as name:
-        async with run(Path(name).resolve(), sync) as life:
-            yield life.server
+        async with run(Path(name).resolve(), sync) as process:
+            yield process.server
 
 
 @asynccontextmanager
@@ -108,88 +108,100 @@ async def own_cluster(sync: str, parent: Path, count: int) -> AsyncIterator[Serv
             yield replace(first.server, others=tuple(others))
 
 
-class RunningServerProcess:
-    """A running server process that the benchmark has started. It became ready after `start_seconds`."""
+class LiftbridgeProcess(ServerProcess):
+    """A Liftbridge server that chooses its ports at each start, and reports them when it is ready.
+
+    Attributes:
+        server: its addresses, once it is ready.
+        start_seconds: how long it took to become ready.
+    """
+
+    server: ServerUnderTest
+    start_seconds: float
 
     def __init__(
-        self, process: trio.Process, log: ServerOutputReader, server: ServerUnderTest, start_seconds: float
+        self,
+        directory: Path,
+        sync: str,
+        joins: str = "",
+        more: Mapping[str, object] | None = None,
+        **options: Any,
     ) -> None:
-        self.server = server
-        self.start_seconds = start_seconds
-        self._process = process
-        self._log = log
+        super().__init__(command(directory, sync, joins, more), directory, **options)
+        self._sync = sync
 
-    async def kill(self) -> None:
-        """Kill the server with SIGKILL, so that it closes and flushes nothing."""
-        self._log.ending = True
-        self._process.kill()
-        await self._process.wait()
+    @property
+    def address(self) -> str:
+        host, port = self.server.grpc
+        return f"{host}:{port}"
+
+    def start(self) -> None:
+        self._started = time.monotonic()
+        self._readiness = ServerReadinessListener()
+        self._spawn(self._readiness.environment)
+
+    def wait_ready(self, seconds: float) -> None:
+        """Block until the server serves clients. Raises BenchError."""
+        self._record_start(self._readiness.wait(self.process.poll, seconds), seconds)
+
+    async def wait_ready_async(self, seconds: float) -> None:
+        """Like `wait_ready`, for Trio."""
+        self._record_start(await self._readiness.wait_async(self.process.poll, seconds), seconds)
+
+    def _record_start(self, ready: ServerReadyNotification | None, seconds: float) -> None:
+        if ready is None:
+            raise self.start_error(seconds)
+        self.start_seconds = time.monotonic() - self._started
+        grpc, nats = (ready.host, ready.port), address(ready.nats[0], 4222)
+        self.server = ServerUnderTest(
+            grpc, nats, self._sync, self.pid, _nats_pid(self.directory), self.directory
+        )
+
+    def kill(self) -> None:
+        super().kill()
+        self._readiness.close()
 
 
 @asynccontextmanager
 async def run(
-    directory: Path,
-    sync: str,
-    start_seconds: float = START_SECONDS,
-    *,
-    joins: str = "",
-    more: Mapping[str, object] | None = None,
-) -> AsyncIterator[RunningServerProcess]:
+    directory: Path, sync: str, start_seconds: float = START_SECONDS, *, joins: str = ""
+) -> AsyncIterator[LiftbridgeProcess]:
     """Run a server while the block is active. `directory` may hold the data of an earlier run.
-
-    Args:
-        directory: an absolute path; it is created if missing, and stays afterwards.
-        sync: `streams.sync.policy`.
-        start_seconds: how long to wait for the server to become ready.
-        joins: URL of the NATS server whose cluster it joins; empty for a cluster of its own.
-        more: additional configuration keys.
 
     Raises:
         BenchError: the server does not start, or exits during the block; the message has its last log lines.
     """
-    directory.mkdir(exist_ok=True)
-    started = time.monotonic()
-    inherited = {key: value for key, value in os.environ.items() if not key.startswith("LIFTBRIDGE_")}
-    readiness = ServerReadinessListener()
-    process = await trio.lowlevel.open_process(
-        command(directory, sync, joins, more),
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-        env=inherited | readiness.environment,
-        # Use a separate process group, so that Ctrl-C does not stop the server before the load generator.
-        **OWN_GROUP,
-    )
+    # Use a separate process group, so that Ctrl-C does not stop the server before the load generator.
+    process = LiftbridgeProcess(directory, sync, joins, **OWN_GROUP)
+    in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=trio.CapacityLimiter(2))
+    process.start()
     try:
         async with trio.open_nursery() as nursery:
-            log = ServerOutputReader(process)
-            nursery.start_soon(log.read)
-            # No liveness check is needed here, because `log.read` raises if the server exits.
-            ready = await readiness.wait_async(lambda: None, start_seconds)
-            took = time.monotonic() - started
-            if ready is None:
-                raise BenchError(f"the server did not start within {start_seconds:.0f} s{log.tail()}")
-            nats = address(ready.nats[0], 4222)
-            nats_pid = _nats_pid(directory)
-            server = ServerUnderTest((ready.host, ready.port), nats, sync, process.pid, nats_pid, directory)
-            yield RunningServerProcess(process, log, server, took)
-            log.ending = True
-            process.terminate()
-            with trio.move_on_after(STOP_SECONDS):
-                await process.wait()
-            nursery.cancel_scope.cancel()
+            nursery.start_soon(in_thread, process.watch)
+            await process.wait_ready_async(start_seconds)
+            try:
+                yield process
+            except Exception:
+                # The sockets of a dying server close before it exits, and its exit is the better explanation.
+                await trio.sleep(EXIT_NOTICE_SECONDS)
+                raise
+            await in_thread(process.stop, STOP_SECONDS)
     finally:
-        with trio.CancelScope(shield=True):
-            # The server still runs only if it was too slow to stop or the benchmark was aborted.
-            process.kill()
-            await process.wait()
-            readiness.close()
+        process.kill()
 
 
 def command(
     directory: Path, sync: str, joins: str = "", more: Mapping[str, object] | None = None
 ) -> list[str]:
-    """Write the configuration of a server into `directory`; return the command line that starts it."""
+    """Write the configuration of a server into `directory`; return the command line that starts it.
+
+    Args:
+        directory: an absolute path; it is created if missing.
+        sync: `streams.sync.policy`.
+        joins: URL of the NATS server whose cluster it joins; empty for an embedded NATS server.
+        more: additional configuration keys.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
     nats = directory / "nats.conf"
     write_settings(nats, NATS_SETTINGS)
     settings: dict[str, object] = {
@@ -222,42 +234,3 @@ def _nats_pid(directory: Path) -> int | None:
         if pid.isdigit():
             return int(pid)
     return None
-
-
-class ServerOutputReader:
-    """A reader of a server's output, which keeps the last lines for error messages.
-
-    Set `ending` before stopping the server, so that its exit is not reported as an error.
-    """
-
-    def __init__(self, process: trio.Process) -> None:
-        self.ending = False
-        self._process = process
-        self._lines: deque[str] = deque(maxlen=LAST_LINES)
-
-    def tail(self) -> str:
-        """Return the last lines, to append to an error message."""
-        return "; its last lines:\n" + "\n".join(self._lines) if self._lines else "; it printed nothing"
-
-    async def read(self) -> None:
-        """Read until the server exits. Raises BenchError if the exit was not requested."""
-        output = self._process.stderr or self._process.stdout
-        assert output is not None, "the process has no output pipe"
-        pending = b""
-        async with output:
-            async for chunk in output:
-                *lines, pending = (pending + chunk).split(b"\n")
-                for line in lines:
-                    text = line.decode("utf-8", "replace")
-                    self._lines.append(text)
-                    self.look_at(text)
-        if not self.ending:
-            status = await self._process.wait()
-            raise BenchError(self.why_ended(status) + self.tail())
-
-    def why_ended(self, status: int) -> str:
-        """Return the error message for a server that exited unexpectedly."""
-        return f"the server exited unexpectedly with status {status}"
-
-    def look_at(self, line: str) -> None:
-        """Handle one line of output. Subclasses override this."""
