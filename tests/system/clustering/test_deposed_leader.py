@@ -64,7 +64,7 @@ def message(number: int) -> bytes:
 
 def stored(partition: PartitionReplica) -> tuple[object, ...]:
     """The content of a replica's log."""
-    log = partition.data.log
+    log = partition.log
     return log.epochs, log.reader.read_frames(0, log.next_offset, partition.prefix)
 
 
@@ -83,7 +83,7 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
             acks = publisher.subscribe("acks")
             publisher.publish("orders", message(0), message(1))
             await until_async(lambda: old.counts.messages_received == 2)
-            before, leading = old.data.log.next_offset, old.leader_role
+            before, leading = old.log.next_offset, old.leader_role
             nursery, fenced = leading.nursery, []
 
             def check_fencing(*_):
@@ -101,16 +101,16 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
             await until_async(lambda: new.state is ReplicaState.LEADING)
             # The time of the batch is over.
             leading._committer.complete_batch()
-            assert old.data.log.next_offset == before
+            assert old.log.next_offset == before
             await until_async(lambda: acks.qsize() == 2)
-            refused = [ack_of(acks.get().data) for _ in range(2)]
+            refused = [ack_of(acks.get().replica_log) for _ in range(2)]
             assert {(ack.correlationId, ack.ackError) for ack in refused} == {
                 ("0", api_pb2.Ack.UNKNOWN),
                 ("1", api_pb2.Ack.UNKNOWN),
             }
             publisher.publish("orders", *(message(number) for number in range(2, 5)))
             await until_async(lambda: acks.qsize() == 3)
-        await until_async(lambda: old.data.high_watermark == new.data.high_watermark == 2)
+        await until_async(lambda: old.replica_log.high_watermark == new.data.high_watermark == 2)
         assert stored(old) == stored(new)
         async with client.subscribe("orders", start="earliest", stop=2) as messages:
             assert [each.value async for each in messages] == [b"2", b"3", b"4"]

@@ -693,6 +693,8 @@ class PartitionReplica:
                 held.release,
                 refused,
             )
+            if self.standby is not None:
+                self.standby.watch_handover()
         else:
             leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 
