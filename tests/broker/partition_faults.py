@@ -1,8 +1,8 @@
 """Lists the known faults of a partition (`FAULTS`), and causes and ends each of them.
 
 A `Scene` is a real server in the process of the test, with a NATS server of its own and a stream `orders`
-that has one message. So a test can look at `PartitionReplica.problem`, and have system calls fail that a file
-system does not fail on demand. Clients talk to it by gRPC, from threads.
+that has one message. So a test can look at `PartitionReplica.worst_problem`, and have system calls fail that
+a file system does not fail on demand. Clients talk to it by gRPC, from threads.
 
     async with scene_of(fault, tmp_path) as scene:   # all is well
         async with scene.trouble():                  # the fault is there
@@ -244,7 +244,7 @@ class Scene:
 
     async def publish(self, value: bytes, timeout: float = TIMEOUT) -> int:
         """Publish and return the offset. Where there are other replicas, all in sync have the message."""
-        policy = "LEADER" if self.stream == "both" and self.partition.problem else "ALL"
+        policy = "LEADER" if self.stream == "both" and self.partition.worst_problem else "ALL"
         request = api_pb2.PublishRequest(stream=self.stream, value=value, ackPolicy=policy)
         answer = await self.call("Publish", request, timeout)
         return int(answer.ack.offset)
@@ -527,7 +527,7 @@ async def _(scene: Scene) -> AsyncIterator[None]:
     await other.start()
     await scene.create("both", replicationFactor=2, minIsr=api_pb2.NullableInt32(value=2))
     scene.stream = "both"
-    await until_async(lambda: scene.partition.problem is None)
+    await until_async(lambda: scene.partition.worst_problem is None)
     leader = (
         scene
         if scene.partition.metadata.leader == scene.services[ClusterService].controller.broker

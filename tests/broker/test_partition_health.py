@@ -24,7 +24,7 @@ NO_ACK = (PartitionProblemCause.NO_LEADER,)
 async def test_fault_is_reported_until_it_ends(fault, tmp_path):
     async with scene_of(fault, tmp_path) as scene:
         async with scene.trouble():
-            problem = await until_async(lambda: scene.partition.problem)
+            problem = await until_async(lambda: scene.partition.worst_problem)
             assert (problem.cause, problem.stores, problem.reads) == (fault.cause, fault.stores, fault.reads)
             assert scene.says in str(problem)
             had = [b"before"] if scene.stream != "late" else []
@@ -32,8 +32,8 @@ async def test_fault_is_reported_until_it_ends(fault, tmp_path):
             await check_subscribers(scene, fault, had)
             await check_publishers(scene, fault)
             # It is tried again, and the cause lasts.
-            assert scene.partition.problem.cause is fault.cause
-        await until_async(lambda: scene.partition.problem is None)
+            assert scene.partition.worst_problem.cause is fault.cause
+        await until_async(lambda: scene.partition.worst_problem is None)
         if fault.stores:
             had.append(b"meanwhile")
         await scene.publish(b"after")
@@ -119,13 +119,13 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
             with pytest.raises(grpc.RpcError):
                 await first.publish(LARGE)
             await until_async(lambda: leader_of([second]))
-            assert first.partition.problem.cause is PartitionProblemCause.WRITE_FAILED
+            assert first.partition.worst_problem.cause is PartitionProblemCause.WRITE_FAILED
             # Until it has heard that, and NATS that it has, the first one refuses a part of the messages.
             await until_async(lambda: first.partition.replica_log.role.refusals is None)
             await first.services[ConnectionService].streams.flush()
             await second.publish(b"meanwhile")
         await until_async(lambda: len(second.partition.metadata.isr) == 2)
-        assert first.partition.problem is None
+        assert first.partition.worst_problem is None
         leader = await until_async(lambda: leader_of([first, second]))
         await leader.publish(b"after")
         values = [value for value in await leader.read() if value != LARGE]
@@ -185,8 +185,8 @@ async def test_replicas_lead_again_when_their_key_is_restored(tmp_path):
 
         await restart(both, OTHER_KEY)
         for each in both:
-            await until_async(lambda each=each: each.partition.problem)
-            assert each.partition.problem.cause is PartitionProblemCause.KEY_MISSING
+            await until_async(lambda each=each: each.partition.worst_problem)
+            assert each.partition.worst_problem.cause is PartitionProblemCause.KEY_MISSING
 
         await restart(both, KEY)
         leader = await until_async(

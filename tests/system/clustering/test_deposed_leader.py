@@ -88,14 +88,14 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
 
             def check_fencing(*_):
                 """Runs in the call that applies an operation, before any task can."""
-                if old.model.leader == successor:
+                if old.metadata.leader == successor:
                     fenced.append(leading.ended and nursery.cancel_scope.cancel_called)
 
             services[model.leader][ClusterService].controller.subscribe(check_fencing, lambda: None)
             # Not a hand-over, which would store them first: the old leader is told that it is none.
             change = LeaderChange(stream.stream_id, 0, model.epoch, successor)
             await controller.propose(ChangeLeadersOperation((change,)))
-            await until_async(lambda: old.model.leader == successor)
+            await until_async(lambda: old.metadata.leader == successor)
             assert fenced[0]
             # Later messages could reach the old leader otherwise, which sends them on out of order.
             await until_async(lambda: new.state is ReplicaState.LEADING)
@@ -103,14 +103,14 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
             leading._committer.complete_batch()
             assert old.log.next_offset == before
             await until_async(lambda: acks.qsize() == 2)
-            refused = [ack_of(acks.get().replica_log) for _ in range(2)]
+            refused = [ack_of(acks.get().data) for _ in range(2)]
             assert {(ack.correlationId, ack.ackError) for ack in refused} == {
                 ("0", api_pb2.Ack.UNKNOWN),
                 ("1", api_pb2.Ack.UNKNOWN),
             }
             publisher.publish("orders", *(message(number) for number in range(2, 5)))
             await until_async(lambda: acks.qsize() == 3)
-        await until_async(lambda: old.replica_log.high_watermark == new.data.high_watermark == 2)
+        await until_async(lambda: old.replica_log.high_watermark == new.replica_log.high_watermark == 2)
         assert stored(old) == stored(new)
         async with client.subscribe("orders", start="earliest", stop=2) as messages:
             assert [each.value async for each in messages] == [b"2", b"3", b"4"]
