@@ -23,7 +23,7 @@ os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(cached("hypothesis", l
 settings.register_profile("liftbridge", deadline=None, derandomize=True, max_examples=soak(40, 200))
 settings.load_profile("liftbridge")
 
-# Whoever starts the tests in the background or with nohup has these ignored, and every program that a test
+# In the background or under nohup, these signals are ignored, and every program that a test
 # starts and interrupts would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)

@@ -39,7 +39,7 @@ patch("liftbridge.admin.connection.lc.Options", lambda **given: Options(**given 
 
 
 def environment(home: Path | None = None, **more: str) -> dict[str, str]:
-    """An environment in which nothing of whoever runs the tests is seen."""
+    """Return an environment without the settings of the user who runs the tests."""
     kept = {
         key: value
         for key, value in os.environ.items()
@@ -122,7 +122,7 @@ def on_terminal(
     shown = bytearray()
 
     def read() -> None:
-        with contextlib.suppress(OSError):  # EIO: nobody is on the other side any more
+        with contextlib.suppress(OSError):  # EIO: the other end has closed
             while data := os.read(parent, 65536):
                 shown.extend(data)
 

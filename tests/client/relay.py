@@ -12,7 +12,7 @@ import threading
 
 
 class Relay:
-    """Passes bytes on between whoever connects to `address` and a server."""
+    """Forwards bytes between the clients of `address` and a server."""
 
     def __init__(self, server: str = "") -> None:
         self.server = server

@@ -1,4 +1,4 @@
-"""What a publish call has around it: NATS, and somebody who is told of its answers."""
+"""The collaborators of a publish call: NATS, and a receiver of its responses."""
 
 from __future__ import annotations
 

@@ -284,7 +284,7 @@ class Server:
 
     @property
     def is_up(self) -> bool:
-        """Whether the running server has come so far that it serves clients."""
+        """Whether the running server is ready for clients."""
         return self.process is not None and self._up.is_set()
 
     def alive(self) -> bool:
@@ -385,7 +385,7 @@ class Server:
             if found := NATS_UP.search(line):
                 self.nats_url = found[1]
         process.stdout.close()
-        up.set()  # it ended: whoever waits for it to come up finds out
+        up.set()  # it has exited, so wake up `wait_up`
 
     def wait_log(self, text: str, seconds: float = TIMEOUT) -> None:
         """Wait until the server has printed `text`."""
@@ -440,7 +440,7 @@ class Server:
         return Api(channel)
 
     def close(self) -> None:
-        """Leave nothing running, and what the server said to whoever looks at why a test has failed."""
+        """End the server's processes, and print its log for the report of a failed test."""
         for channel in self._channels:
             channel.close()
         self._channels.clear()
@@ -474,7 +474,7 @@ class Nats:
         return f"nats://127.0.0.1:{self.port}"
 
     def start(self) -> Nats:
-        """Start and wait until it has told its port."""
+        """Start the server, and wait until it reports its port."""
         ports = self.directory / "ports"
         ports.mkdir(parents=True, exist_ok=True)
         for old in ports.iterdir():

@@ -1,9 +1,9 @@
 """Ports for servers that tests start later, or start again.
 
-Nobody listens on such a port for a while. So the system may give it to someone else, and so may this module.
+Such a port is unbound for a while, during which neither the kernel nor this module may hand it out again.
 
 Invariants:
-- The ports are below those that the system gives to whoever asks for any.
+- The ports are below the kernel's ephemeral range.
 - No process gets a port that is among the last `KEPT` ones of a running process.
 
 Tests: tests/support/test_ports.py.

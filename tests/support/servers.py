@@ -1,4 +1,4 @@
-"""Several real servers on one real NATS server: how they are started, killed and asked."""
+"""A cluster of real servers on one real NATS server, with helpers to query it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SLOW_FAILOVER = {"clustering.session.timeout": "6s"}
 
 
 class Servers:
-    """Servers of one cluster, by number; the first begins it, the others join.
+    """The servers of one cluster, by index. The first creates the cluster, and the others join it.
 
     `config` applies to every server.
 
@@ -102,7 +102,7 @@ class Servers:
         return self.all[int(server_id[1:])]
 
     def running(self) -> Iterator[Server]:
-        """Those that run."""
+        """The running servers."""
         return (server for server in self.all if server.process is not None)
 
     def alive(self) -> bool:
@@ -110,22 +110,22 @@ class Servers:
         return all(server.alive() for server in self.all)
 
     def wait_members(self, count: int) -> None:
-        """Wait until every running server knows of so many that take part."""
+        """Wait until every running server reports this number of members."""
         for server in self.running():
             api = self._api(server)
             until(lambda api=api: len(metadata(api).brokers) == count, alive=self.alive)
 
     def wait_in_sync(self, stream: str, count: int, partition: int = 0) -> None:
-        """Wait until every running server knows of so many in-sync replicas."""
+        """Wait until every running server reports this number of in-sync replicas."""
         for api in [self._api(server) for server in self.running()]:
             until(lambda api=api: len(described(api, stream, partition).isr) == count, alive=self.alive)
 
     def any_api(self) -> Api:
-        """Stubs to one that runs."""
+        """Return stubs for any running server."""
         return self._api(next(self.running()))
 
     def _api(self, server: Server) -> Api:
-        """Stubs to a server, the same until it ends: whoever waits asks again and again."""
+        """Return stubs for a server. They are cached until it exits, because tests poll."""
         key = server.server_id, server.process
         if key not in self._apis:
             self._apis[key] = server.api()
@@ -144,7 +144,7 @@ class Servers:
             yield Api(channel)
 
     def leader_of(self, stream: str, partition: int = 0) -> Server:
-        """Who leads a partition, as soon as the servers agree on somebody who runs."""
+        """Wait until the servers agree on a running leader of a partition, and return it."""
         return until(lambda: self._leader(stream, partition), alive=self.alive)
 
     def _leader(self, stream: str, partition: int) -> Server | None:
@@ -156,12 +156,12 @@ class Servers:
 
 
 def metadata(api: Api, *streams: str) -> Any:
-    """What a server says of the cluster."""
+    """Fetch the cluster's metadata from a server."""
     return api.FetchMetadata(api_pb2.FetchMetadataRequest(streams=streams), timeout=TIMEOUT)
 
 
 def described(api: Api, stream: str, partition: int = 0) -> Any:
-    """What a server says of a partition."""
+    """Fetch a partition's metadata from a server."""
     (found,) = metadata(api, stream).streamMetadata
     return found.partitions[partition]
 
@@ -180,5 +180,5 @@ def messages(api: Api, stream: str, count: int, partition: int = 0, **fields: An
 
 
 def values(api: Api, stream: str, count: int, partition: int = 0, **fields: Any) -> Sequence[bytes]:
-    """Their values."""
+    """Return the values of the first messages of a partition."""
     return [message.value for message in messages(api, stream, count, partition, **fields)]

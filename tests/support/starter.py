@@ -44,7 +44,7 @@ COMMAND = "liftbridge.cli.main"
 _DEFERRED = ("liftbridge.bench.main", "liftbridge.client.sync", "difflib")
 _ONLY_SERVERS = "--only-servers"
 
-# Linux only: elsewhere nobody but the first process adopts.
+# Only Linux has subreapers. Elsewhere, init adopts all orphans.
 AVAILABLE = sys.platform == "linux"
 
 # One lock for all starters, because the whole process adopts orphans during a request.
@@ -284,7 +284,7 @@ def fork_servers() -> int:
     anyio.run(anyio.sleep, 0)
     if sys.version_info < (3, 14):
         import trio_asyncio  # noqa: F401 - with the first connection to NATS
-    gc.freeze()  # for good: a collection would copy all that a fork shares with this process
+    gc.freeze()  # permanently: a collection would copy every page that a fork shares with this process
     gc.enable()
     return fork_each(socket.socket(fileno=int(sys.argv[1])), bound=True)
 
@@ -358,7 +358,7 @@ def serve(words: list[str], environment: dict[str, str], folder: str, prepare: s
 
 
 def start_by_forks(starter: Starter) -> None:
-    """Let `subprocess.Popen` start programs of ours by forks, and all others as ever."""
+    """Make `subprocess.Popen` fork liftbridge's programs, and start all others normally."""
     start = subprocess.Popen
 
     def popen(command: Any, *arguments: Any, **options: Any) -> Any:

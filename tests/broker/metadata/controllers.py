@@ -1,4 +1,4 @@
-"""Controllers of several servers in one process: real journals, and what they say goes as bytes."""
+"""The controllers of several servers in one process, with real journals and serialized messages."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ class Controllers:
     """Servers by the numbers of their nodes.
 
     Attributes:
-        running: those that run.
-        cut: those that nobody reaches, and who reach nobody.
-        swallow: whose answers to a proposal are lost, once for each time that it is named.
-        meanwhile: what happens until who asked notices that.
+        running: the running servers.
+        cut: the servers that are cut off in both directions.
+        swallow: servers that lose one response to a proposal for each time that they are listed.
+        meanwhile: runs before the proposer notices the lost response.
     """
 
     def __init__(self, directory: Path, nursery: trio.Nursery) -> None:
@@ -76,7 +76,7 @@ class Controllers:
         data.close()
 
     async def register(self, name: int, incarnation: int, **changes: object) -> BrokerRegistrationTask:
-        """Have a server register, and look after the members when it leads."""
+        """Register a server, which manages the membership while it leads."""
         controller = self.running[name]
         node = controller.consensus.core.node_id
         record = RegisterBrokerOperation(
@@ -92,7 +92,7 @@ class Controllers:
         return registration
 
     async def unfence(self, name: int) -> None:
-        """Have a server taken for alive, as its session would."""
+        """Mark a server as alive, as its session would."""
         broker = self.running[name].state.brokers[f"node{name}"]
         await self.running[name].propose(UnfenceBrokerOperation(broker.id, broker.epoch))
 
@@ -127,7 +127,7 @@ class Controllers:
         self._data.pop(name).close()
 
     def freeze(self, name: int) -> None:
-        """Have no time pass for a server, and nobody reach it: it goes on believing what it believes."""
+        """Stop a server's clock and cut it off, so that its state becomes stale."""
         self.cut.add(name)
         self._scopes[name].cancel()
 
@@ -156,7 +156,7 @@ class Controllers:
             self.running[name].consensus.deliver(decode_message(data))
 
     async def leader(self) -> int:
-        """Whoever decides, of those that are not cut off."""
+        """Return the leader among the reachable servers."""
         while True:
             for name, controller in self.running.items():
                 if controller.is_leader and name not in self.cut:
@@ -164,7 +164,7 @@ class Controllers:
             await trio.sleep(TICK_SECONDS)
 
     async def follower(self) -> int:
-        """Whoever does not decide and knows who does, of those that are not cut off."""
+        """Return a reachable follower that knows the leader."""
         while True:
             leader = await self.leader()
             for name, controller in self.running.items():
@@ -175,7 +175,7 @@ class Controllers:
 
 
 class _Links:
-    """The way of one server to the others."""
+    """The links from one server to the others."""
 
     def __init__(self, controllers: Controllers, own: int) -> None:
         self._controllers = controllers

@@ -1,15 +1,15 @@
 /*
- * A disk that can be watched, broken and cut off: preloaded (LD_PRELOAD) below a real process, it sits between that
- * process and the C library for every file below one directory.
+ * Records file operations and injects faults into them. It is preloaded (LD_PRELOAD) into a real process, and wraps the
+ * calls of the C library for every file below one directory.
  *
- * It writes down in a journal, outside of that directory, what was changed and what was synced, in the order in which it
- * happened; powerloss.py computes from it what a loss of power may leave. It counts calls, and at a chosen one returns
- * an error, writes a part only, or kills the process. It never syncs anything: what is durable is the model's to say,
+ * A journal outside that directory lists the changes and syncs in order, and powerloss.py computes from it the possible
+ * states after a power loss. At a chosen call, the shim returns an error, does a short write, or kills the process.
+ * It never really syncs, because the model decides what is durable,
  * and a kill leaves the page cache alone.
  *
- * One lock makes a call and its place in the journal one step. Which file a descriptor stands for is asked of the kernel
- * each time (/proc/self/fd, fstat), so duplicates, forks and reused descriptors need no bookkeeping. What would change a
- * file in a way that is not recorded ends the process with a message, so that no test believes half a journal.
+ * One lock makes a call and its journal entry atomic. Descriptors are resolved on each call (/proc/self/fd, fstat), so
+ * duplicates, forks and reused descriptors need no bookkeeping. A change that the shim cannot record aborts the process
+ * with a message, so that no test relies on an incomplete journal.
  *
  * Nothing is watched until the process calls disk_start. It also calls disk_plan and disk_note itself.
  */
@@ -117,7 +117,7 @@ static void record_file(uint32_t kind, int fd, int64_t position, const void *dat
 
 /* ---- what to do with a call ---- */
 
-/* Counts a call and returns what is to happen to it; the lock is held from here to `finish`. */
+/* Counts a call and returns its planned action. The lock is held from here to `finish`. */
 static int judge(int kind)
 {
     pthread_mutex_lock(&lock);
@@ -220,7 +220,7 @@ void disk_start(const char *directory, const char *journal_path)
     pthread_mutex_unlock(&lock);
 }
 
-/* Nothing is watched any more. */
+/* Stops recording. */
 void disk_stop(void)
 {
     pthread_mutex_lock(&lock);
@@ -229,7 +229,7 @@ void disk_stop(void)
     pthread_mutex_unlock(&lock);
 }
 
-/* From now on, counting from 1, the call number `at` of these kinds meets the action; with `onwards` all after it do. */
+/* Applies the action to call number `at` of these kinds, counted from 1, and with `onwards` to all later ones. */
 void disk_plan(unsigned kinds, long at, int action, int error, int onwards)
 {
     pthread_mutex_lock(&lock);
@@ -254,7 +254,7 @@ long disk_calls(void)
     return plan.calls;
 }
 
-/* Writes down what the process has told, or is about to do. */
+/* Adds a note of the process to the journal, such as an ack or its next operation. */
 void disk_note(const char *text, size_t length)
 {
     pthread_mutex_lock(&lock);
@@ -370,7 +370,7 @@ READ_AS(preadv64v2, (int fd, const struct iovec *parts, int count, off_t at, int
 
 /* ---- writing ---- */
 
-/* Writes at a position; at -1 where the descriptor stands. */
+/* Writes at a position, or at the descriptor's current offset if that is -1. */
 static ssize_t write_file(int fd, const void *data, size_t length, off_t at)
 {
     char buffer[PATH_MAX];
@@ -494,7 +494,7 @@ int truncate64(const char *path, off_t length)
     return truncate(path, length);
 }
 
-/* Room beyond the data reads as zeros, so to the model it is nothing but a new length. */
+/* Allocated space reads as zeros, so the model treats it as a change of length. */
 int fallocate(int fd, int mode, off_t at, off_t length)
 {
     char buffer[PATH_MAX];

@@ -1,8 +1,8 @@
-"""How hard and with which seed the torture tests work.
+"""The number of rounds and the seed of the torture tests.
 
-LIFTBRIDGE_TORTURE_ROUNDS=<n> makes them n times as long; LIFTBRIDGE_TORTURE_SEED=<n> repeats what a seed
-did. One round has the same seed each time, so that `make test` does the same each time; more rounds have a
-random one. What fails prints its case, seed included.
+LIFTBRIDGE_TORTURE_ROUNDS=<n> makes them n times as long, and LIFTBRIDGE_TORTURE_SEED=<n> repeats a run.
+A single round has a fixed seed, so that the suite is deterministic, and more rounds have a random one.
+A failure prints its case and seed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def print_seed(rounds: int = ROUNDS) -> None:
 
 @contextmanager
 def case(description: str) -> Iterator[None]:
-    """Print which case it was when something is wrong in it."""
+    """Print the case if the block fails."""
     try:
         yield
     except Exception:

@@ -2,11 +2,11 @@
 
     python tests/system/chaos/chaos.py [--seed N] [--minutes 5] [--servers 3] [--profile everything] [--tls]
 
-A run is made of rounds. Each has a stream of its own: clients use it, faults happen, alone or several at a
-time, then all heals, and within `HEAL_SECONDS` every replica has to be in sync and a message to be acked.
+A run consists of rounds, each with its own stream. Clients use the stream while faults are injected. Within
+`HEAL_SECONDS` after the last fault, every replica must be in sync and a message must be acked.
 Then what clients have seen is compared with what every replica holds. Before each round, other servers
-start for the first time, as seeds, and have to form one cluster. The seed decides which fault comes
-when; what the machine makes of it is another story each time.
+start for the first time, as seeds, and have to form one cluster. The random seed reproduces the schedule of
+the faults, but not the timing of the servers.
 
 Rounds alternate between overlapping random faults (`faults.py`) and timed faults, which come one at a time
 (`timed_faults.py`). The clients of one stream (`probes.py`) must work again within the limits of
@@ -89,14 +89,14 @@ SNAPSHOTS = {"clustering.raft.snapshot.threshold": 40, "clustering.raft.cache.si
 
 
 class Chaos:
-    """A run on some servers.
+    """A chaos run against one cluster.
 
     Attributes:
-        findings: what cannot be.
+        findings: the violations found so far.
         trouble: its random faults.
         timed: its timed faults, which are those with the names `timed_faults`.
         keep_going: whether it continues after a round with findings.
-        patience: seconds after which all has to be well again.
+        patience: seconds within which the cluster must recover.
         first_starts: how many new clusters start before each round.
         counts: what was done and checked.
     """
@@ -129,11 +129,11 @@ class Chaos:
         self.timed = TimedFaults(network, random.Random(f"{seed} timed"), self._say, timed_faults)
 
     def end(self) -> None:
-        """No more faults; the round that goes on is the last."""
+        """Stop injecting faults, and make the current round the last."""
         self.trouble.over.set()
 
     def run(self, seconds: float) -> None:
-        """Rounds, for about so long, or until something is found."""
+        """Run rounds until the time is up or a check fails."""
         end = time.monotonic() + seconds
         while (self.keep_going or not self.findings) and not self.trouble.over.is_set():
             left = end - time.monotonic()
@@ -358,13 +358,13 @@ class Chaos:
         return queues[0].waiting + queues[0].in_progress + queues[0].delayed
 
     def _stored(self, stream: str) -> list[Any]:
-        """What the leader of a stream holds."""
+        """Return the messages on the leader of a stream."""
         api = self._network.api(self._network.leader_of(stream))
         newest = described(api, stream).newestOffset
         return list(piece(api, stream, 0, newest, self.patience)) if newest >= 0 else []
 
     def create(self, stream: str) -> bool:
-        """Create the stream of a scene, if it can be; whether it is there."""
+        """Try to create the stream of a scene, and return whether it exists."""
         request = api_pb2.CreateStreamRequest(
             name=stream,
             subject=stream,
@@ -381,14 +381,14 @@ class Chaos:
         return True
 
     def _clean_up(self) -> None:
-        """Delete the streams of the round; without findings only, as their data tells more."""
+        """Delete the streams of the round, unless their data is needed to debug a finding."""
         api = self._network.any_api()
         for stream in metadata(api).streamMetadata if not self.findings else ():
             if not stream.name.startswith("__"):
                 api.DeleteStream(api_pb2.DeleteStreamRequest(name=stream.name), timeout=self.patience)
 
     def heal(self, scenes: Sequence[Scene]) -> bool:
-        """Whether all is well soon after the last fault: everybody up, in sync, and taking messages."""
+        """Return whether all servers are up, in sync and accepting messages soon after the last fault."""
         begin, network = time.monotonic(), self._network
         conditions: list[tuple[str, Callable[[], Any]]] = [
             ("not all servers are up", lambda: all(server.is_up for server in network.all))
@@ -425,7 +425,7 @@ class Chaos:
         return all(len(view.isr) == REPLICAS for view in self._views(stream))
 
     def _agree(self) -> bool:
-        """Whether all servers say the same of every stream; clients go on changing some meanwhile."""
+        """Return whether all servers describe each stream alike, while clients keep changing some."""
         found = set()
         for server in self._network.all:
             streams = sorted(metadata(self._network.api(server)).streamMetadata, key=lambda each: each.name)
@@ -450,7 +450,7 @@ class Chaos:
         return True
 
     def _compare(self, scene: Scene) -> None:
-        """Check what clients have seen, with what every replica holds now."""
+        """Compare the clients' history with the content of every replica."""
         leader = self._network.leader_of(scene.stream)
         found = described(self._network.api(leader), scene.stream)
         replicas = {
@@ -473,7 +473,7 @@ class Chaos:
         self._say(f"{scene.stream}: {len(history.acked)} acked, {len(history.read)} read")
 
     def _content(self, server: Server, stream: str, newest: int) -> dict[int, Held]:
-        """What a replica holds, up to an offset that all have to have."""
+        """Return the messages of a replica, up to an offset that every replica must have."""
         api = self._network.api(server)
         held: dict[int, Held] = {}
 
@@ -491,7 +491,7 @@ class Chaos:
         return held
 
     def stop(self) -> None:
-        """Stop all servers, and have the files of their logs read by who knows nothing of servers."""
+        """Stop all servers, and verify their log files offline."""
         for server in self._network.all:
             if server.process is not None and (status := server.stop()) != 0:
                 self.findings.append(f"{server.server_id} stopped with status {status}")

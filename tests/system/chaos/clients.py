@@ -1,7 +1,7 @@
 """Clients of `chaos.py`: each is a thread that publishes, reads, sets cursors or changes streams.
 
-Each goes through the proxies, asks one server after the other, takes every error as what faults do, and
-tells a `History` what it has sent and seen. A message is resent only with an id or a producer number, so none
+Each connects through the proxies, tries the servers in turn, tolerates errors, and records in a `History`
+what it has sent and received. A message is resent only with an id or a producer number, so none
 may be stored twice.
 """
 
@@ -36,7 +36,7 @@ AGAIN_SECONDS = 0.05
 PIECE = 200  # messages that `read_anywhere` reads at once
 # What a reader is told when a server cannot give what it has acked.
 LOST = (grpc.StatusCode.DATA_LOSS, grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
-# Until a client that is told to end is taken for stuck: longer than any of its calls may take.
+# A client that has not stopped after this time is stuck. It exceeds the deadline of every call.
 STUCK_SECONDS = 60.0
 # Metadata waits for a leader for so long, and more when that one is lost.
 CHANGE_SECONDS = 8.0
@@ -48,7 +48,7 @@ class Scene:
 
     Attributes:
         stream: its name, which is its subject as well.
-        seed: for the dice of each client.
+        seed: for the random generator of each client.
         pause: seconds between two messages of a producer.
         size: bytes that a value of `produce_all` has at least.
         history: of the stream.
@@ -58,7 +58,7 @@ class Scene:
         copies: how many messages that leaders had stored directly were seen on NATS.
         shared: how many messages were read from a second stream on the subject.
         counts: further figures for the summary.
-        over: set when they are to end; `stuck` of them did not.
+        over: set to stop the clients; `stuck` counts those that did not stop.
     """
 
     network: Servers
@@ -80,16 +80,16 @@ class Scene:
 
     @property
     def again(self) -> float:
-        """Seconds until a client tries again what has failed."""
+        """The delay before a retry, in seconds."""
         return max(self.pause, AGAIN_SECONDS)
 
     def value(self, who: str, count: int) -> bytes:
-        """What a producer sends that has sent so many, and nobody else sends."""
+        """Return the unique value of a producer's message with this number."""
         word = f"{who}-{count} "
         return (word * (self.size // len(word) + 1))[:-1].encode()
 
     def chance(self, who: str) -> random.Random:
-        """Dice of one's own."""
+        """Return a separate random generator for one client."""
         return random.Random(f"{self.seed} {who}")
 
     @contextlib.contextmanager
@@ -241,12 +241,12 @@ def produce_with_ids(scene: Scene, who: str) -> None:
 
 
 def read_leader(scene: Scene, who: str) -> None:
-    """Read on from where it was, at the leader."""
+    """Read from the leader, and resume after each error."""
     _read(scene, who, replica=False)
 
 
 def read_replica(scene: Scene, who: str) -> None:
-    """Read on from where it was, at any replica."""
+    """Read from any replica, and resume after each error."""
     _read(scene, who, replica=True)
 
 
@@ -256,7 +256,7 @@ def _read(scene: Scene, who: str, *, replica: bool) -> None:
         server = chance.choice(scene.network.all)
         if server.process is None:
             continue
-        # Now and then what it has read already, which must be the same again.
+        # Sometimes reread earlier messages, which must not have changed.
         offset = newest if chance.random() < 0.8 else chance.randint(0, newest)
         request = api_pb2.SubscribeRequest(
             stream=scene.stream, startPosition=api_pb2.OFFSET, startOffset=offset, readISRReplica=replica
@@ -271,7 +271,7 @@ def _read(scene: Scene, who: str, *, replica: bool) -> None:
 
 
 def read_anywhere(scene: Scene, who: str) -> None:
-    """Read pieces from anywhere, at any replica. Faults may make it wait, and never cost it a message."""
+    """Read random ranges from any replica. Faults may delay a read, but no message may be missing."""
     chance = scene.chance(who)
     while not scene.over.wait(scene.again):
         server, newest = chance.choice(scene.network.all), scene.history.newest
@@ -291,7 +291,7 @@ def read_anywhere(scene: Scene, who: str) -> None:
 
 
 def piece(api: Api, stream: str, first: int, last: int, seconds: float = 10.0) -> Iterator[Any]:
-    """The messages of a replica from one offset to another one, that it has to have. Raises grpc.RpcError."""
+    """Return a range of messages that the replica must have. Raises grpc.RpcError."""
     request = api_pb2.SubscribeRequest(
         stream=stream,
         startPosition=api_pb2.OFFSET,
@@ -313,7 +313,7 @@ def piece(api: Api, stream: str, first: int, last: int, seconds: float = 10.0) -
 
 
 def produce_expected(scene: Scene, who: str) -> None:
-    """Publish at offsets that were foreseen, to a stream that insists on them."""
+    """Publish with expected offsets, to a stream that requires them."""
     chance, count, offset = scene.chance(who), 0, 0
     while not scene.over.wait(scene.again):
         server = chance.choice(scene.network.all)
@@ -338,7 +338,7 @@ def use_cursors(scene: Scene, who: str) -> None:
     while not scene.over.wait(scene.again):
         with contextlib.suppress(grpc.RpcError), _leader(scene, chance, "__cursors") as api:
             while not scene.over.wait(10 * scene.pause):
-                number = chance.getrandbits(62)  # nobody else stores it
+                number = chance.getrandbits(62)  # unique among the clients
                 action = None if chance.random() < 0.5 else number
                 which, operation = scene.cursors.begins(action)
                 fields = {"stream": scene.stream, "cursorId": which}
@@ -361,7 +361,7 @@ def use_cursors(scene: Scene, who: str) -> None:
 
 @contextlib.contextmanager
 def _leader(scene: Scene, chance: random.Random, stream: str) -> Iterator[Api]:
-    """Stubs to who leads a stream, as somebody says. Raises grpc.RpcError."""
+    """Return stubs for the reported leader of a stream. Raises grpc.RpcError."""
     with scene.network.client(chance.choice(scene.network.all)) as api:
         leader = described(api, stream).leader
     server = scene.network.named(leader) if leader else chance.choice(scene.network.all)
@@ -441,7 +441,7 @@ def count_copies(scene: Scene, who: str) -> None:
 
 
 def take_part(scene: Scene, who: str) -> None:
-    """Read the stream as a member of a group, whenever it is one's turn."""
+    """Read the stream as a member of a group, whenever its partition is assigned."""
     chance, newest = scene.chance(who), 0
     group, member = f"{scene.stream}-group", {"groupId": f"{scene.stream}-group", "consumerId": who}
     while not scene.over.wait(5 * scene.pause):  # a member without a partition polls all the time
@@ -456,7 +456,7 @@ def take_part(scene: Scene, who: str) -> None:
                 api.LeaveConsumerGroup(api_pb2.LeaveConsumerGroupRequest(**member), timeout=ATTEMPT_SECONDS)
                 continue
             if not found.coordinator or chance.random() < 0.2:
-                # Who is a member already is refused; who was silent for too long is none any more.
+                # A current member cannot join again, and a silent one has been removed.
                 request = api_pb2.JoinConsumerGroupRequest(**member, streams=[scene.stream])
                 api.JoinConsumerGroup(request, timeout=ATTEMPT_SECONDS)
                 continue
@@ -502,7 +502,7 @@ WITH_RESENDS: Sequence[Client] = (produce_numbered, produce_with_ids, produce_wi
 
 @contextlib.contextmanager
 def at_work(scene: Scene, clients: Sequence[Client]) -> Iterator[None]:
-    """Clients, until the block ends; `scene.stuck` counts those that did not end with it.
+    """Run the clients during the block. `scene.stuck` counts those that fail to stop.
 
     All that they do has a deadline. But once in thousands of calls grpcio 1.86 never ends one, whatever its
     deadline: the thread that waits for it would hold up the run for ever.
@@ -524,7 +524,7 @@ def at_work(scene: Scene, clients: Sequence[Client]) -> Iterator[None]:
 
 
 class NatsSocket:
-    """A client of NATS on a plain socket: nothing in it is tried again behind one's back.
+    """A NATS client on a plain socket, without hidden retries.
 
     Whatever takes longer than `ATTEMPT_SECONDS` is a TimeoutError, which is an OSError like all that happens
     to connections.

@@ -1,12 +1,11 @@
-"""What goes wrong in a run of `chaos.py`, and when: faults alone and in combination, from a seed.
+"""The random faults of `chaos.py`, and their schedule, which a seed determines.
 
-A fault is a generator that does something, yields for how many seconds it is to stay so, and puts it right
-again before it ends. It takes what it touches, servers by name, the links between them or those to NATS,
-into its hands first (`_held`), so that two faults never undo each other; others go on meanwhile. A fault
-that finds nothing free, or at a bad time, ends without having done anything.
+A fault is a generator that injects a failure, yields its duration in seconds, and then undoes it. It first
+reserves the servers and links that it affects (`_held`), so that concurrent faults never undo each other.
+A fault does nothing if its targets are reserved or its precondition does not hold.
 
-`Trouble` begins them and drives them all in one thread. When its time is over no more begin, and those that
-are there are over at once.
+`Trouble` starts and advances all faults in one thread. When its time is up, it starts no more and ends the
+active ones at once.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from .plain import pass_between
 Steps = Iterator[float]
 
 LINKS = "links"
-# How often a condition is looked at.
+# The interval at which a fault polls a condition.
 LOOK_SECONDS = 0.05
 STOP_SECONDS = 30.0
 FAILOVER_SECONDS = 10.0
@@ -42,15 +41,15 @@ CLOCK_ERRORS = (-600, -30, -1, 0, 0, 1, 30, 600)  # seconds
 
 
 class StopError(Exception):
-    """A server did not end as it should when it was asked to."""
+    """A server did not shut down cleanly."""
 
 
 @dataclass
 class Place:
-    """Where faults happen, and with which dice.
+    """The cluster that faults act on, and their random generator.
 
     Attributes:
-        stream: whose leader is worth aiming at.
+        stream: the stream whose leader is targeted.
         longest: seconds that a fault lasts at most.
         note: adds an event to the timeline.
     """
@@ -62,11 +61,11 @@ class Place:
     note: Callable[[str], None]
 
     def seconds(self) -> float:
-        """How long a fault lasts: mostly short, now and then longer than any session."""
+        """Choose the duration of a fault: usually short, sometimes longer than a session timeout."""
         return min(self.longest, self.chance.choice([0.05, 0.3, 1, 1, 3, 5, 8, 15]))
 
     def servers(self, count: int, *, running: bool = True) -> list[Server]:
-        """So many servers that are in no other fault's hands; fewer if there are not as many."""
+        """Choose up to the given number of servers that no other fault has reserved."""
         free = [
             server
             for server in self.network.all
@@ -75,7 +74,7 @@ class Place:
         return self.chance.sample(free, min(count, len(free)))
 
     def leader(self) -> list[Server]:
-        """Who leads the stream, if some server says so and it is in no other fault's hands."""
+        """Return the leader of the stream, if it is known and no other fault has reserved it."""
         for server in self.servers(len(self.network.all)):
             with contextlib.suppress(grpc.RpcError):
                 leader = described(server.api(), self.stream).leader
@@ -90,7 +89,7 @@ Fault = Callable[[Place], Steps]
 
 @contextlib.contextmanager
 def _held(place: Place, *names: str) -> Iterator[bool]:
-    """Whether all of these are free; then nobody else touches them in the block."""
+    """Reserve these resources during the block if all are free, and yield whether they were."""
     held = place.network.held
     free = bool(names) and not held & set(names)
     held |= set(names) if free else set()
@@ -140,27 +139,27 @@ def kill(place: Place) -> Steps:
 
 
 def kill_leader(place: Place) -> Steps:
-    """kill -9 of who leads the stream."""
+    """kill -9 of the stream's leader."""
     return _killed(place, place.leader())
 
 
 def kill_minority(place: Place) -> Steps:
-    """kill -9 of as many as the others can do without."""
+    """kill -9 of a minority of the servers."""
     return _killed(place, place.servers((len(place.network.all) - 1) // 2))
 
 
 def kill_majority(place: Place) -> Steps:
-    """kill -9 of more than the others can do without."""
+    """kill -9 of a majority of the servers."""
     return _killed(place, place.servers(len(place.network.all) // 2 + 1))
 
 
 def kill_all(place: Place) -> Steps:
-    """kill -9 of all that run, at once."""
+    """kill -9 of all running servers at once."""
     return _killed(place, place.servers(len(place.network.all)))
 
 
 def kill_two_leaders(place: Place) -> Steps:
-    """Who leads is killed, and who leads then as well, as soon as it does."""
+    """Kill the leader, and then its successor as soon as it is elected."""
     first = place.leader()
     with _held(place, *_ids(first)) as free:
         if not free:
@@ -175,7 +174,7 @@ def kill_two_leaders(place: Place) -> Steps:
 
 def _stopped(place: Place, victim: Server) -> Steps:
     """Ask a server to stop, and wait until it has."""
-    # One that has only just begun may not have come so far as to hear it.
+    # A server that is still starting may not handle the signal yet.
     allowed = {0} if victim.is_up else {0, -signal.SIGTERM}
     place.network.ask_to_stop(victim)
     end = time.monotonic() + STOP_SECONDS
@@ -191,7 +190,7 @@ def _stopped(place: Place, victim: Server) -> Steps:
 
 
 def stop(place: Place) -> Steps:
-    """A server is stopped in order, and comes back."""
+    """Stop a server gracefully, and restart it."""
     victims = place.servers(1)
     with _held(place, *_ids(victims)) as free:
         if free:
@@ -203,7 +202,7 @@ def stop(place: Place) -> Steps:
 
 
 def rolling_restart(place: Place) -> Steps:
-    """All are stopped in order, one after the other, each when the one before is up again."""
+    """Restart each server gracefully, once the previous one is up again."""
     for victim in place.network.all:
         with _held(place, victim.server_id) as free:
             if not free or victim.process is None:
@@ -218,7 +217,7 @@ def rolling_restart(place: Place) -> Steps:
 
 
 def restart_all_and_kill(place: Place) -> Steps:
-    """All are stopped in order twice, each when everything is in sync again. Then any one is killed: by then,
+    """Restart all servers gracefully twice, waiting until they are in sync. Then kill any one: by then,
     others have all of its messages, also those of paused partitions."""
     for _ in range(2):
         for victim in place.network.all:
@@ -232,13 +231,13 @@ def restart_all_and_kill(place: Place) -> Steps:
                 end = time.monotonic() + place.longest
                 while not _all_in_sync(place.network):
                     if time.monotonic() > end:
-                        return  # other faults keep it from that
+                        return  # other faults prevent it
                     yield 10 * LOOK_SECONDS
     yield from kill(place)
 
 
 def freeze_one(place: Place) -> Steps:
-    """SIGSTOP for a while: a server that does not know that time has passed."""
+    """Suspend a server with SIGSTOP for a while."""
     victims = place.leader() if place.chance.random() < 0.5 else place.servers(1)
     with _held(place, *_ids(victims)) as free:
         if free and victims[0].process is not None and victims[0].process.poll() is None:
@@ -250,9 +249,9 @@ def freeze_one(place: Place) -> Steps:
 
 
 def wipe(place: Place) -> Steps:
-    """A server loses its disk, at a time when all others have everything."""
+    """Delete a server's data while all other replicas are complete."""
     victims = place.servers(1)
-    with _held(place, *place.network.names) as free:  # nobody else may fall until it is gone
+    with _held(place, *place.network.names) as free:  # no other server may fail meanwhile
         if not free or not _all_in_sync(place.network):
             return
         place.network.wipe(victims[0])
@@ -262,7 +261,7 @@ def wipe(place: Place) -> Steps:
 
 
 def _all_in_sync(network: Network) -> bool:
-    """Whether every server runs and has its vote, and says that every replica of everything is in sync."""
+    """Return whether every server is running, is a voter, and reports all replicas in sync."""
     if any(server.process is None for server in network.all) or not network.all_vote():
         return False
     try:
@@ -280,7 +279,7 @@ def _all_in_sync(network: Network) -> bool:
 
 
 def clock_jumps(place: Place) -> Steps:
-    """The time of day of a server is wrong from now on, by seconds or by minutes, before or behind."""
+    """Move a server's wall clock forward or back, by seconds or minutes."""
     machines = place.network.machines
     victims = place.servers(1)
     if machines and victims:
@@ -291,7 +290,7 @@ def clock_jumps(place: Place) -> Steps:
 
 
 def disk_full(place: Place) -> Steps:
-    """Nothing fits on a server's disk for a while. The server goes on by itself when there is room again."""
+    """Fill a server's disk for a while. The server must recover by itself afterwards."""
     victims = place.servers(1) if place.network.machines else []
     with _held(place, *_ids(victims)) as free:
         if free:
@@ -302,7 +301,7 @@ def disk_full(place: Place) -> Steps:
 
 
 def restart_on_full_disk(place: Place) -> Steps:
-    """A server is killed and starts again while nothing fits on its disk; then there is room again."""
+    """Kill a server and restart it on a full disk, then free the space."""
     victims = place.servers(1) if place.network.machines else []
     with _held(place, *_ids(victims)) as free:
         if free:
@@ -318,7 +317,7 @@ def restart_on_full_disk(place: Place) -> Steps:
 
 
 def _cut(place: Place, resource: str, ways: Sequence[tuple[str, str]]) -> Steps:
-    """Nothing arrives on some ways: it comes later, or it is lost and the connections with it."""
+    """Block some links. Their data is either delayed, or lost together with the connections."""
     proxies = place.network.proxies
     with _held(place, resource) as free:
         if free:
@@ -343,7 +342,7 @@ def partition(place: Place) -> Steps:
 
 
 def isolate_leader(place: Place) -> Steps:
-    """Who leads reaches no other server; it still gets messages from NATS."""
+    """Cut the leader off from the other servers, but not from NATS."""
     ones = _ids(place.leader())
     return _cut(place, LINKS, _between(ones, [name for name in place.network.names if name not in ones]))
 
@@ -355,7 +354,7 @@ def bridge(place: Place) -> Steps:
 
 
 def one_way(place: Place) -> Steps:
-    """What one server sends to others does not arrive, and what they send does; or the other way round."""
+    """Block either the outgoing or the incoming traffic between one server and others."""
     one, *others = place.chance.sample(place.network.names, len(place.network.names))
     ways = [(one, other) for other in others[: place.chance.randint(1, len(others))]]
     if place.chance.random() < 0.5:
@@ -371,7 +370,7 @@ def cut_from_nats(place: Place) -> Steps:
 
 
 def cut_off(place: Place) -> Steps:
-    """A server reaches nobody at all, and nobody reaches it."""
+    """Cut a server off completely, in both directions."""
     name = place.chance.choice(place.network.names)
     others = [other for other in place.network.names if other != name]
     with _held(place, NATS) as free:
@@ -380,7 +379,7 @@ def cut_off(place: Place) -> Steps:
 
 
 def slow(place: Place) -> Steps:
-    """Everything between servers takes longer, some of it much longer."""
+    """Add varying latency to the links between servers."""
     proxies, names = place.network.proxies, place.network.names
     with _held(place, LINKS) as free:
         if free:
@@ -425,7 +424,7 @@ def kill_nats(place: Place) -> Steps:
 
 
 def freeze_nats(place: Place) -> Steps:
-    """A NATS server does nothing for a while."""
+    """Suspend a NATS server for a while."""
     with _held(place, "nats-server") as free:
         process = place.chance.choice(place.network.nats_servers).process
         if free and process is not None:
@@ -517,13 +516,13 @@ PROFILES: dict[str, tuple[dict[Fault, int], int]] = {
 
 
 class Trouble:
-    """Faults of a profile, begun at random times.
+    """Starts the faults of a profile at random times.
 
     Attributes:
-        over: set it to have no more of them.
+        over: set it to stop the faults.
         done: how often each fault has happened, by its name.
-        findings: what servers did meanwhile that they may not do.
-        calm: how many times as long as usual nothing new happens after a fault.
+        findings: violations that were noticed during the faults.
+        calm: multiplies the pause between two faults.
     """
 
     def __init__(self, network: Network, chance: random.Random, profile: str) -> None:
@@ -537,7 +536,7 @@ class Trouble:
         self._active: list[tuple[float, str, Steps]] = []
 
     def run(self, stream: str, seconds: float, note: Callable[[str], None]) -> None:
-        """Faults for so long; when this returns all are over. `note` is told of each."""
+        """Inject faults for the given time and pass each to `note`. All have ended on return."""
         place = Place(self._network, self._chance, stream, longest=seconds / 2, note=note)
         end = time.monotonic() + seconds
         begin = 0.0
@@ -545,7 +544,7 @@ class Trouble:
             if self.over.is_set():
                 end = now
             if begin <= now < end and len(self._active) < self._at_a_time:
-                # Close together, and now and then with time for all to be well in between.
+                # Most faults overlap, but some pauses are long enough for a recovery.
                 begin = now + self.calm * self._chance.choice([0.2, 1, 2, 4, 12])
                 (fault,) = self._chance.choices(list(self._faults), list(self._faults.values()))
                 self._step(fault.__name__, fault(place), note, first=True)
@@ -558,7 +557,7 @@ class Trouble:
         self.restart_exited()
 
     def _step(self, name: str, steps: Steps, note: Callable[[str], None], *, first: bool = False) -> None:
-        """Have a fault go on, to where it waits again."""
+        """Advance a fault to its next wait."""
         before = set(self._network.held)
         try:
             wait = next(steps)

@@ -6,9 +6,9 @@ at most once. A message without an ack may be lost, and so may one that only a f
 latter are counted.
 
 Invariants (docs/internals/replication.md has all):
-* who was acked `ALL` is where the ack says, for ever, and so is everything that anybody has read;
-* readers get every offset, one after the other, and all of them the same;
-* what is sent after an ack `ALL` has come lies behind what that is for;
+* a message that was acked `ALL` or was read stays at its offset;
+* all readers get the same messages, in order and without gaps;
+* a message sent after an `ALL` ack has a higher offset than the acked one;
 * the acked messages of a pipelined publisher are stored in the order in which it sent them;
 * all replicas hold the same;
 * a message that was definitely refused is not stored;
@@ -29,7 +29,7 @@ SHOWN_BYTES = 40
 
 @dataclass(frozen=True)
 class Held:
-    """A message as somebody has got it: its value, and a digest of all that does not change with it."""
+    """A received message: its value, and a digest of its immutable fields."""
 
     value: bytes
     digest: int
@@ -39,14 +39,14 @@ class Held:
 
     @classmethod
     def of(cls, message: Any) -> Held:
-        """Take it from a message of the API."""
+        """Convert a message of the API."""
         return cls(
             message.value, hash((message.key, message.timestamp, tuple(sorted(message.headers.items()))))
         )
 
 
 class History:
-    """Of one partition; filled by many threads at once.
+    """The history of one partition, which many threads record concurrently.
 
     Attributes:
         acked: offsets by value, of messages that were acked `ALL`.
@@ -71,13 +71,13 @@ class History:
         self._lock = threading.Lock()
 
     def sends(self, value: bytes) -> None:
-        """A message is about to be sent, with a value of its own."""
+        """Record that a message with a unique value is about to be sent."""
         with self._lock:
             assert value not in self._behind, "a value is sent once"
             self._behind[value] = self._newest
 
     def acks(self, value: bytes, offset: int, *, by_all: bool = True, expected: int | None = None) -> None:
-        """Its ack has come, of policy `ALL` or `LEADER`; `expected` is where alone it was to be stored."""
+        """Record an `ALL` or `LEADER` ack. `expected` is the offset that the publisher required."""
         with self._lock:
             if expected is not None and offset != expected:
                 self.findings.append(f"{value!r} was acked at {offset}, and was for {expected} only")
@@ -115,7 +115,7 @@ class History:
                 self.findings.append(f"latest went back from offset {floor} to {offset} ({source})")
 
     def reads(self, expected: int, message: Any) -> None:
-        """A reader that was to get an offset next got this message."""
+        """Record the message that a reader received, and the offset that it expected."""
         held = Held.of(message)
         with self._lock:
             if message.offset != expected:
@@ -124,7 +124,7 @@ class History:
                 self.findings.append(f"offset {message.offset} was {before}, and then {held}")
 
     def fails(self, text: str) -> None:
-        """A client was told something that it may not be told."""
+        """Record a response that a client must never get."""
         with self._lock:
             self.findings.append(text)
 
@@ -145,7 +145,7 @@ class History:
         ]
 
     def check(self, replicas: Mapping[str, Mapping[int, Held]], leader: str) -> list[str]:
-        """Everything that cannot be, now that all has healed; `replicas` is what each of them holds."""
+        """Return all violations, given the content of each replica after the cluster has healed."""
         final = replicas.get(leader, {})
         found = [*self.findings, *self._check_acks(final), *self._check_order(final)]
         for offset, held in self.read.items():

@@ -1,11 +1,8 @@
 /*
- * A machine with moods, preloaded (LD_PRELOAD) below a real server: its disk is full or broken, and its clock is wrong,
- * for as long as a small file says so. The file named by CHAOS_MACHINE is mapped and looked at in each call, so whoever
- * writes to it changes what happens in a process that runs.
+ * Injects failing writes, slow and failing syncs, and a wrong wall clock into a real server, through LD_PRELOAD.
+ * Each call reads the active faults from the mapped file CHAOS_MACHINE, so a test can change them at any time.
  *
- * A disk that hangs lets nobody come back who wants something on it, until it is well again.
- *
- * Only what the server writes below CHAOS_ROOT is touched. The monotonic clock is always right, as on a real machine.
+ * Only files below CHAOS_ROOT are affected. The monotonic clock stays correct, as on a real machine.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -22,16 +19,16 @@
 #include <unistd.h>
 
 /* machine.py has the same layout. */
-struct moods {
-    int64_t clock;       /* nanoseconds that the time of day is ahead */
-    int32_t write_error; /* errno of what takes room: writes and allocations; 0 for none */
-    int32_t sync_error;  /* errno of what brings it to the disk; HANGS for no answer at all */
+struct faults {
+    int64_t clock;       /* offset of the wall clock in nanoseconds */
+    int32_t write_error; /* errno of writes and allocations, or 0 */
+    int32_t sync_error;  /* errno of syncs, 0, or HANGS to block them */
 };
 
 #define HANGS (-1)
 
-static const struct moods calm;
-static const volatile struct moods *moods = &calm;
+static const struct faults no_faults;
+static const volatile struct faults *faults = &no_faults;
 static char root[PATH_MAX];
 
 /* A forked server calls this again, because its parent loaded the library without the variables. */
@@ -39,13 +36,13 @@ __attribute__((constructor)) void machine_attach(void)
 {
     const char *path = getenv("CHAOS_MACHINE"), *below = getenv("CHAOS_ROOT");
     int fd = path && below ? open(path, O_RDONLY | O_CLOEXEC) : -1;
-    void *mapped = fd < 0 ? MAP_FAILED : mmap(NULL, sizeof(calm), PROT_READ, MAP_SHARED, fd, 0);
+    void *mapped = fd < 0 ? MAP_FAILED : mmap(NULL, sizeof(no_faults), PROT_READ, MAP_SHARED, fd, 0);
     if (fd >= 0)
         close(fd);
     if (mapped == MAP_FAILED)
         return;
     snprintf(root, sizeof(root), "%s/", below);
-    moods = mapped;
+    faults = mapped;
 }
 
 /* Whether a call on this descriptor fails now. */
@@ -60,7 +57,7 @@ static int fails(int fd, int error)
     if (length < (ssize_t)strlen(root) || strncmp(path, root, strlen(root)) != 0)
         return 0;
     if (error == HANGS) {
-        while (moods->sync_error == HANGS)
+        while (faults->sync_error == HANGS)
             usleep(10000);
         return 0;
     }
@@ -75,7 +72,7 @@ static int fails(int fd, int error)
         static __typeof__(&name) real;                      \
         if (!real)                                          \
             real = REAL(name);                              \
-        return fails(fd, moods->kind) ? -1 : real arguments; \
+        return fails(fd, faults->kind) ? -1 : real arguments; \
     }
 
 WRAP(write_error, ssize_t, write, (int fd, const void *data, size_t size), (fd, data, size))
@@ -97,8 +94,8 @@ int clock_gettime(clockid_t clock, struct timespec *now)
     if (!real)
         real = REAL(clock_gettime);
     result = real(clock, now);
-    if (result == 0 && clock == CLOCK_REALTIME && moods->clock) {
-        total = now->tv_sec * INT64_C(1000000000) + now->tv_nsec + moods->clock;
+    if (result == 0 && clock == CLOCK_REALTIME && faults->clock) {
+        total = now->tv_sec * INT64_C(1000000000) + now->tv_nsec + faults->clock;
         now->tv_sec = total / 1000000000;
         now->tv_nsec = total % 1000000000;
     }

@@ -1,4 +1,4 @@
-"""The machine of one server, as that sees it: its disk may fail and its clock be wrong (`machine.c`)."""
+"""Injects disk faults and clock errors into one server, through `machine.c`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import no_sync
 from build_cache import cached
 from harness import Server
 
-_MOODS = struct.Struct("qii")  # as in machine.c
+_FAULTS = struct.Struct("qii")  # as in machine.c
 HANGS = -1
 
 
@@ -36,7 +36,7 @@ def build() -> Path | None:
 
 
 class Machine:
-    """Change it at any time; the server below notices at its next call.
+    """The disk and clock of a server. A change takes effect at the server's next system call.
 
     Attributes:
         environment: for a new process. A server needs `host` instead.
@@ -44,10 +44,10 @@ class Machine:
     """
 
     def __init__(self, library: Path, file: Path, root: Path) -> None:
-        """`file` is where moods are written down, and `root` the directory whose files have this disk."""
-        file.write_bytes(bytes(_MOODS.size))
+        """`file` shares the active faults with the server. Disk faults affect the files below `root`."""
+        file.write_bytes(bytes(_FAULTS.size))
         with file.open("r+b") as opened:
-            self._moods = mmap.mmap(opened.fileno(), _MOODS.size)
+            self._faults = mmap.mmap(opened.fileno(), _FAULTS.size)
         self.environment = {"LD_PRELOAD": str(library), "CHAOS_MACHINE": str(file), "CHAOS_ROOT": str(root)}
         if before := os.environ.get("LD_PRELOAD"):
             self.environment["LD_PRELOAD"] += f":{before}"
@@ -63,25 +63,25 @@ class Machine:
             server.environment |= no_sync.SWITCH | {"LD_PRELOAD": f"{self._library}:{others['LD_PRELOAD']}"}
 
     def clock(self, seconds: float) -> None:
-        """The time of day is wrong by so much from now on."""
+        """Set the offset of the wall clock."""
         self.clock_error = seconds
-        self._set(*_MOODS.unpack(self._moods)[1:])
+        self._set(*_FAULTS.unpack(self._faults)[1:])
 
     def full(self) -> None:
-        """Nothing more fits on the disk."""
+        """Make writes and allocations fail with ENOSPC."""
         self._set(errno.ENOSPC, 0)
 
     def broken(self) -> None:
-        """Nothing gets onto the disk any more."""
+        """Make syncs fail with EIO."""
         self._set(0, errno.EIO)
 
     def hangs(self) -> None:
-        """Whoever wants something on the disk waits, until it is well again."""
+        """Block syncs until the fault is removed."""
         self._set(0, HANGS)
 
     def well(self) -> None:
-        """The disk is as it should be."""
+        """Remove the disk fault."""
         self._set(0, 0)
 
     def _set(self, write_error: int, sync_error: int) -> None:
-        self._moods[:] = _MOODS.pack(int(self.clock_error * 1e9), write_error, sync_error)
+        self._faults[:] = _FAULTS.pack(int(self.clock_error * 1e9), write_error, sync_error)

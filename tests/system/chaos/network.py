@@ -1,8 +1,8 @@
-"""Servers that reach each other, and NATS, through proxies only, so that faults can be between them too.
+"""A cluster whose connections all pass through proxies, which inject network faults.
 
-Each server listens on a port of its own and tells others and clients that of its proxy (`host` and `port`, as
-behind any forwarded port). Who is connected with whom is then a pair of names: "s0", "s1" and so on, "nats",
-and "client" for everybody else.
+Each server listens on a private port and advertises that of its proxy (`host` and `port`, as behind any
+forwarded port). A link is a pair of names: "s0", "s1" and so on for servers, "nats", and "client" for all
+other processes.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ class Network(Servers):
     the real disk and clock, and start sooner.
 
     Attributes:
-        proxies: what is between them.
+        proxies: the proxies of all links.
         nats_servers: the NATS servers. Both are "nats" for the proxies.
         machines: what each server runs on, by its name; empty without a compiler.
         nats_port: where clients reach the first NATS server.
         directory: has the files of all of them.
         ca_file: the certificate that clients trust; empty without TLS.
-        held: names of what a fault has in its hands; nothing else touches it meanwhile.
+        held: the names of the resources that active faults have reserved.
     """
 
     def __init__(
@@ -79,8 +79,8 @@ class Network(Servers):
         directory.mkdir(exist_ok=True)
         library = build() if machines else None
         for server in self.all if library is not None else ():
-            moods = directory / f"{server.server_id}.moods"
-            machine = self.machines[server.server_id] = Machine(library, moods, server.data_dir)
+            faults_file = directory / f"{server.server_id}.faults"
+            machine = self.machines[server.server_id] = Machine(library, faults_file, server.data_dir)
             machine.host(server)
         self.ca_file = ""
         self._credentials = self._use_tls() if tls else None
@@ -132,7 +132,7 @@ class Network(Servers):
 
     @property
     def names(self) -> Sequence[str]:
-        """Of the servers."""
+        """The names of the servers."""
         return [server.server_id for server in self.all]
 
     def __enter__(self) -> Network:
@@ -144,7 +144,7 @@ class Network(Servers):
         for server in self.all:
             where = partial(_address, server)
             port = self.proxies.listen(server.server_id, where)
-            # Clients have one of their own: they connect often, and to find out who does takes time.
+            # Clients get a separate proxy, because they connect often and identifying a peer is slow.
             self._ports[server.server_id] = self.proxies.listen(server.server_id, where, CLIENT)
             server.grpc_port = free_port()
             server.config |= {"host": "127.0.0.1", "port": port, "clustering.port": port}
@@ -152,11 +152,11 @@ class Network(Servers):
         sources = write_sources(self.directory / "own.yaml", own=own)
         for server in self.all:
             server.config = SHORT_RETENTION | sources | server.config
-        # The last one to come makes the stream of the cursors, so that it has replicas.
+        # The last server creates the cursors stream, so that the stream is replicated.
         self.all[-1].config |= CURSORS
         super().__enter__()  # if it fails it exits, proxies included
         for server in self.all:
-            # Whoever loses its disk joins the others, also when it cannot hear of them for a while.
+            # A wiped server must rejoin this cluster, even if it cannot reach the others for a while.
             server.config |= {"clustering.raft.bootstrap.seed": False, **CURSORS}
         return self
 
@@ -190,7 +190,7 @@ class Network(Servers):
     # -- processes
 
     def ended(self) -> list[Server]:
-        """Servers that have ended though nobody ended them; they count as not running from now on."""
+        """Return the servers that have exited unexpectedly, and record them as stopped."""
         found = []
         for server in self.all:
             if (
@@ -203,12 +203,12 @@ class Network(Servers):
         return found
 
     def ask_to_stop(self, server: Server) -> None:
-        """SIGTERM, without waiting for what follows."""
+        """Send SIGTERM without waiting for the exit."""
         assert server.process is not None, "it does not run"
         server.process.send_signal(signal.SIGTERM)
 
     def wipe(self, server: Server) -> None:
-        """Kill a server and take its disk away."""
+        """Kill a server and delete its data."""
         server.kill()
         shutil.rmtree(server.data_dir)
         self._wiped += 1
@@ -228,14 +228,14 @@ class Network(Servers):
     def all_vote(self) -> bool:
         """Whether every server has a vote in the metadata, also those that have lost their disk.
 
-        Who leads says so when it gives one. If it dies before it has, this is false for good: the safe side.
+        The leader logs each promotion. If it dies before that, the result stays false, which is safe.
         """
         given = sum(server.log.count("Raft members changed: Promote") for server in self.all)
         return given == len(self.all) - 1 + self._wiped
 
 
 def _users(*denied: str) -> str:
-    """The part of a NATS configuration that says what everybody may do."""
+    """Return the permissions section of a NATS configuration."""
     permissions = f'publish: ">", subscribe: {{allow: ">", deny: {json.dumps(denied)}}}'
     user = f"{{user: anybody, password: none, permissions: {{{permissions}}}}}"
     return f"authorization: {{users: [{user}]}}\nno_auth_user: anybody"

@@ -1,12 +1,12 @@
-"""TCP proxies in front of servers and NATS, so that what is between them can be cut, slowed and broken.
+"""TCP proxies in front of servers and NATS, which block, delay and reset their connections.
 
-Each server listens on a port of its own and has others told the port of its proxy; it reaches NATS through a
-proxy that nobody else uses. What happens to bytes depends on who sends them to whom: a `Way` for each ordered
-pair, whatever connection they are on, so a link can be cut in one direction only. Who has connected is told
-by the owner of the socket, in /proc, as all come from one address; so this needs Linux.
+Each server advertises the port of its proxy, and reaches NATS through a dedicated proxy. Each ordered pair
+of processes has a `Way` that applies to all their connections, so a link can be cut in only one direction.
+All connections come from one address, so the proxy identifies a peer by the owner of its socket in /proc,
+which needs Linux.
 
-A proxy is not a network: a cut holds bytes back as lost packets do, and gives them out when it is over, as
-TCP would send them again. A way that swallows loses them for good, so its connections are reset at the end.
+A cut buffers the bytes and delivers them afterwards, as TCP would retransmit lost packets. A way that
+swallows bytes discards them, so its connections are reset when the fault ends.
 A silenced connection loses everything in both directions, even its closing, while new connections work.
 """
 
@@ -25,20 +25,20 @@ Address = tuple[str, int]
 T = TypeVar("T")
 
 CHUNK_BYTES = 65536
-# Chunks that are on their way in one direction of a connection; behind them TCP makes the sender wait.
+# The chunks in flight in one direction of a connection, before backpressure blocks the sender.
 ON_THEIR_WAY = 64
 RESET = struct.pack("ii", 1, 0)
 
 
 class Way:
-    """What happens to bytes from one to another; to be changed by `Proxies` only.
+    """One direction of a link. Only `Proxies` may change it.
 
     Attributes:
-        open: whether they pass at all now.
-        swallows: they are taken, and never arrive.
+        open: whether bytes are forwarded.
+        swallows: whether bytes are read and discarded.
         refuses: new connections are reset.
-        delay: seconds that they take.
-        rate: bytes that pass in a second, 0 for as many as come.
+        delay: the latency in seconds.
+        rate: bytes per second, or 0 for no limit.
         passed: bytes that have arrived.
         lost: bytes that were swallowed.
     """
@@ -68,7 +68,7 @@ class _Connection:
         self._writers.append(writer)
 
     def reset(self) -> None:
-        """End it as a machine does that knows nothing of it: with RST."""
+        """Abort the connection with RST."""
         self.was_reset.set()
         for writer in self._writers:
             sock = writer.get_extra_info("socket")
@@ -80,7 +80,7 @@ class _Connection:
 class Proxies:
     """All proxies, in a thread of their own; a context manager.
 
-    `pids` tells the process ids of those who may connect, by name; anybody else is "client".
+    `pids` gives the process id for each name. Any other process is called "client".
     """
 
     def __init__(self, pids: Callable[[], dict[str, int]]) -> None:
@@ -102,21 +102,21 @@ class Proxies:
         self._thread.join()
         self._loop.close()
 
-    # -- what tests do with them
+    # -- interface for tests
 
     def listen(self, target: str, upstream: Callable[[], Address | None], source: str | None = None) -> int:
-        """Have a proxy in front of `target`; returns its port.
+        """Start a proxy in front of `target`, and return its port.
 
-        `upstream` tells where the target is, None for nowhere. All who connect are `source`, when given.
+        `upstream` returns the target's address or None. If given, `source` names every connecting peer.
         """
         return self._call(self._listen(target, upstream, source))
 
     def cut(self, source: str, target: str) -> None:
-        """What one sends to the other does not arrive for now."""
+        """Hold back the traffic in one direction until it is healed."""
         self._call(self._change(source, target, lambda way: way.open.clear()))
 
     def slow(self, source: str, target: str, *, delay: float = 0.0, rate: int = 0) -> None:
-        """It takes longer; seconds, bytes in a second."""
+        """Add latency in seconds, and limit the rate in bytes per second."""
 
         def change(way: Way) -> None:
             way.delay, way.rate = delay, rate
@@ -124,7 +124,7 @@ class Proxies:
         self._call(self._change(source, target, change))
 
     def swallow(self, source: str, target: str) -> None:
-        """What one sends is taken and thrown away: connections stay, half open."""
+        """Discard the traffic in one direction, which leaves the connections half open."""
 
         def change(way: Way) -> None:
             way.swallows = True
@@ -149,11 +149,11 @@ class Proxies:
         return self._call(self._reset({one, other}))
 
     def heal(self, source: str, target: str) -> None:
-        """All is well again from one to the other."""
+        """Remove the faults of one direction."""
         self._call(self._heal(source, target))
 
     def heal_all(self) -> None:
-        """All is well again everywhere."""
+        """Remove the faults of all links."""
         for source, target in list(self._ways):
             self.heal(source, target)
 
@@ -203,7 +203,7 @@ class Proxies:
         self._connections.add(connection)
         there, back = self._way(source, target), self._way(target, source)
         try:
-            # As a SYN or its answer that is lost: nobody is there yet.
+            # Act like a lost SYN or SYN-ACK: the connection is not established yet.
             await there.open.wait()
             await back.open.wait()
             address = upstream()
@@ -272,7 +272,7 @@ async def _awaited(work: Awaitable[T]) -> T:
 async def _pump(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Way, connection: _Connection
 ) -> None:
-    """Carry bytes one way until they end."""
+    """Forward bytes in one direction until the end of the stream."""
     queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(ON_THEIR_WAY)
     deliver = asyncio.ensure_future(_deliver(queue, writer, way, connection))
     loop = asyncio.get_running_loop()
@@ -321,7 +321,7 @@ async def _deliver(
 
 
 def owner(port: int, peer_port: int, pids: dict[str, int]) -> str:
-    """Whose socket on this machine has this port, and that of its peer; "client" when it is nobody's."""
+    """Return the name of the process that owns the socket with these ports, or "client"."""
     inode = _inode(port, peer_port)
     for name, pid in pids.items():
         if f"socket:[{inode}]" in _open_files(pid):
@@ -339,7 +339,7 @@ def _inode(port: int, peer_port: int) -> str:
 
 
 def _open_files(pid: int) -> Iterable[str]:
-    """What the descriptors of a process are; of one that has ended, nothing."""
+    """Return the open files of a process, or nothing if it has exited."""
     found = set()
     with contextlib.suppress(OSError):
         for entry in os.scandir(f"/proc/{pid}/fd"):

@@ -36,7 +36,7 @@ def library():
 def test_machine_simulates_full_and_broken_disks(tmp_path, library):
     root = tmp_path / "disk"
     root.mkdir()
-    machine = Machine(library, tmp_path / "moods", root)
+    machine = Machine(library, tmp_path / "faults", root)
     outside = tmp_path / "outside"
     with (
         open_probe(machine, root / "file") as inside,
