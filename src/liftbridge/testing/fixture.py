@@ -16,8 +16,8 @@ from liftbridge.client import Client as AsyncClient
 from liftbridge.client._sync.client import run_with
 from liftbridge.client.errors import NotFoundError, StreamExistsError
 from liftbridge.client.sync import Ack, Client, Message, Outgoing
-from liftbridge.testing import workers
 from liftbridge.testing.server import Server
+from liftbridge.testing.workers import running
 
 _POLL_INTERVAL = 0.01
 _MAX_LISTED_MESSAGES = 10  # messages to list in an assertion error
@@ -85,7 +85,7 @@ class Liftbridge:
         Raises:
             AssertionError: `main` has not returned `timeout` seconds after the end of the block.
         """
-        return workers.running(partial(main, *args), timeout)
+        return running(partial(main, *args), timeout)
 
 
 class AsyncHelpers:

@@ -96,7 +96,7 @@ class Server:
             )
         # Import the client now, while the server is starting, because tests need it next and it
         # is slow to load.
-        import_module("liftbridge.testing.fixture")
+        import_module("liftbridge.client.sync")
         ready = self._readiness.wait(self._process.poll, _START_TIMEOUT)
         if ready is None:
             logged = log.read_text(errors="replace")

@@ -12,13 +12,16 @@ MODULES = {
 }
 # The import statements at the top level. Parsing whole modules would take seconds.
 IMPORT = re.compile(r"(?m)^(?:import [\w.]+(?: as \w+)?(?= *(?:#|$))|from [\w.]+ import (?:\([^)]*\)|.+))")
+DYNAMIC_IMPORT = re.compile(r'import_module\("([\w.]+)"\)')
 
 
 def imported(name):
-    """The modules of the package that a module imports while it is imported itself."""
+    """Yield the modules that a module imports at its top level, or by name with `import_module`."""
     path = MODULES[name]
     package = name if path.name == "__init__.py" else name.rpartition(".")[0]
-    for statement in ast.parse("\n".join(IMPORT.findall(path.read_text(encoding="utf-8")))).body:
+    text = path.read_text(encoding="utf-8")
+    yield from DYNAMIC_IMPORT.findall(text)
+    for statement in ast.parse("\n".join(IMPORT.findall(text))).body:
         if isinstance(statement, ast.Import):
             yield from (each.name for each in statement.names)
         elif isinstance(statement, ast.ImportFrom):
