@@ -12,15 +12,14 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-fast test-rest test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-repeat planted-bugs chaos chaos-mirrors busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-all test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-repeat planted-bugs chaos chaos-mirrors busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make build   create .venv and install liftbridge in it"
 	@echo "make run     build, and start a server with an embedded NATS server (liftbridge dev)"
-	@echo "make test    run the tests"
-	@echo "make test-fast  run the unit tests that are not marked slow"
-	@echo "make test-rest  run the tests that make test leaves out, in their short form"
+	@echo "make test    run the unit tests and a few tests of each feature: about 3 minutes on two cores"
+	@echo "make test-all  make test, then all other tests, with old releases, other clients and a browser"
 	@echo "make test-long  soak tests at full length, and upgrades and rollbacks of each released version"
 	@echo "make mutants  list the mutations of MUTANTS='liftbridge.core.raft.quorum.*' that no test detects"
 	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
@@ -38,7 +37,7 @@ help:
 	@echo "make compatibility  run the tests of each documented feature, write docs/reference/compatibility.md"
 	@echo "make screenshots  write screenshots of the console to build/console and docs/images; needs Chromium"
 	@echo "make fuzz    fuzz every parser of untrusted input for FUZZ_SECONDS=60 each"
-	@echo "make check   format, lint, types, layers, generated code and pages, links"
+	@echo "make check   format, lint, types, imports, layout, generated code and pages, links"
 	@echo "make docs    regenerate the reference pages, and build the manual as a site in build/docs"
 	@echo "make proto   generate src/liftbridge/proto from proto/*.proto"
 	@echo "make bench   measure this machine (benchmarks/README.md)"
@@ -84,19 +83,19 @@ $(VENV)/.docs: $(VENV)/.built
 # The tests of a file stay together, because they share servers, and tests/conftest.py orders the files. Tests often
 # wait for their servers, so there are more workers than cores. With many more, tests that compute would time out.
 CORES := $(shell getconf _NPROCESSORS_ONLN)
-test: WORKERS ?= $(shell expr $(CORES) + 4)
+PYTEST_BY_FILE = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
+
+# tests/support/suites.py says which tests are in which suite.
+test: WORKERS = $(shell expr $(CORES) + 2)
 test: build $(VENV)/.test
+	$(PYTEST_BY_FILE) --suite quick
+
+# The long tests get fewer workers, because many of them keep a whole cluster busy.
+test-all: WORKERS = $(shell expr $(CORES) + 4)
+test-all: test
 	@$(BIN)/python tests/support/prebuild.py
-	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder -m "not long"
-
-UNIT_TESTS := backup broker core log native protocol sim util
-test-fast: WORKERS ?= $(shell expr $(CORES) + 1)
-test-fast: $(VENV)/.test
-	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow and not long" \
-	  $(UNIT_TESTS:%=tests/%)
-
-test-rest: $(VENV)/.test
-	$(BIN)/python -m pytest --numprocesses 3 -m long
+	$(PYTEST_BY_FILE) --suite extended -m "not long"
+	$(BIN)/python -m pytest --numprocesses 3 --suite extended -m long
 
 test-long: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
 test-long: $(VENV)/.test
@@ -173,11 +172,12 @@ fuzz: $(VENV)/.test
 	$(PIP) install --quiet --only-binary atheris --group fuzz || true
 	$(BIN)/python tests/system/fuzz/fuzzer.py
 
-check: $(VENV)/.check
+check: dev
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python -m pytest --suite layout
 	$(WITH_PATH) $(BIN)/cython-lint src/liftbridge
 	$(PROTO) --check
 	$(BIN)/python docs/generate.py --check

@@ -1,4 +1,4 @@
-"""Fixtures of all tests: a running server, and stubs to talk to it."""
+"""Selects and orders the tests, and provides the fixtures that all of them share."""
 
 import asyncio
 import gc
@@ -9,6 +9,7 @@ import signal
 import sys
 
 import pytest
+import suites
 from build_cache import cached
 from harness import Server
 from hypothesis import settings
@@ -55,6 +56,22 @@ LONGEST_FIRST = (
 )
 
 
+def pytest_addoption(parser):
+    parser.addoption("--suite", choices=list(suites.PATHS), help="run one suite of tests/support/suites.py")
+
+
+def pytest_configure(config):
+    suites.selected = config.getoption("suite")
+
+
+def pytest_ignore_collect(collection_path):
+    """Do not import the files of other suites, because every worker would spend seconds on them."""
+    is_test_file = collection_path.match("test_*.py")
+    if suites.selected and is_test_file and not suites.may_contain(collection_path, suites.selected):
+        return True
+    return None  # False would override `collect_ignore` and `--ignore`
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     """Keep the garbage collector away from the collected tests and their modules, which all stay."""
@@ -99,8 +116,15 @@ def pytest_runtest_setup():
         asyncio.new_event_loop = asyncio.events.new_event_loop = asyncio.SelectorEventLoop  # in other threads
 
 
-def pytest_collection_modifyitems(items):
-    """Order the files, identically in all workers."""
+def pytest_collection_modifyitems(config, items):
+    """Keep the tests of the selected suite, and order their files identically in all workers."""
+    if suites.selected:
+        kept, deselected = [], []
+        for item in items:
+            suite = suites.suite_of(item.path / item.originalname, (mark.name for mark in item.iter_markers()))
+            (kept if suite == suites.selected else deselected).append(item)
+        config.hook.pytest_deselected(items=deselected)
+        items[:] = kept
 
     def rank(item):
         directory = item.path.parent.name

@@ -25,7 +25,6 @@ jobs:
           python-version: "3.12"
       - run: make check
       - run: npm install --global pyright
-      - run: .venv/bin/pip install --group test
       - run: .venv/bin/python -m pytest tests/client/test_client_types.py
 
   test:
@@ -47,8 +46,7 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
-      - run: make test
-      - run: make test-rest
+      - run: make test-all
 
   console:
     name: the console and the manual in a browser

@@ -26,7 +26,7 @@ PARTS = soak(1, 5)  # of each profile
 # How many of them are told apart at least: else all would be well because nothing happens.
 LEADERS = {"network": 1.2, "failover": 1.3}
 # `everything` has the faults of all profiles except `plots`, whose scenarios have a test of their own.
-# Its few seeds may miss leader changes and disk faults, so those two profiles stay in `make test` too.
+# Its few seeds may miss leader changes and disk faults, so those two profiles are not marked `long` either.
 PROFILE_CASES = [
     pytest.param(each, marks=() if each in ("everything", "leaders", "disks") else pytest.mark.long)
     for each in PROFILES

@@ -12,6 +12,8 @@ import shutil
 from collections.abc import Iterator
 from typing import Any
 
+from suites import require_extended
+
 WIDE, NARROW = (1280, 860), (390, 844)
 _TIMEOUT_MS = 60_000
 _NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
@@ -19,6 +21,7 @@ _NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable
 
 def missing() -> str:
     """Why there is no browser; empty if there is one."""
+    require_extended("a browser")
     try:
         from playwright.sync_api import sync_playwright
     except ImportError:
@@ -37,6 +40,7 @@ def _program() -> str | None:
 @contextlib.contextmanager
 def chromium() -> Iterator[Any]:
     """A browser without a window."""
+    require_extended("a browser")
     from playwright.sync_api import sync_playwright
 
     with sync_playwright() as playwright:

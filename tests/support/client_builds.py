@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from build_cache import cached
 from deploy_tools import program
+from suites import require_extended
 
 ROOT = Path(__file__).parents[2]
 BUILD_SECONDS = 900
@@ -32,6 +33,7 @@ _PIP = ("-m", "pip", "--quiet", "--disable-pip-version-check")
 
 def python_liftbridge():
     """Return the interpreter of an environment with python-liftbridge."""
+    require_extended("python-liftbridge")
 
     def install(target):
         venv.create(target / "venv", clear=True, with_pip=True)
@@ -43,6 +45,7 @@ def python_liftbridge():
 
 def gufo_tests():
     """Return a directory with the tests from the sources of the installed gufo-liftbridge."""
+    require_extended("the sources of gufo-liftbridge")
     name = f"gufo_liftbridge-{version('gufo-liftbridge')}"
 
     def fetch(target):

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from suites import require_extended
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 FROM = {
@@ -35,6 +36,7 @@ long_test = pytest.mark.skipif(
 
 def program(name):
     """The path of a program. Skips the test if there is none."""
+    require_extended(name)
     beside = Path(sys.executable).with_name(name)
     found = str(beside) if beside.is_file() else shutil.which(name) or shutil.which(name, path="/usr/sbin")
     if found is None:

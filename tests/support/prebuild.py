@@ -1,4 +1,4 @@
-"""Fills the build cache before `make test` starts the tests.
+"""Fills the build cache before `make test-all` starts the extended suite.
 
 Beside the tests, a build would take several times as long, and would starve their servers. A failed build is
 only reported, so that the tests that do not need it still run.

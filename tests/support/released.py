@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 from build_cache import cached
+from suites import require_extended
 from waiting import until
 
 ROOT = Path(__file__).parents[2]
@@ -40,6 +41,7 @@ def environment(commit: str = COMMIT) -> dict[str, str]:
 
     Skips the test where there is no history, as in a source distribution.
     """
+    require_extended("a released version")
     known = ["git", "-C", str(ROOT), "cat-file", "-e", f"{commit}^{{commit}}"]
     if not (ROOT / ".git").exists() or subprocess.run(known, capture_output=True, check=False).returncode:
         pytest.skip(f"the history of the repository, with commit {commit}, is not here")

@@ -17,7 +17,7 @@ _FULL_LENGTH = ROUNDS > 1 or bool(os.environ.get("LIFTBRIDGE_TEST_LONG_SCENARIOS
 
 
 def soak(short, long):
-    """Choose the size of a test that is marked `soak`: for `make test`, and for `make test-long`."""
+    """Choose the size of a test that is marked `soak`: by default, and for `make test-long`."""
     return long if _FULL_LENGTH else short
 
 

@@ -161,6 +161,7 @@ def received(server: Server, labels: str = "{partition=0,stream=orders}") -> tup
     return one, found["liftbridge_messages_received_total{}"]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_paused_partitions_count_as_in_the_status_during_an_upgrade(tmp_path):
     """Released servers do not fill replicas of paused partitions, so a missing one is no problem yet."""

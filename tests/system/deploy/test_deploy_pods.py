@@ -1,6 +1,6 @@
 """The pods of the Helm chart run as processes (`pods.py`), and do what `pod_scenarios.py` describes.
 
-The long scenarios start many servers. `make test-deploy` runs them, `make test` only the short one.
+The long scenarios start many servers. `make test-deploy` runs them, `make test-all` only the short one.
 """
 
 import pods

@@ -101,7 +101,7 @@ def runtime() -> Path:
     if sys.platform != "linux" or importlib.util.find_spec("atheris") is None:
         raise CannotRunError(
             "atheris is not installed; it has wheels for Linux on x86-64 with glibc, CPython 3.10 to 3.14: "
-            "use such a machine; elsewhere `make test` runs the targets over the corpus that is kept"
+            "use such a machine; elsewhere `make test-all` runs the targets over the corpus that is kept"
         )
     import atheris
 

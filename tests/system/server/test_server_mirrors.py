@@ -274,6 +274,7 @@ def test_mirror_logs_in_with_a_certificate_in_files_from_windows(tmp_path):
             assert [each[3] for each in content(target.api(), "orders")] == [b"a"]
 
 
+@pytest.mark.long
 def test_source_may_be_the_released_version(tmp_path):
     old = Server(tmp_path / "source", environment=released.environment("820495f"))
     with old as source, target_of(source, tmp_path) as target:

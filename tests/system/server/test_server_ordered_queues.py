@@ -146,6 +146,7 @@ def test_backup_keeps_the_order_and_the_waiting_jobs(source, client, tmp_path):
     assert_backlog_is_kept(client, copy)
 
 
+@pytest.mark.long
 def test_order_is_refused_or_reported_until_an_upgrade_is_finished(source, client, tmp_path):
     old, name, file = released.environment(released.LATEST), with_backlog(client), str(tmp_path / "backup")
     assert "is ordered" in command(source, "backup", name, "-o", f"{file}.old", environment=old).err

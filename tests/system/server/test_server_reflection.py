@@ -81,6 +81,7 @@ def test_every_service_has_a_health_status(channel):
         assert response.status == response.SERVING, name
 
 
+@pytest.mark.long
 def test_grpcurl_calls_with_tls_and_a_token(secured):
     server, files, token = secured
     tls = "-cacert", files.directory / "ca.pem"
