@@ -175,7 +175,7 @@ def test_follower_without_progress_is_a_finding(monkeypatch):
 
 
 def test_inactive_controller_is_a_finding(monkeypatch):
-    monkeypatch.setattr(ControllerDecisionMaker, "due", lambda control, now: [])
+    monkeypatch.setattr(ControllerDecisionMaker, "poll", lambda control, now: [])
     assert any(run(seed, "failover").problem.startswith("J-22") for seed in range(4))
 
 
