@@ -50,6 +50,7 @@ PATHS = {
     # Exceptions within those folders, which show each feature at a low cost.
     "quick": (
         "bench/test_bench_commands.py::test_ingest_stores_every_message",
+        "cli/access/test_cli_token.py",
         "cli/clusters/test_cli_cluster.py",
         "cli/common",
         "cli/consumers/test_cli_queue.py",
@@ -63,6 +64,7 @@ PATHS = {
         "cli/streams/test_cli_stream_copy.py",
         "cli/transfer/test_cli_backup.py",
         "cli/transfer/test_cli_mirror.py",
+        "cli/transfer/test_object_backups.py::test_second_backup_sends_only_what_is_new",
         "client/groups/test_client_groups.py",
         "client/publish/test_client_batches.py",
         "client/publish/test_client_partitioners.py",
@@ -80,6 +82,7 @@ PATHS = {
         "console/test_console_actions.py",
         "console/test_console_api.py",
         "console/test_console_findings.py",
+        "console/test_console_messages.py",
         "system/clients/test_nats_py.py",
         "system/clustering/test_cluster.py",
         "system/clustering/test_exactly_once.py",
@@ -108,6 +111,7 @@ PATHS = {
         "virtual/test_virtual_broker_removal.py::test_rebalance_to_new_servers_causes_no_client_errors",
         "virtual/test_virtual_broker_removal.py::test_removal_of_a_dead_server_removes_its_vote",
         "virtual/test_virtual_damage_with_features.py",
+        "virtual/test_virtual_deletions.py::test_replica_that_is_away_holds_back_the_removal",
         "virtual/test_virtual_failover.py",
         "virtual/test_virtual_features.py",
         "virtual/test_virtual_recovery.py::test_replicas_and_min_isr_return_as_servers_join",
