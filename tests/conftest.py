@@ -121,7 +121,8 @@ def pytest_collection_modifyitems(config, items):
     if suites.selected:
         kept, deselected = [], []
         for item in items:
-            suite = suites.suite_of(item.path / item.originalname, (mark.name for mark in item.iter_markers()))
+            marks = (mark.name for mark in item.iter_markers())
+            suite = suites.suite_of(item.path / item.originalname, marks)
             (kept if suite == suites.selected else deselected).append(item)
         config.hook.pytest_deselected(items=deselected)
         items[:] = kept

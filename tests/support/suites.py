@@ -121,7 +121,9 @@ PATHS = {
 }
 # These move a quick test to the extended suite.
 EXTENDED_MARKS = {"slow", "long"}
-_SUITE_OF_PATH = {TESTS.joinpath(*path.split("::")): suite for suite, paths in PATHS.items() for path in paths}
+_SUITE_OF_PATH = {
+    TESTS.joinpath(*path.split("::")): suite for suite, paths in PATHS.items() for path in paths
+}
 
 selected: str | None = None  # tests/conftest.py sets it from `--suite`
 
