@@ -35,7 +35,7 @@ def snapshot(journal: MetadataJournal, state: bytes) -> None:
 
 def read(directory: Path, after: int, last: int) -> list[tuple[int, bytes]]:
     """Index and data of entries, by `read_entries`."""
-    return [(found.index, found.replica_log) for found in read_entries(directory, after, last)]
+    return [(found.index, found.data) for found in read_entries(directory, after, last)]
 
 
 def state_of(directory: Path) -> tuple[int, list[bytes]]:
@@ -48,7 +48,7 @@ def state_of(directory: Path) -> tuple[int, list[bytes]]:
         assert len(payloads) == recovered.snapshot.meta.index
         assert recovered.snapshot.meta.members == MEMBERS
     for found in recovered.entries:
-        payloads.append(found.replica_log)
+        payloads.append(found.data)
         assert found.index == len(payloads)
     assert journal.last_index == len(payloads)
     assert (journal.cluster_id, journal.node_id) == (CLUSTER, NODE)
