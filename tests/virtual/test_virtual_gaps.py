@@ -50,6 +50,31 @@ async def test_time_without_a_leader_is_a_gap_in_a_load_balance_group(cluster, f
     assert "other streams of the load-balance group" in "".join(world.lines)
 
 
+@pytest.mark.parametrize("transfers", [0, 1, 2])
+@pytest.mark.parametrize("settings", ["default", "shared"])
+@scenario
+async def test_gap_is_reported_by_the_leader_that_gets_the_next_plain_message(cluster, settings, transfers):
+    shared = {"partitions": 2, "key_from_subject": 2} if settings == "shared" else {}
+    plain = await create(cluster, nats_acks=True, **shared)
+    await plain.send(b"acked", reply="inbox")
+    await trio.sleep(1)
+    FAULTS["kill"].begin(cluster, LEADER)
+    await plain.send(b"lost")
+    await trio.sleep(FAILOVER)
+    FAULTS["kill"].end(cluster, LEADER)
+    await wait_healthy(cluster)
+    successor = await servers.leader(cluster, PLAIN)
+    async with cluster.client() as client:
+        for server in [LEADER, successor][: int(transfers)]:
+            await elect(client, server, PLAIN)
+            await trio.sleep(2)
+    assert plain.gaps == []
+    await plain.send(b"next")
+    await trio.sleep(1)
+    assert await plain.stored() == [b"acked", b"next"]
+    assert len(plain.gaps) == 1
+
+
 @scenario
 async def test_refusals_that_publishers_learn_of_are_no_gap(cluster):
     plain = await create(cluster, nats_acks=True, **ALONE)

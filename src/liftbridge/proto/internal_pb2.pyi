@@ -1446,7 +1446,7 @@ class PartitionsLeft(_message.Message):
     def __init__(self, partitions: _Optional[_Iterable[_Union[PartitionLeft, _Mapping]]] = ...) -> None: ...
 
 class PartitionLeft(_message.Message):
-    __slots__ = ("partition", "group", "messages", "later", "nats_cluster", "overflowed", "interrupted")
+    __slots__ = ("partition", "group", "messages", "later", "nats_cluster", "overflowed", "interrupted", "suspected_gap")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
@@ -1454,6 +1454,7 @@ class PartitionLeft(_message.Message):
     NATS_CLUSTER_FIELD_NUMBER: _ClassVar[int]
     OVERFLOWED_FIELD_NUMBER: _ClassVar[int]
     INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
+    SUSPECTED_GAP_FIELD_NUMBER: _ClassVar[int]
     partition: ReplicaId
     group: str
     messages: bytes
@@ -1461,7 +1462,18 @@ class PartitionLeft(_message.Message):
     nats_cluster: str
     overflowed: bool
     interrupted: bool
-    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., group: _Optional[str] = ..., messages: _Optional[bytes] = ..., later: bool = ..., nats_cluster: _Optional[str] = ..., overflowed: bool = ..., interrupted: bool = ...) -> None: ...
+    suspected_gap: SuspectedGap
+    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., group: _Optional[str] = ..., messages: _Optional[bytes] = ..., later: bool = ..., nats_cluster: _Optional[str] = ..., overflowed: bool = ..., interrupted: bool = ..., suspected_gap: _Optional[_Union[SuspectedGap, _Mapping]] = ...) -> None: ...
+
+class SuspectedGap(_message.Message):
+    __slots__ = ("since_ns", "until_ns", "reason")
+    SINCE_NS_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_NS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    since_ns: int
+    until_ns: int
+    reason: str
+    def __init__(self, since_ns: _Optional[int] = ..., until_ns: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class ReadRange(_message.Message):
     __slots__ = ("partition", "leader_epoch", "first", "next", "skip", "epochs", "same_epochs_only", "unclean_epoch")

@@ -71,6 +71,7 @@ class _HeldPartitionMessages:
         release: stops the messages that come from subscriptions shared with other partitions.
         refused: the sink's count of refused messages when it began to hold.
         reconnects: that count of the NATS connection then, or None if it was not intact.
+        suspected_gap: returns the gap that the successor has to report if it gets a plain message.
         report: gets the response to the successor, or None if that has not asked.
         epoch: the leader epoch in which this broker led.
         messages: the messages that arrived before unsubscribing.
@@ -87,6 +88,7 @@ class _HeldPartitionMessages:
     release: Callable[[], None]
     refused: int
     reconnects: int | None
+    suspected_gap: Callable[[], internal_pb2.SuspectedGap | None]
     report: Callable[[internal_pb2.PartitionLeft | None], None] = lambda _: None
     messages: bytes = b""
     taken: trio.Event = field(default_factory=trio.Event)
@@ -153,6 +155,7 @@ class LeaderHandoverBuffer:
         epoch: int,
         release: Callable[[], None] = lambda: None,
         refused: int = 0,
+        suspected_gap: Callable[[], internal_pb2.SuspectedGap | None] = lambda: None,
     ) -> None:
         """Hold new messages of a partition until its new leader asks for them."""
         assert key not in self._held, f"{name} still has held messages from an earlier handover"
@@ -160,7 +163,7 @@ class LeaderHandoverBuffer:
         expiry = trio.current_time() + self.timeouts.handover_expiry
         reconnects = self._ingest.reconnects if self._ingest.is_intact else None
         self._held[key] = _HeldPartitionMessages(
-            name, sink, sids, group, epoch, expiry, release, refused, reconnects
+            name, sink, sids, group, epoch, expiry, release, refused, reconnects, suspected_gap
         )
         self._wakeup.set()
 
@@ -291,6 +294,7 @@ class LeaderHandoverBuffer:
                 messages=held.messages,
                 overflowed=held.sink.counts.messages_refused > held.refused,
                 interrupted=not self._ingest.is_intact or self._ingest.reconnects != held.reconnects,
+                suspected_gap=held.suspected_gap(),
             )
             held.report(left)  # which would take `nats_cluster` for that of the successor
             left.nats_cluster = self._ingest.cluster_name

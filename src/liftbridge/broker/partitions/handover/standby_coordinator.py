@@ -125,6 +125,18 @@ class StandbyCoordinator:
             self.hasten()
         return self._standbys[partition]
 
+    def await_plain_message(self, partition: PartitionReplica, role: LeaderRole) -> None:
+        """Have `confirm_plain_messages` called when a leader stores its next plain message."""
+        if not role.ended:
+            role.sink.on_unawaited = partial(self.confirm_plain_messages, partition, role)
+
+    def confirm_plain_messages(self, partition: PartitionReplica, role: LeaderRole) -> None:
+        """Activate the standby of a leader, and report its suspected gap."""
+        standby = self.activate(partition)
+        if (gap := role.suspected_gap) is not None:
+            role.suspected_gap = None
+            standby.report_gap(gap.since_ns, gap.until_ns, gap.reason)
+
     def _deactivate(self, partition: PartitionReplica) -> None:
         standby = self._standbys.pop(partition)
         standby.end_refusals()
@@ -133,7 +145,7 @@ class StandbyCoordinator:
         partition.standby = None
         partition.update_standby()
         if partition.leader_role is not None:
-            partition.leader_role.sink.on_unawaited = partial(self.activate, partition)
+            self.await_plain_message(partition, partition.leader_role)
 
     def _named(self, named: standby_pb2.Partition) -> PartitionReplica | None:
         partition = self._find((uuid.UUID(bytes=named.stream_id), named.partition))

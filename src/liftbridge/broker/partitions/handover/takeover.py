@@ -17,7 +17,6 @@ Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_leaders
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import partial
 
 import trio
 
@@ -31,7 +30,7 @@ from liftbridge.core.epochs import epoch_before
 from liftbridge.core.replication.standby import USUAL_SKEW
 from liftbridge.log import Log, LogError, ReceivedBatches
 from liftbridge.net.nats.connection import NatsUnavailableError
-from liftbridge.proto.internal_pb2 import PartitionLeft
+from liftbridge.proto.internal_pb2 import PartitionLeft, SuspectedGap
 
 # How many of its newest messages a leader examines for plain ones.
 EXAMINED_MESSAGES = 100
@@ -74,6 +73,8 @@ class Takeover:
                     left = await handover.take(predecessor, key)
                 held += b"" if left is None else left.messages
                 is_whole = left is not None and not (left.overflowed or left.interrupted)
+                if left is not None and left.HasField("suspected_gap"):
+                    self._add_gap(left.suspected_gap)
                 if group:
                     self._check_handover(predecessor, left, since)
                     if (left is None or left.interrupted) and not role.ended:
@@ -111,24 +112,23 @@ class Takeover:
                 standby.take_over(outage)
             else:
                 standby.reset()
-                self._report(outage, now)
+                self._suspect(outage)
+                self._standbys.confirm_plain_messages(partition, role)
         elif merges:  # this standby ends after the merge, unless a plain message comes
             self._standbys.activate(partition).outage = Outage(now, "")
             role.sink.unawaited_end = log.next_offset - MAX_AWAITED_MESSAGES
         else:  # nothing is missing unless the partition turns out to get plain messages
-            role.sink.on_unawaited = partial(self._report, outage, now)
+            self._suspect(outage)
+            self._standbys.await_plain_message(partition, role)
 
     def _check_handover(self, predecessor: str, left: PartitionLeft | None, since: int) -> None:
         """Report a gap if the handover in a queue group may have lost plain messages."""
         reason = self._services.held_messages.loss_reason(predecessor, left)
         if not reason or self._partition.metadata.readonly or self._is_first:
             return
-        outage = Outage(max(since, self._partition.stream.creation_ns), reason)
-        report = partial(self._report, outage, self._services.clock())
+        self._suspect(Outage(max(since, self._partition.stream.creation_ns), reason))
         if self._partition.standby is not None:
-            report()
-        elif not self._role.ended:
-            self._role.sink.on_unawaited = report
+            self._standbys.confirm_plain_messages(self._partition, self._role)
 
     @property
     def _is_first(self) -> bool:
@@ -145,15 +145,26 @@ class Takeover:
         reason = "" if is_harmless else "the partition had no leader"
         return Outage(max(log.last_timestamp, closed_until, stream.creation_ns), reason)
 
-    def _report(self, outage: Outage, end: int) -> None:
-        standby = self._standbys.activate(self._partition)
+    def _suspect(self, outage: Outage) -> None:
+        """Note that an outage, which ends now, is a gap if the partition gets plain messages."""
         if outage.reason:
             is_alone = len(self._partition.metadata.replicas) == 1
             cause = "it has only one replica" if is_alone else "no other replica was listening"
             if self._partition.stream.group:
                 cause = "NATS may not have given its share to other streams of the load-balance group"
-            end += GAP_MARGIN  # for NATS to learn of the subscriptions
-            standby.report_gap(outage.since, end, f"{outage.reason}, and {cause}")
+            end = self._services.clock() + GAP_MARGIN  # for NATS to learn of the subscriptions
+            reason = f"{outage.reason}, and {cause}"
+            self._add_gap(SuspectedGap(since_ns=outage.since, until_ns=end, reason=reason))
+
+    def _add_gap(self, gap: SuspectedGap) -> None:
+        """Extend the leader's suspected gap. It is a copy, because `gap` may keep a large response alive."""
+        before = self._role.suspected_gap or gap
+        self._role.suspected_gap = SuspectedGap(
+            since_ns=min(before.since_ns, gap.since_ns),
+            until_ns=max(before.until_ns, gap.until_ns),
+            reason=before.reason,
+        )
+        self._standbys.await_plain_message(self._partition, self._role)
 
 
 def _ends_with_unawaited(log: Log) -> bool:

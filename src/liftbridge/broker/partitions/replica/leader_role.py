@@ -48,6 +48,7 @@ from liftbridge.broker.replication.held_messages import OVERFLOWED
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, ProtocolError, StandbyMode
+from liftbridge.proto.internal_pb2 import SuspectedGap
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import Reason
 
@@ -76,6 +77,7 @@ class LeaderRole(ReplicaRole):
     Attributes:
         mirror: the progress of copying from the source if the stream is a mirror, and otherwise None.
         standby: the replica's standby if the partition receives messages without acks (`standby.py`).
+        suspected_gap: is reported with the next such message, or passed on in a transfer.
     """
 
     __slots__ = (
@@ -94,6 +96,7 @@ class LeaderRole(ReplicaRole):
         "_timer",
         "mirror",
         "standby",
+        "suspected_gap",
     )
 
     def __init__(self, replica: ReplicaLog) -> None:
@@ -115,6 +118,7 @@ class LeaderRole(ReplicaRole):
         self._sink = self._committer.open_sink()
         self._sink.unawaited_end = self._log.next_offset
         self.standby: Standby | None = None
+        self.suspected_gap: SuspectedGap | None = None
         self._position_at_start = 0  # of the standby's buffer
         self._begin_holding()
         self._set_readonly()

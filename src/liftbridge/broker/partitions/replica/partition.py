@@ -692,6 +692,7 @@ class PartitionReplica:
                 self.log.last_epoch,
                 held.release,
                 refused,
+                lambda: leader_role.suspected_gap,
             )
             if self.standby is not None:
                 self.standby.watch_handover()
