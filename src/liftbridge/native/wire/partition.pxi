@@ -50,8 +50,8 @@ cdef class PartitionSink(SubscriptionSink):
         max_message_bytes: the largest accepted NATS payload.
         check_offsets: a message is stored only at the offset that it expects (optimistic concurrency control).
         router: gets the acks for publish calls on this server.
-        deduplication: the log's deduplication state. A message with a known id is not stored again. Its ack carries the offset
-            of the original, and waits until all earlier messages are committed.
+        deduplication: the log's deduplication state. A message with a known id is not stored again. Its ack carries
+            the offset of the original, and waits until all earlier messages are committed.
         json_name: the JSON-encoded stream name, or empty. If set, plain messages with a reply subject get
             JetStream-style acks, and their conditions are checked (jetstream.pxi).
         internal: messages on subjects with this prefix are skipped, so that a stream on `>` does not store the messages

@@ -2,8 +2,8 @@
 # gRPC as an ordinary NATS message, without an envelope.
 #
 # Such a message is sent twice. Its envelope goes to a private subject, which is a prefix for its partition followed by
-# the original subject (broker/partitions/nats/plain_subjects.py). Its value and headers go to the public subject, with one
-# more header:
+# the original subject (broker/partitions/nats/plain_subjects.py). Its value and headers go to the public subject,
+# with one more header:
 #
 #   Liftbridge-Copy-Of: <UUID of the stream>:<CRC-32C of the subject and the value>:2<tab>
 #

@@ -135,8 +135,8 @@ cdef class DurationHistogram:
 cdef class ReplicaProgress:
     """The high watermark, statistics and sync scheduling of a replica.
 
-    This is the base of `ReplicaLog` (broker/partitions/replica/replica_log.py), which documents the attributes and has the
-    method `_on_sync_failed`.
+    This is the base of `ReplicaLog` (broker/partitions/replica/replica_log.py), which documents the attributes and
+    has the method `_on_sync_failed`.
     """
 
     def __cinit__(self):
