@@ -53,7 +53,7 @@ class Pair:
     def check(self, *times, **options):
         for now in times:
             self.state.sample(now, now)
-            self.state.checkpoint(now, self.leader.log.next_offset, same_nats=True, **options)
+            self.state.checkpoint(now, now, self.leader.log.next_offset, same_nats=True, **options)
             missed = self.state.commit(self.leader.log.next_offset)
         return missed
 
@@ -113,11 +113,25 @@ def test_listener_that_begins_in_the_middle_loses_nothing(pair, kinds, seed):
             pair.hear(sent[now - to_listener])
         if now >= 33 and now % 11 == 0:
             pair.state.sample(now * tick, now * tick)
-            pair.state.checkpoint(now * tick, pair.leader.log.next_offset, same_nats=False)
+            pair.state.checkpoint(now * tick, now * tick, pair.leader.log.next_offset, same_nats=False)
     pair.hear(*sent[end - to_listener :])
     assert pair.state.is_complete
     assert pair.held[stored - end :] == sent[stored:]
     assert len(pair.held) - (end - stored) <= (20 if kinds <= 3 else 0)
+
+
+def test_slow_first_checkpoint_repeats_no_distinct_message(pair):
+    for now in (0, 0.11, 0.22):
+        pair.state.sample(now, now)
+    pair.hear(b"stored")
+    pair.replicate(b"stored")
+    pair.state.checkpoint(0.11, 0.3, 1, same_nats=False)
+    for now in (0.33, 0.44):
+        pair.state.sample(now, now)
+        pair.state.checkpoint(now, now, 1, same_nats=False)
+        pair.state.commit(1)
+        assert pair.held == []
+    assert pair.state.is_complete
 
 
 def test_messages_are_forgotten_only_after_a_committed_checkpoint_of_the_current_leader(pair):
@@ -125,7 +139,7 @@ def test_messages_are_forgotten_only_after_a_committed_checkpoint_of_the_current
     pair.hear(b"missed")
     assert pair.check(3, 4) is None
     pair.state.sample(100, 100)
-    pair.state.checkpoint(100, 1, same_nats=True)
+    pair.state.checkpoint(100, 100, 1, same_nats=True)
     pair.state.commit(0)
     pair.state.follow(2)
     pair.state.commit(1)

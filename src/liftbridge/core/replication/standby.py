@@ -9,6 +9,8 @@ NATS delivers later to one server than to the other.
 A listener begins in the middle of the traffic, so records of messages that it never heard may cancel equal
 later ones, which would lose them. Two checkpoints *align* it. It has heard the messages of all records after
 the first, and matches again with only those. The second tells which of the remaining messages are stored.
+Servers and NATS may lag for longer than usual, so the listener waits for the messages on their way after the
+first, and the leader does before the second.
 
 | what stays unmatched | is forgotten after | and means |
 |---|---|---|
@@ -56,6 +58,7 @@ class _Sample(NamedTuple):
 
 class _Checkpoint(NamedTuple):
     asked: float
+    heard: float
     end: int
     probably_stored: _Sample
     surely_stored: _Sample
@@ -86,6 +89,15 @@ class ListenerState:
     def is_aligning(self) -> bool:
         return self._aligned_at == math.inf
 
+    @property
+    def has_first_checkpoint(self) -> bool:
+        return self._first is not None
+
+    def is_first_checkpoint(self, asked: float) -> bool:
+        """Return whether the answer to a question from the time `asked` would begin an alignment."""
+        has_sample = self._sample_at(asked - USUAL_SKEW) is not _NO_SAMPLE
+        return self.is_aligning and self._first is None and has_sample
+
     def _align_again(self) -> None:
         self._aligned_at, self._first, self._uncommitted = math.inf, None, None
         self._samples.clear()
@@ -108,10 +120,13 @@ class ListenerState:
         if epoch != self._epoch:
             self._epoch, self._repetitions, self._first, self._uncommitted = epoch, 0, None, None
 
-    def checkpoint(self, asked: float, end: int, *, same_nats: bool, repetitions: int = 0) -> None:
+    def checkpoint(
+        self, asked: float, heard: float, end: int, *, same_nats: bool, repetitions: int = 0
+    ) -> None:
         """Note the answer of the current leader to a question from the time `asked`.
 
         Arguments:
+            heard: for a first checkpoint, a time by which the listener had heard the messages below `end`.
             same_nats: whether both receive from the same NATS server.
             repetitions: changes when the leader may have stored messages twice. Their records have then
                 cancelled other messages.
@@ -122,10 +137,10 @@ class ListenerState:
         if self._uncommitted is not None or self._sample_at(asked - USUAL_SKEW) is _NO_SAMPLE:
             return
         probably_stored = self._sample_at(asked if same_nats else asked - USUAL_SKEW)
-        checkpoint = _Checkpoint(asked, end, probably_stored, self._sample_at(asked - MAX_SKEW))
-        if self.is_aligning and self._first is None:
+        checkpoint = _Checkpoint(asked, heard, end, probably_stored, self._sample_at(asked - MAX_SKEW))
+        if self.is_first_checkpoint(asked):
             self._first = checkpoint
-        elif self._first is None or probably_stored.time > self._first.asked:
+        elif self._first is None or probably_stored.time > self._first.heard:
             self._uncommitted = checkpoint
 
     def commit(self, committed: int) -> tuple[int, int] | None:

@@ -249,13 +249,18 @@ class StandbyCoordinator:
 
     async def _ask_checkpoints(self, leader: str, partitions: Sequence[PartitionReplica]) -> None:
         question, asked = standby_pb2.Partitions(broker=self._requests.own), trio.current_time()
-        for standby in filter(None, map(self._standbys.get, partitions)):
+        standbys = list(filter(None, map(self._standbys.get, partitions)))
+        for standby in standbys:
             question.partitions.append(describe(standby))
             question.partitions[-1].complete = standby.state.is_complete
+        if any(each.state.has_first_checkpoint for each in standbys):
+            await self.drain_at(leader)
         answer = await self._requests.ask(leader, CHECKPOINT, question, self._timeout * 2)
         if isinstance(answer, NoResponse):
             return
-        same_nats = answer.nats_server == self._connection.server_name
+        if answer.partitions and any(each.state.is_first_checkpoint(asked) for each in standbys):
+            await self.drain.ask()
+        heard, same_nats = trio.current_time(), answer.nats_server == self._connection.server_name
         async for named in in_slices(answer.partitions):
             partition = self._named(named)
             if partition is None or partition.standby is None or not _follows(partition, named):
@@ -264,7 +269,7 @@ class StandbyCoordinator:
                 self._deactivate(partition)
                 continue
             state = partition.standby.state
-            state.checkpoint(asked, named.end, same_nats=same_nats, repetitions=named.repetitions)
+            state.checkpoint(asked, heard, named.end, same_nats=same_nats, repetitions=named.repetitions)
             partition.standby.committed()
             if state.is_aligning:
                 self.hasten()
@@ -365,14 +370,16 @@ class StandbyCoordinator:
                 await trio.sleep(POLL_INTERVAL)
 
     async def drain_at(self, broker: str) -> None:
-        """Wait until another server has received the messages that are on their way to it."""
+        """Wait until a server has received the messages that are on their way to it."""
         await self._requests.ask(broker, DRAIN, None, self._timeout)
 
     async def recover(self, role: LeaderRole) -> None:
         """Try to end the outage of a leader, if it has one and can store messages."""
         standby = role.standby
         if standby is not None and standby.outage is not None and role.may_recover():
-            await OutageRecovery(role, standby, standby.outage, self._requests, self._timeout * 2).run()
+            await OutageRecovery(
+                role, standby, standby.outage, self._requests, self.drain_at, self._timeout * 2
+            ).run()
 
 
 def _report_refusals(partition: PartitionReplica, standby: Standby) -> None:

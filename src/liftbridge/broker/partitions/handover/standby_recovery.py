@@ -14,6 +14,8 @@ Tests: tests/virtual/test_virtual_standby.py.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 import trio
 
 from liftbridge.broker.partitions.handover.standby import Outage, Standby
@@ -44,15 +46,27 @@ class _InterruptedError(Exception):
 
 
 class OutageRecovery:
-    """One attempt to end an outage. `timeout` is for each answer of a listener."""
+    """One attempt to end an outage.
+
+    Arguments:
+        drain_at: waits until a server has received the messages that are on their way to it.
+        timeout: for each answer of a listener.
+    """
 
     def __init__(
-        self, role: LeaderRole, standby: Standby, outage: Outage, requests: RequestRouter, timeout: float
+        self,
+        role: LeaderRole,
+        standby: Standby,
+        outage: Outage,
+        requests: RequestRouter,
+        drain_at: Callable[[str], Awaitable[None]],
+        timeout: float,
     ) -> None:
         self._role = role
         self._standby = standby
         self._outage = outage
         self._requests = requests
+        self._drain_at = drain_at
         self._timeout = timeout
         self._replica, self._buffer = standby.replica, standby.buffer
         self._connection = standby.replica.services.ingest.connection
@@ -98,6 +112,8 @@ class OutageRecovery:
             await self._connection.flush()
             self._check()
             state.sample(began, asked := trio.current_time())
+            if state.has_first_checkpoint:
+                await self._drain_at(broker)
             if (held := await self._ask(broker, position, STEP_BYTES)) is None:
                 break
             self._role.note_recovered(held.messages)
@@ -105,7 +121,11 @@ class OutageRecovery:
             self._check()
             position, end = held.position, self._replica.log.next_offset
             if not held.more:
-                state.checkpoint(asked, end, same_nats=held.nats_server == self._connection.server_name)
+                if state.is_first_checkpoint(asked):
+                    await self._drain_at(self._requests.own)
+                    self._check()
+                same_nats = held.nats_server == self._connection.server_name
+                state.checkpoint(asked, trio.current_time(), end, same_nats=same_nats)
                 state.commit(end)
                 if state.is_complete:
                     return True
