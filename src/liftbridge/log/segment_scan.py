@@ -188,7 +188,7 @@ class SegmentScan:
     """One scan of a segment file, which yields its batches and findings.
 
     Arguments:
-        following: the first offset of the next file, None for the last one.
+        next_offset: the first offset of the next file, None for the last one.
         chain, totals: shared by all segments of the log, and updated by the scan.
         live: a server may be writing to the last file.
     """

@@ -643,7 +643,7 @@ class PartitionReplica:
         return self.is_named_leader and alone and not metadata.leader and not metadata.paused
 
     def _is_epoch_of(self, metadata: PartitionRecord) -> bool:
-        """Return whether the current leader role is still valid under the metadata `metadata`. A new leader
+        """Return whether the current leader role is still valid under `metadata`. A new leader
         epoch invalidates it only if the partition has followers."""
         if (
             self.leader_role is not None
