@@ -62,36 +62,54 @@ OVERFLOWED = "more messages arrived during a leadership transfer than a leader c
 logger = logging.getLogger("liftbridge.cluster")
 
 
+@dataclass(frozen=True)
+class EndedLeadership:
+    """What a leader leaves behind for its successor.
+
+    Attributes:
+        name: that of the partition, for the log.
+        group: the queue group of the NATS subscriptions.
+        epoch: the leader epoch in which this broker led.
+        release: stops the messages that come from subscriptions shared with other partitions.
+        refused: the sink's count of refused messages when it began to hold.
+        suspected_gap: returns the gap that the successor has to report if it gets a plain message.
+        report_gap: gets the reason for a possible loss that the version of `successor` does not report.
+    """
+
+    name: str
+    sink: PartitionSink
+    group: str
+    epoch: int
+    release: Callable[[], None] = lambda: None
+    refused: int = 0
+    suspected_gap: Callable[[], internal_pb2.SuspectedGap | None] = lambda: None
+    successor: str = ""
+    report_gap: Callable[[str], object] | None = None
+
+
 @dataclass(eq=False)
 class _HeldPartitionMessages:
     """The held messages of a partition.
 
     Attributes:
-        sids, group: the NATS subscriptions and their queue group. `sids` is empty after unsubscribing.
-        release: stops the messages that come from subscriptions shared with other partitions.
-        refused: the sink's count of refused messages when it began to hold.
-        reconnects: that count of the NATS connection then, or None if it was not intact.
-        suspected_gap: returns the gap that the successor has to report if it gets a plain message.
-        report: gets the response to the successor, or None if that has not asked.
-        epoch: the leader epoch in which this broker led.
-        messages: the messages that arrived before unsubscribing.
-        until: the deadline at which they are dropped.
+        sids: the NATS subscriptions, until this broker unsubscribes.
+        until: the deadline at which the messages are dropped.
+        reconnects: that count of the NATS connection when holding began, or None if it was not intact.
+        messages: those that arrived before unsubscribing.
         taken: set when they were taken or dropped.
     """
 
-    name: str
-    sink: PartitionSink
+    leadership: EndedLeadership
     sids: Sequence[int]
-    group: str
-    epoch: int
     until: float
-    release: Callable[[], None]
-    refused: int
     reconnects: int | None
-    suspected_gap: Callable[[], internal_pb2.SuspectedGap | None]
-    report: Callable[[internal_pb2.PartitionLeft | None], None] = lambda _: None
     messages: bytes = b""
     taken: trio.Event = field(default_factory=trio.Event)
+
+    def collect(self) -> None:
+        """Take the messages from the sink, which gets no more of them."""
+        self.leadership.release()
+        self.messages += self.leadership.sink.take_held()
 
 
 class LeaderHandoverBuffer:
@@ -145,37 +163,22 @@ class LeaderHandoverBuffer:
 
     # -- on the old leader
 
-    def hold(
-        self,
-        key: PartitionKey,
-        name: str,
-        sink: PartitionSink,
-        sids: Sequence[int],
-        group: str,
-        epoch: int,
-        release: Callable[[], None] = lambda: None,
-        refused: int = 0,
-        suspected_gap: Callable[[], internal_pb2.SuspectedGap | None] = lambda: None,
-    ) -> None:
-        """Hold new messages of a partition until its new leader asks for them."""
-        assert key not in self._held, f"{name} still has held messages from an earlier handover"
-        sink.holding = True
+    def hold(self, key: PartitionKey, leadership: EndedLeadership, sids: Sequence[int]) -> None:
+        """Hold new messages from the subscriptions `sids` until the partition's new leader asks for them."""
+        assert key not in self._held, f"{leadership.name} still has held messages from an earlier handover"
+        leadership.sink.holding = True
         expiry = trio.current_time() + self.timeouts.handover_expiry
         reconnects = self._ingest.reconnects if self._ingest.is_intact else None
-        self._held[key] = _HeldPartitionMessages(
-            name, sink, sids, group, epoch, expiry, release, refused, reconnects, suspected_gap
-        )
+        self._held[key] = _HeldPartitionMessages(leadership, sids, expiry, reconnects)
         self._wakeup.set()
 
-    def report_for(self, successor: str, key: PartitionKey, report_gap: Callable[[str], object]) -> None:
-        """After `hold`, have a possible loss reported here if the successor's version reports none."""
-
-        def report(left: internal_pb2.PartitionLeft | None) -> None:
-            if reason := self.loss_reason(successor, left):
-                report_gap(reason)
-
-        if self._controller.state.brokers[successor].feature_level < STANDBY_LEVEL:
-            self._held[key].report = report
+    def _report_loss(self, leadership: EndedLeadership, left: internal_pb2.PartitionLeft | None) -> None:
+        """Report a possible loss in place of an older successor. `left` is None if that has not asked."""
+        successor = self._controller.state.brokers.get(leadership.successor)
+        if leadership.report_gap is None or successor is None or successor.feature_level >= STANDBY_LEVEL:
+            return
+        if reason := self.loss_reason(leadership.successor, left):
+            leadership.report_gap(reason)
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
         """Wait until the held messages of these partitions are fetched by their new leaders, or expire."""
@@ -201,7 +204,7 @@ class LeaderHandoverBuffer:
         held = self._held.pop(key, None)
         if held is None:
             return b""
-        if group not in ("", held.group) or newest_epoch > held.epoch:
+        if group not in ("", held.leadership.group) or newest_epoch > held.leadership.epoch:
             self._drop(held, "another server has led without")
             return b""
         held.taken.set()
@@ -231,23 +234,21 @@ class LeaderHandoverBuffer:
                     held.sids = ()
                 await self._ingest.finish(sids, overlap)
                 for held in partitions:
-                    held.release()
-                    held.messages += held.sink.take_held()
-                    if refusals := held.sink.refusals():  # for the messages that did not fit in the buffer
+                    held.collect()
+                    if refusals := held.leadership.sink.refusals():  # for the messages that did not fit
                         self._acks.enqueue(refusals)
 
     def _drop(self, held: _HeldPartitionMessages, cause: str) -> None:
         for sid in held.sids:
             self._ingest.unsubscribe(sid)
-        held.release()
-        held.messages += held.sink.take_held()
+        held.collect()
         held.taken.set()
         if held.messages:
             self.dropped += len(held.messages)
             logger.warning(
                 "%s: %s %d bytes of held messages; they are lost and get no ack, unless NATS has delivered "
                 "them to that server too",
-                held.name,
+                held.leadership.name,
                 cause,
                 len(held.messages),
             )
@@ -261,7 +262,7 @@ class LeaderHandoverBuffer:
                 if held.until <= now:
                     del self._held[key]
                     self._drop(held, "its new leader has not asked for")
-                    held.report(None)
+                    self._report_loss(held.leadership, None)
             with trio.move_on_at(min((held.until for held in self._held.values()), default=float("inf"))):
                 await self._wakeup.wait()
 
@@ -272,7 +273,7 @@ class LeaderHandoverBuffer:
         for key in keys:
             held = self._held.get(key)
             if held is not None:
-                answer.partitions.add(partition=encode_key(key), group=held.group)
+                answer.partitions.add(partition=encode_key(key), group=held.leadership.group)
         return answer
 
     async def _answer_take(self, question: internal_pb2.PartitionsMoving) -> internal_pb2.PartitionsLeft:
@@ -292,11 +293,11 @@ class LeaderHandoverBuffer:
             left = answer.partitions.add(
                 partition=encode_key(key),
                 messages=held.messages,
-                overflowed=held.sink.counts.messages_refused > held.refused,
+                overflowed=held.leadership.sink.counts.messages_refused > held.leadership.refused,
                 interrupted=not self._ingest.is_intact or self._ingest.reconnects != held.reconnects,
-                suspected_gap=held.suspected_gap(),
+                suspected_gap=held.leadership.suspected_gap(),
             )
-            held.report(left)  # which would take `nats_cluster` for that of the successor
+            self._report_loss(held.leadership, left)  # which would take `nats_cluster` for the successor's
             left.nats_cluster = self._ingest.cluster_name
             del self._held[key]
             held.taken.set()

@@ -22,7 +22,6 @@ from dataclasses import dataclass, replace
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.nats.shared_subscriptions import SharedSubscriptions
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
-from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.replication.standby import ListenerState
 from liftbridge.log import ReceivedBatches
 from liftbridge.native._wire import PartitionSink, StandbyBuffer, StandbyMemory, StandbyMode
@@ -221,16 +220,10 @@ class Standby:
         skipped = self.buffer.forget_messages(self.buffer.newest_match()) if may_be_gap else None
         self.outage = outage if skipped is None else replace(outage, since=min(outage.since, skipped[0]))
 
-    def watch_handover(self) -> None:
-        """Report a gap if the handover to an older server, which has just begun, may lose messages."""
-        replica, services = self.replica, self.replica.services
-        since = max(replica.log.last_timestamp, replica.stream.creation_ns)
-        if not replica.metadata.readonly:
-            services.held_messages.report_for(
-                replica.metadata.leader,
-                key_of(replica),
-                lambda reason: self.report_gap(since, services.clock(), reason),
-            )
+    def gap_reporter(self) -> Callable[[str], DeliveryGap]:
+        """Return a function that reports a gap from the currently newest message until it is called."""
+        since = max(self.replica.log.last_timestamp, self.replica.stream.creation_ns)
+        return lambda reason: self.report_gap(since, self.replica.services.clock(), reason)
 
     def report_lost_share(self, unfollowed_seconds: float) -> None:
         """Report what NATS has given to a deposed leader, which has stayed in its load-balance group."""

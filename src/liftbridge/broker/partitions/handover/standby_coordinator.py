@@ -125,7 +125,7 @@ class StandbyCoordinator:
             self.hasten()
         return self._standbys[partition]
 
-    def await_plain_message(self, partition: PartitionReplica, role: LeaderRole) -> None:
+    def watch_for_plain_messages(self, partition: PartitionReplica, role: LeaderRole) -> None:
         """Have `confirm_plain_messages` called when a leader stores its next plain message."""
         if not role.ended:
             role.sink.on_unawaited = partial(self.confirm_plain_messages, partition, role)
@@ -145,7 +145,7 @@ class StandbyCoordinator:
         partition.standby = None
         partition.update_standby()
         if partition.leader_role is not None:
-            self.await_plain_message(partition, partition.leader_role)
+            self.watch_for_plain_messages(partition, partition.leader_role)
 
     def _named(self, named: standby_pb2.Partition) -> PartitionReplica | None:
         partition = self._find((uuid.UUID(bytes=named.stream_id), named.partition))

@@ -119,7 +119,7 @@ class Takeover:
             role.sink.unawaited_end = log.next_offset - MAX_AWAITED_MESSAGES
         else:  # nothing is missing unless the partition turns out to get plain messages
             self._suspect(outage)
-            self._standbys.await_plain_message(partition, role)
+            self._standbys.watch_for_plain_messages(partition, role)
 
     def _check_handover(self, predecessor: str, left: PartitionLeft | None, since: int) -> None:
         """Report a gap if the handover in a queue group may have lost plain messages."""
@@ -151,7 +151,10 @@ class Takeover:
             is_alone = len(self._partition.metadata.replicas) == 1
             cause = "it has only one replica" if is_alone else "no other replica was listening"
             if self._partition.stream.group:
-                cause = "NATS may not have given its share to other streams of the load-balance group"
+                cause = (
+                    "NATS may not have given its share to other streams of the load-balance group; "
+                    "if the previous leader hangs, the loss continues until NATS disconnects it"
+                )
             end = self._services.clock() + GAP_MARGIN  # for NATS to learn of the subscriptions
             reason = f"{outage.reason}, and {cause}"
             self._add_gap(SuspectedGap(since_ns=outage.since, until_ns=end, reason=reason))
@@ -164,7 +167,7 @@ class Takeover:
             until_ns=max(before.until_ns, gap.until_ns),
             reason=before.reason,
         )
-        self._standbys.await_plain_message(self._partition, self._role)
+        self._standbys.watch_for_plain_messages(self._partition, self._role)
 
 
 def _ends_with_unawaited(log: Log) -> bool:

@@ -52,6 +52,7 @@ from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.partitions.replica.state import ENDED, ReplicaEvent, ReplicaState, after
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
+from liftbridge.broker.replication.held_messages import EndedLeadership
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
@@ -683,19 +684,19 @@ class PartitionReplica:
         if leader_role.receives and has_successor and self._hands_over(own, metadata):
             refused = leader_role.refused_before_holding
             held = leader_role.hand_over(NOT_LEADER)
-            self._services.held_messages.hold(
-                key_of(self),
-                str(self),
-                held.sink,
-                held.detach(),
-                held.joinable_group,
-                self.log.last_epoch,
-                held.release,
-                refused,
-                lambda: leader_role.suspected_gap,
+            sids = held.detach()
+            leadership = EndedLeadership(
+                name=str(self),
+                sink=held.sink,
+                group=held.joinable_group,
+                epoch=self.log.last_epoch,
+                release=held.release,
+                refused=refused,
+                suspected_gap=lambda: leader_role.suspected_gap,
+                successor=metadata.leader,
+                report_gap=None if self.standby is None or metadata.readonly else self.standby.gap_reporter(),
             )
-            if self.standby is not None:
-                self.standby.watch_handover()
+            self._services.held_messages.hold(key_of(self), leadership, sids)
         else:
             leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 
