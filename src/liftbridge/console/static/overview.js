@@ -42,7 +42,7 @@ function Verdict({ data }) {
   const text = {
     good: `${size}. ${totals.streams === 0 ? "There are no streams yet." : "Every partition can store and deliver messages."}`,
     unknown: `${size}. The cluster does not report its health to this console.`,
-  }[level] || `${plural(wrong.length, "problem")} in ${size}.`;
+  }[level] || `${plural(wrong.length, "problem")} in ${size}${totals.streams ? " (not counting internal streams)" : ""}.`;
   return html`<header class="verdict ${level}">
     <span class="mark"><${Icon} name=${level === "good" ? "check" : level === "unknown" ? "help" : "alert"} /></span>
     <div><h1>${title}</h1><p>${text}</p></div>
