@@ -111,6 +111,51 @@ async def test_any_follower_may_be_elected_if_one_has_listened(cluster, deaf):
     assert await plain.finish() == []
 
 
+@pytest.mark.parametrize("fault", ["pause", "cut-from-servers"])
+@pytest.mark.parametrize("listener", ["s1", "s3"])
+@scenario
+async def test_leader_waits_for_the_only_listener_while_that_is_in_sync(cluster, fault, listener):
+    plain = await flowing(cluster)
+    FAULTS[fault].begin(cluster, listener)
+    for name in cluster.others(listener):
+        cluster.lose_nats(name)
+    await trio.sleep(0.2)
+    cluster.network.heal(cluster.nats)
+    await trio.sleep(1.8)
+    FAULTS[fault].end(cluster, listener)
+    await wait_healthy(cluster)
+    assert await plain.finish() == []
+
+
+@scenario
+async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absence(cluster):
+    plain = await flowing(cluster)
+    async with cluster.client() as client:
+        await client.cluster.reassign([Move(PLAIN, 0, (LEADER, "s3"))])
+    await trio.sleep(2)
+    cluster.cut_off("s3", keep_nats=True)
+    cluster.lose_nats(LEADER)
+    await trio.sleep(0.2)
+    cluster.network.heal(cluster.nats)
+    await wait_line("no other replica was listening")
+    await trio.sleep(FAILOVER)
+    newest, replicated = plain.sent[-10], trio.Event()
+
+    def watch(target, data):
+        if target == "s3" and newest in data:
+            replicated.set()
+        return data
+
+    cluster.network.rewrite = watch
+    cluster.network.heal()
+    await replicated.wait()
+    cluster.kill(LEADER)
+    await trio.sleep(FAILOVER)
+    await servers.start(cluster, LEADER)
+    await wait_healthy(cluster)
+    assert await plain.finish(allow_gaps=True) == []
+
+
 @scenario
 async def test_incomplete_standby_stores_nothing_older_than_the_end_of_its_log(cluster):
     plain = await flowing(cluster, pause=0.002)

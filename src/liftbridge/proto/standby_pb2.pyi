@@ -45,15 +45,17 @@ class Fetch(_message.Message):
     def __init__(self, partition: _Optional[_Union[Partition, _Mapping]] = ..., position: _Optional[int] = ..., max_bytes: _Optional[int] = ...) -> None: ...
 
 class Held(_message.Message):
-    __slots__ = ("complete", "messages", "position", "more", "nats_server")
+    __slots__ = ("complete", "messages", "position", "more", "nats_server", "later")
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     NATS_SERVER_FIELD_NUMBER: _ClassVar[int]
+    LATER_FIELD_NUMBER: _ClassVar[int]
     complete: bool
     messages: bytes
     position: int
     more: bool
     nats_server: str
-    def __init__(self, complete: bool = ..., messages: _Optional[bytes] = ..., position: _Optional[int] = ..., more: bool = ..., nats_server: _Optional[str] = ...) -> None: ...
+    later: bool
+    def __init__(self, complete: bool = ..., messages: _Optional[bytes] = ..., position: _Optional[int] = ..., more: bool = ..., nats_server: _Optional[str] = ..., later: bool = ...) -> None: ...

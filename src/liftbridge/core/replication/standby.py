@@ -68,7 +68,11 @@ _NO_SAMPLE = _Sample(-math.inf, 0)
 
 
 class ListenerState:
-    """What a listener knows about its buffer. It lasts as long as the subscriptions are uninterrupted."""
+    """What a listener knows about its buffer. It lasts as long as the subscriptions are uninterrupted.
+
+    Attributes:
+        was_absent: whether the log may go on after messages that the leader could not fetch from here.
+    """
 
     def __init__(self, buffer: MatchingBuffer) -> None:
         self._buffer = buffer
@@ -79,6 +83,7 @@ class ListenerState:
         self._first: _Checkpoint | None = None  # of the alignment
         self._uncommitted: _Checkpoint | None = None
         self._epoch = self._repetitions = 0
+        self.was_absent = False
 
     @property
     def is_complete(self) -> bool:
@@ -120,6 +125,11 @@ class ListenerState:
         if epoch != self._epoch:
             self._epoch, self._repetitions, self._first, self._uncommitted = epoch, 0, None, None
 
+    def note_absence(self) -> None:
+        """Note that the leader may have given up on this listener. Only a new checkpoint can tell."""
+        if not self.was_absent:
+            self.was_absent, self._uncommitted = True, None
+
     def checkpoint(
         self, asked: float, heard: float, end: int, *, same_nats: bool, repetitions: int = 0
     ) -> None:
@@ -150,7 +160,7 @@ class ListenerState:
         """
         checkpoint, missed = self._uncommitted, None
         if checkpoint is not None and checkpoint.end <= committed:
-            self._uncommitted = None
+            self._uncommitted, self.was_absent = None, False
             missed = self._apply(checkpoint)
         if not self.is_aligning:
             self._buffer.release(committed)

@@ -19,6 +19,8 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+import trio
+
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.nats.shared_subscriptions import SharedSubscriptions
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
@@ -177,7 +179,12 @@ class Standby:
         """Match the last `count` of the leader's batches, as far as they were appended."""
         if self.subscriptions is None:
             return
-        log = self.replica.log
+        log, replicator = self.replica.log, self.replica.services.replicator
+        if (
+            replicator.broker not in self.replica.metadata.isr
+            or trio.current_time() >= replicator.lease.until
+        ):
+            self.state.note_absence()  # without a lease, the metadata may be stale
         numbers = range(received.number - count, received.number)
         has_gaps = any(received[each][1] - received[each][0] > received.records(each) for each in numbers)
         if has_gaps or (fingerprints := log.writer.fingerprints(received, count)) is None:
@@ -237,6 +244,10 @@ class Standby:
     def prepare_replay(self) -> None:
         """Make the unmatched messages exactly those that have to be stored."""
         self.forget_duplicates()
+        if self.state.was_absent and self.state.is_complete:
+            self.state.was_absent = False
+            if skipped := self.buffer.forget_messages(self.buffer.newest_match()):
+                self.report_gap(*skipped, "a leader had missed them, and has stored later ones")
         if self.buffer.has_doubts:
             self.repetitions += 1
             self.buffer.repeat_newest()

@@ -295,7 +295,7 @@ class StandbyCoordinator:
                     more=position < buffer.position,
                     nats_server=self._connection.server_name,
                 )
-        return standby_pb2.Held()
+        return standby_pb2.Held(later=standby.state.is_complete)
 
     # -- on a leader
 

@@ -8,13 +8,14 @@ has the messages, the outage is reported as a gap.
 Invariants:
 - Messages are stored in the order of their arrival, and before all that arrive later.
 - The leader gives no checkpoint during an outage, so the listeners forget nothing of it.
+- A listener that is slow or briefly unreachable causes no gap.
 
 Tests: tests/virtual/test_virtual_standby.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
@@ -31,6 +32,9 @@ FETCH = PeerRequest("standby.fetch", standby_pb2.Fetch, standby_pb2.Held)
 STEP_BYTES = 4 << 20
 # The pause between the checkpoints of an alignment.
 ALIGNMENT_INTERVAL = USUAL_SKEW * 1.05
+# The partition stores nothing while it waits for a listener, so it gives up after this many request timeouts.
+MAX_TIMEOUTS = 5
+RETRY_DELAY = 0.1
 
 
 def describe(standby: Standby) -> standby_pb2.Partition:
@@ -96,9 +100,12 @@ class OutageRecovery:
             raise _InterruptedError
 
     async def _fetch_from_any(self) -> None:
-        for broker in filter(self._replica.metadata.is_candidate, sorted(self._requests.linked())):
-            if await self._ask(broker, 0, 0) is not None and await self._fetch_from(broker):
+        brokers = sorted(set(self._replica.metadata.replicas) - {self._requests.own})
+        while (answer := await self._ask_any(brokers, 0, 0)) is not None:
+            broker, _ = answer
+            if await self._fetch_from(broker):
                 return
+            brokers.remove(broker)
 
     async def _fetch_from(self, broker: str) -> bool:
         """Store what a listener holds until the own standby is complete. Returns whether it is."""
@@ -114,8 +121,9 @@ class OutageRecovery:
             state.sample(began, asked := trio.current_time())
             if state.has_first_checkpoint:
                 await self._drain_at(broker)
-            if (held := await self._ask(broker, position, STEP_BYTES)) is None:
+            if (answer := await self._ask_any([broker], position, STEP_BYTES)) is None:
                 break
+            _, held = answer
             self._role.note_recovered(held.messages)
             self._role.store_recovered(held.messages)
             self._check()
@@ -132,7 +140,29 @@ class OutageRecovery:
                 await trio.sleep(ALIGNMENT_INTERVAL)
         return False
 
-    async def _ask(self, broker: str, position: int, max_bytes: int) -> standby_pb2.Held | None:
+    async def _ask_any(
+        self, brokers: Sequence[str], position: int, max_bytes: int
+    ) -> tuple[str, standby_pb2.Held] | None:
+        """Ask replicas in turn, and return the first complete listener with its answer, if there is one."""
+        pending = list(brokers)
+        deadline = trio.current_time() + MAX_TIMEOUTS * self._timeout
+        while True:
+            for broker in list(pending):
+                held = await self._ask(broker, position, max_bytes)
+                if held.complete:
+                    return broker, held
+                if not held.later:
+                    pending.remove(broker)
+            if not pending or trio.current_time() >= deadline:
+                return None
+            await trio.sleep(RETRY_DELAY)
+            self._check()
+
+    async def _ask(self, broker: str, position: int, max_bytes: int) -> standby_pb2.Held:
+        """Return a replica's answer. Without one, `later` says whether a retry is worthwhile."""
+        metadata = self._replica.metadata
+        if not metadata.is_candidate(broker) or broker not in self._requests.linked():
+            return standby_pb2.Held(later=broker in metadata.isr)  # commits have to wait for it anyway
         question = standby_pb2.Fetch(
             partition=describe(self._standby), position=position, max_bytes=max_bytes
         )
@@ -140,7 +170,7 @@ class OutageRecovery:
             question.partition.end = self._replica.log.next_offset
         held = await self._requests.ask(broker, FETCH, question, self._timeout)
         self._check()
-        return None if isinstance(held, NoResponse) or not held.complete else held
+        return standby_pb2.Held(later=not held.declined) if isinstance(held, NoResponse) else held
 
     async def _store_own(self) -> None:
         self._standby.prepare_replay()
