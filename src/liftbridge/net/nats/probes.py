@@ -92,7 +92,8 @@ async def find_leaf_nodes(
 
     The number of servers is unknown, so it takes `PROBE_TIMEOUT` to find none.
     """
-    request = f"SUB {inbox} 1\r\nPUB {NATS_ACCOUNT_STATISTICS} {inbox} 0\r\n\r\n".encode()
+    body = '{"include_unused":true}'  # without this, a hub that has no clients may not answer
+    request = f"SUB {inbox} 1\r\nPUB {NATS_ACCOUNT_STATISTICS} {inbox} {len(body)}\r\n{body}\r\n".encode()
     if (probed := await _probe(known.address, name, credentials, request, (_LEAF_NODES, _REFUSAL))) is None:
         return None
     _, received = probed
