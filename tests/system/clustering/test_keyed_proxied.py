@@ -54,3 +54,10 @@ def test_stream_becomes_keyed_and_is_copied_and_read_in_ranges(command):
     for stream in "carts", "copy":
         assert command(f"history {stream} ann --raw --from 1 --count 2") == ["1", "2"]
         assert command(f"history {stream} ann --raw --reverse --count 2") == ["3", "2"]
+
+
+def test_key_expires(command):
+    command("stream create carts --keyed --compact-enabled --compact-tombstones --replication-factor 3")
+    for key, ttl in ("ann", "1h"), ("bob", "1s"):
+        command(f"publish --stream carts {key} --key {key} --header Nats-TTL={ttl} --ack all")
+    until(lambda: command("subscribe carts --from latest-per-key --until-end --raw") == ["ann"])

@@ -73,3 +73,17 @@ def test_stream_becomes_keyed_and_is_read_in_ranges_and_copied(client, address, 
     done = run_command("stream", "copy", stream, copy := fresh(), "--partitions", "3", "--server", address)
     assert done.status == 0, done.err
     assert [each.continued for each in client.history(copy, b"ann")] == [True, True, True, False]
+
+
+def test_key_expires_beside_an_older_server(client):
+    client.create_stream(
+        stream := fresh(), keyed=True, compact_enabled=True, compact_tombstones=True, replication_factor=2
+    )
+    elect(client, stream, NEW)
+    for key, ttl in (b"live", b"1h"), (b"expired", b"1s"):
+        client.publish(stream, b"held", key=key, headers={"Nats-TTL": ttl}, ack_policy=AckPolicy.ALL)
+    with client.subscribe(stream, start=2) as messages:
+        assert next(messages).headers["Liftbridge-Expired"] == b"1"
+    client.append(stream, b"expired", [b"taken"], after=None)
+    elect(client, stream, OLD)
+    assert [client.latest(stream, key=key).value for key in (b"live", b"expired")] == [b"held", b"taken"]

@@ -2,13 +2,17 @@
 
 import re
 import urllib.request
+from datetime import timedelta
 
 import grpc
 import pytest
+import released
 from calls import TIMEOUT, NatsClient, create, fresh, nullable, publish, read, read_all, refused, until
 from chaos.proxy import Proxies
 from harness import Nats, Server, run_command
+from mirroring import write_sources
 
+from liftbridge.client import RpcError, sync
 from liftbridge.proto import api_pb2
 
 METRICS = {"http.listen": "127.0.0.1:0"}
@@ -136,3 +140,31 @@ def test_second_stream_on_the_subject_causes_a_warning(server, copies):
 def test_load_balance_group_needs_its_copies(server):
     with refused(grpc.StatusCode.INVALID_ARGUMENT, "load-balance group"):
         create(server.api(), group="workers", natsCopies=nullable(False))
+
+
+@pytest.mark.timeout(900)  # the released version may have to be built first
+def test_backups_and_mirrors_keep_the_setting_once_no_rollback_is_possible(server, tmp_path):
+    def restore(name):
+        return run_command("restore", file, "--as", name, "--subject", name, "--server", target.address)
+
+    stream, file = create(server.api(), natsCopies=nullable(False)), str(tmp_path / "backup")
+    publish(server.api(), stream, b"first")
+    assert run_command("backup", stream, "-o", file, "--server", server.address).status == 0
+    config = write_sources(tmp_path / "sources.yaml", eu={"servers": [server.address]})
+    with Server(tmp_path / "target", config, environment=released.environment(released.LATEST)) as target:
+        assert restore("early").status == 0
+    with Server(tmp_path / "target", config) as target, sync.connect(target.address) as client:
+        assert "upgrade finish" in restore("restored").err
+        with pytest.raises(RpcError, match="upgrade finish"):
+            client.cluster.create_mirror(stream, "eu")
+        client.cluster.finish_upgrade()
+        assert restore("restored").status == 0
+        client.cluster.create_mirror(stream, "eu")
+        client.cluster.promote(stream, catch_up=timedelta(minutes=1))
+        with NatsClient(target.nats_url) as nats:
+            for name in stream, "restored":
+                arrived = nats.subscribe(name)
+                publish(target.api(), name, b"second")
+                nats.publish(name, b"third")
+                assert arrived.get(timeout=TIMEOUT).data == b"third"
+                assert [each.value for each in read(target.api(), name, 3)] == [b"first", b"second", b"third"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from datetime import timedelta
 
 import pytest
 import released
@@ -137,6 +138,25 @@ def test_erased_job_is_skipped_and_a_purged_dead_one_gets_its_key_from_its_lette
         assert finish(jobs, 1) == [5]
         second.done()
         assert finish(jobs, 2) == [0, 3]
+
+
+def test_waiting_jobs_that_compaction_has_removed_are_skipped(client):
+    def stored():
+        with client.subscribe(name, start="earliest", stop="latest") as messages:
+            return [each.offset for each in messages]
+
+    name = with_keys(client, "aaaab", segment_max_bytes=4096, cleaner_interval=timedelta(seconds=0.2))
+    with client.queue(name, group=GROUP, ordered=True) as jobs:
+        first = next(jobs)
+        assert finish(jobs, 1) == [4]
+        for key in b"c", b"d":
+            client.publish(name, bytes(4096), key=key)
+        assert finish(jobs, 2) == [5, 6]
+        client.cluster.edit_stream(name, compact_enabled=True)
+        until(lambda: stored() == [3, 4, 5, 6])
+        first.done()
+        assert finish(jobs, 1) == [3]
+    counted(client, name, waiting=0, in_progress=0)
 
 
 def test_backup_keeps_the_order_and_the_waiting_jobs(source, client, tmp_path):
