@@ -262,11 +262,11 @@ def test_worker_above_the_quota_gets_no_jobs_but_its_acks_are_confirmed(files, s
 
 
 def test_next_job_of_a_key_avoids_the_worker_that_is_above_the_quota(files, server, api, nats):
-    stream = create(api, keyFromSubject={"value": 1})
+    stream = create(api, subject="jobs.*", keyFromSubject={"value": 2})
     with Worker(api, stream, ordered=True) as worker:
-        nats.publish(stream, bytes(900_000))
+        nats.publish("jobs.a", bytes(900_000))
         assert worker.offsets(1) == [0]
-        nats.publish(stream, b"x")
+        nats.publish("jobs.a", b"x")
         with Worker(files.api(server, fresh("user")), stream, ordered=True) as other:
             worker.send(done=[0])
             assert other.offsets(1) == [1]
