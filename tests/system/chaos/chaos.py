@@ -187,7 +187,9 @@ class Chaos:
                 )
                 finish_jobs = stack.enter_context(in_order.running_in_thread()) if self._queue else list
                 self._wait_for_clients(scenes)
-                healed = self._run_with_plain_messages(f"plain{number}", scenes, seconds, timed=timed)
+                healed, check_plain = self._run_with_plain_messages(
+                    f"plain{number}", scenes, seconds, timed=timed
+                )
                 self._report(finish_writers() if healed else writers.chains.findings)
                 self._report(finish_jobs() if healed else in_order.findings)
                 if healed:
@@ -196,6 +198,8 @@ class Chaos:
             if healed and self._queue:
                 self._drain_queue(scenes[-1], workers)
         self.counts += workers.counts + writers.chains.counts + values.counts + in_order.counts
+        if healed:
+            check_plain()
         for scene in scenes:
             if healed:
                 self._compare(scene)
@@ -284,10 +288,12 @@ class Chaos:
 
     def _run_with_plain_messages(
         self, stream: str, scenes: Sequence[Scene], seconds: float, *, timed: bool
-    ) -> bool:
-        """Inject faults while programs publish plain NATS messages, and return whether the cluster heals.
+    ) -> tuple[bool, Callable[[], None]]:
+        """Inject faults while programs publish plain NATS messages.
 
-        A timed fault of one server must cause no gap. After others, each loss must have been reported.
+        Returns whether the cluster heals, and the check of these messages. A timed fault of one server must
+        cause no gap. After others, each loss must have been reported. Stop the other clients before the
+        check, because grpcio competes with their threads for each message that it reads.
         """
         until(lambda: self.create(stream))
         nats, is_lame_duck = self._network.nats_servers, self._profile == "lame-duck"
@@ -301,7 +307,7 @@ class Chaos:
                 else self._run_random_faults(scenes, seconds)
             )
         published = {value: period for each in publishers for value, period in each.published.items()}
-        findings = [f"{stream} cannot be read"]
+        findings: list[str] = []
 
         def is_right() -> bool:
             stored = [message.value for message in self._stored(stream)]
@@ -317,11 +323,15 @@ class Chaos:
                 findings[:] = check_losses(published, stored, with_clock_errors(gaps, errors) + restarts)
             return not findings
 
-        if healed and not _comes_true(is_right, time.monotonic() + self.patience):
-            self._report(findings)
+        def check_stored() -> None:
+            try:
+                until(is_right, self.patience)
+            except AssertionError as error:
+                self._report(findings or [f"{stream} cannot be read: {error}"])
+
         self.counts["plain messages"] += sum(len(each.published) for each in publishers)
         self.counts["moves of plain publishers"] += sum(each.moves for each in publishers)
-        return healed
+        return healed, check_stored
 
     def _drain_queue(self, scene: Scene, workers: Workers) -> None:
         """Wait until the workers have finished all jobs or make no more progress, and check the jobs."""
