@@ -32,7 +32,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import trio
@@ -167,6 +167,10 @@ class LeaderHandoverBuffer:
         """Hold new messages from the subscriptions `sids` until the partition's new leader asks for them."""
         assert key not in self._held, f"{leadership.name} still has held messages from an earlier handover"
         leadership.sink.holding = True
+        # Decide now, because the successor may be upgraded or removed before the messages expire.
+        successor = self._controller.state.brokers.get(leadership.successor)
+        if successor is None or successor.feature_level >= STANDBY_LEVEL:
+            leadership = replace(leadership, report_gap=None)
         expiry = trio.current_time() + self.timeouts.handover_expiry
         reconnects = self._ingest.reconnects if self._ingest.is_intact else None
         self._held[key] = _HeldPartitionMessages(leadership, sids, expiry, reconnects)
@@ -174,10 +178,7 @@ class LeaderHandoverBuffer:
 
     def _report_loss(self, leadership: EndedLeadership, left: internal_pb2.PartitionLeft | None) -> None:
         """Report a possible loss in place of an older successor. `left` is None if that has not asked."""
-        successor = self._controller.state.brokers.get(leadership.successor)
-        if leadership.report_gap is None or successor is None or successor.feature_level >= STANDBY_LEVEL:
-            return
-        if reason := self.loss_reason(leadership.successor, left):
+        if leadership.report_gap is not None and (reason := self.loss_reason(leadership.successor, left)):
             leadership.report_gap(reason)
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
