@@ -225,3 +225,15 @@ def test_router_gives_each_message_to_the_partition_of_its_key():
     parser.dispatch_messages(0)
     expected = Counter(partition_of_key(key, 300) for key in (*keys, keys[0]))
     assert [len(sink.take()) for sink in sinks] == [expected[number] for number in range(299)]
+
+
+def test_absence_drops_messages_only_if_the_log_has_gone_past_them_since(pair):
+    pair.hear(b"overtaken", b"stored", b"later", b"newest")
+    pair.replicate(b"stored")
+    pair.state.note_absence()
+    assert pair.state.forget_skipped() is None
+    assert pair.held == [b"overtaken", b"later", b"newest"]
+    pair.state.note_absence()
+    pair.replicate(b"later")
+    assert pair.state.forget_skipped() is not None
+    assert pair.held == [b"newest"]

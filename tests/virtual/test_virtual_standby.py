@@ -127,18 +127,20 @@ async def test_leader_waits_for_the_only_listener_while_that_is_in_sync(cluster,
     assert await plain.finish() == []
 
 
+@pytest.mark.parametrize("listener", ["out-of-sync", "in-sync"])
 @scenario
-async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absence(cluster):
+async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absence(cluster, listener):
     plain = await flowing(cluster)
     async with cluster.client() as client:
         await client.cluster.reassign([Move(PLAIN, 0, (LEADER, "s3"))])
     await trio.sleep(2)
-    cluster.cut_off("s3", keep_nats=True)
+    cluster.network.cut("s3", *([LEADER] if listener == "in-sync" else cluster.others("s3")))
+    await trio.sleep(0.2)
     cluster.lose_nats(LEADER)
     await trio.sleep(0.2)
     cluster.network.heal(cluster.nats)
     await wait_line("no other replica was listening")
-    await trio.sleep(FAILOVER)
+    await trio.sleep(0 if listener == "in-sync" else FAILOVER)
     newest, replicated = plain.sent[-10], trio.Event()
 
     def watch(target, data):
@@ -373,7 +375,10 @@ async def test_remaining_gaps_are_reported(cluster, cause):
 
 @pytest.mark.parametrize(
     ("event", "acks"),
-    [("kill", ""), ("stop", ""), ("nats-forgotten", ""), ("move", ""), ("stop", "acks"), ("move", "acks")],
+    [
+        *((event, "") for event in ("kill", "stop", "nats-forgotten", "nats-and-followers", "move")),
+        *((event, "acks") for event in ("stop", "move")),
+    ],
 )
 @scenario
 async def test_partitions_by_subject_share_one_subscription_per_server(cluster, event, acks):
@@ -402,6 +407,13 @@ async def test_partitions_by_subject_share_one_subscription_per_server(cluster, 
             tasks.start_soon(publish)
             if event == "move":
                 await client.cluster.reassign([Move(PLAIN, number, ("s1",)) for number in range(6)])
+            elif event == "nats-and-followers":
+                cluster.cut_off(LEADER, keep_nats=True)
+                cluster.lose_nats(LEADER)
+                await trio.sleep(0.2)
+                cluster.network.heal(cluster.nats)
+                await trio.sleep(1.8)
+                cluster.network.heal()
             else:
                 FAULTS[event].begin(cluster, LEADER)
             await trio.sleep(3 if acks else 12)

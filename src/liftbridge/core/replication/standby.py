@@ -46,6 +46,7 @@ class MatchingBuffer(Protocol):
 
     def align(self, first_position: int, first_end: int, position: int, end: int) -> None: ...
     def release(self, committed: int) -> None: ...
+    def newest_match(self) -> int: ...
     def forget_doubtful(self, position: int) -> None: ...
     def forget_messages(self, position: int) -> tuple[int, int] | None: ...
     def forget_records(self, position: int) -> int: ...
@@ -71,7 +72,7 @@ class ListenerState:
     """What a listener knows about its buffer. It lasts as long as the subscriptions are uninterrupted.
 
     Attributes:
-        was_absent: whether the log may go on after messages that the leader could not fetch from here.
+        last_checkpoint: when the newest checkpoint was requested. An outage of the leader began later.
     """
 
     def __init__(self, buffer: MatchingBuffer) -> None:
@@ -83,7 +84,8 @@ class ListenerState:
         self._first: _Checkpoint | None = None  # of the alignment
         self._uncommitted: _Checkpoint | None = None
         self._epoch = self._repetitions = 0
-        self.was_absent = False
+        self._match_before_absence: int | None = None  # None unless `note_absence` applies
+        self.last_checkpoint = math.inf
 
     @property
     def is_complete(self) -> bool:
@@ -127,8 +129,15 @@ class ListenerState:
 
     def note_absence(self) -> None:
         """Note that the leader may have given up on this listener. Only a new checkpoint can tell."""
-        if not self.was_absent:
-            self.was_absent, self._uncommitted = True, None
+        if self._match_before_absence is None:
+            self._match_before_absence, self._uncommitted = self._buffer.newest_match(), None
+
+    def forget_skipped(self) -> tuple[int, int] | None:
+        """Forget the messages that the log has passed over during an absence, and return their period."""
+        before, self._match_before_absence = self._match_before_absence, None
+        if before is None or (newest := self._buffer.newest_match()) <= before:
+            return None
+        return self._buffer.forget_messages(newest)
 
     def checkpoint(
         self, asked: float, heard: float, end: int, *, same_nats: bool, repetitions: int = 0
@@ -141,6 +150,7 @@ class ListenerState:
             repetitions: changes when the leader may have stored messages twice. Their records have then
                 cancelled other messages.
         """
+        self.last_checkpoint = asked
         if repetitions != self._repetitions:
             self._repetitions = repetitions
             self._align_again()
@@ -160,7 +170,7 @@ class ListenerState:
         """
         checkpoint, missed = self._uncommitted, None
         if checkpoint is not None and checkpoint.end <= committed:
-            self._uncommitted, self.was_absent = None, False
+            self._uncommitted = self._match_before_absence = None
             missed = self._apply(checkpoint)
         if not self.is_aligning:
             self._buffer.release(committed)

@@ -54,6 +54,7 @@ class Standby:
     Arguments:
         is_enabled: whether the configuration and the cluster's feature level allow listening.
         hasten: asks the coordinator to attend to this standby soon.
+        listener_timeout: how long a leader waits for an in-sync listener before it skips an outage.
 
     Attributes:
         outage: on a leader, what it has to recover before it stores further plain messages.
@@ -70,8 +71,10 @@ class Standby:
         shared: SharedSubscriptions,
         is_enabled: Callable[[], bool],
         hasten: Callable[[], None],
+        listener_timeout: float,
     ) -> None:
         self.replica = replica
+        self.listener_timeout = listener_timeout
         self.buffer = StandbyBuffer(memory)
         self.state = ListenerState(self.buffer)
         self.subscriptions: NatsSubscriptions | None = None
@@ -175,16 +178,22 @@ class Standby:
     def on_messages(self) -> None:
         """Do nothing after a read from NATS, because the buffer has dealt with all messages."""
 
+    def check_absence(self) -> None:
+        """Note if the leader may have given up on this listener. Call this before using what it has sent."""
+        now, replicator = trio.current_time(), self.replica.services.replicator
+        if (
+            replicator.broker not in self.replica.metadata.isr
+            or now >= replicator.lease.until  # the metadata may be stale
+            or now >= self.state.last_checkpoint + self.listener_timeout
+        ):
+            self.state.note_absence()
+
     def appended(self, received: ReceivedBatches, count: int) -> None:
         """Match the last `count` of the leader's batches, as far as they were appended."""
         if self.subscriptions is None:
             return
-        log, replicator = self.replica.log, self.replica.services.replicator
-        if (
-            replicator.broker not in self.replica.metadata.isr
-            or trio.current_time() >= replicator.lease.until
-        ):
-            self.state.note_absence()  # without a lease, the metadata may be stale
+        self.check_absence()
+        log = self.replica.log
         numbers = range(received.number - count, received.number)
         has_gaps = any(received[each][1] - received[each][0] > received.records(each) for each in numbers)
         if has_gaps or (fingerprints := log.writer.fingerprints(received, count)) is None:
@@ -244,10 +253,8 @@ class Standby:
     def prepare_replay(self) -> None:
         """Make the unmatched messages exactly those that have to be stored."""
         self.forget_duplicates()
-        if self.state.was_absent and self.state.is_complete:
-            self.state.was_absent = False
-            if skipped := self.buffer.forget_messages(self.buffer.newest_match()):
-                self.report_gap(*skipped, "a leader had missed them, and has stored later ones")
+        if self.state.is_complete and (skipped := self.state.forget_skipped()):
+            self.report_gap(*skipped, "a leader had missed them, and has stored later ones")
         if self.buffer.has_doubts:
             self.repetitions += 1
             self.buffer.repeat_newest()

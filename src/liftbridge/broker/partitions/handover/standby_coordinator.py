@@ -53,6 +53,8 @@ DRAIN = PeerRequest("standby.drain", NOTHING, NOTHING)
 CHECKPOINT_INTERVAL = 0.5
 # After a change, this many rounds follow each other quickly. That is enough for an alignment.
 QUICK_ROUNDS = 6
+# A leader stores nothing while it waits for a listener, so it gives up after this many handover timeouts.
+MAX_TIMEOUTS = 10
 # A replica that has asked for no checkpoint for this many seconds is invited again.
 INVITATION_INTERVAL = 1.0
 # Replicas stop listening after this many messages in a row whose publishers wait for acks.
@@ -117,7 +119,13 @@ class StandbyCoordinator:
         """Return the standby of a replica, which is new if it had none."""
         if partition not in self._standbys:
             standby = Standby(
-                partition.replica_log, self.memory, self._gaps, self.shared, self.is_enabled, self.hasten
+                partition.replica_log,
+                self.memory,
+                self._gaps,
+                self.shared,
+                self.is_enabled,
+                self.hasten,
+                listener_timeout=MAX_TIMEOUTS * self._timeout,
             )
             self._standbys[partition] = standby
             partition.standby = standby
@@ -268,6 +276,7 @@ class StandbyCoordinator:
             if named.unneeded:
                 self._deactivate(partition)
                 continue
+            partition.standby.check_absence()
             state = partition.standby.state
             state.checkpoint(asked, heard, named.end, same_nats=same_nats, repetitions=named.repetitions)
             partition.standby.committed()

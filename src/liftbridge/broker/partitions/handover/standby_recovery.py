@@ -32,8 +32,6 @@ FETCH = PeerRequest("standby.fetch", standby_pb2.Fetch, standby_pb2.Held)
 STEP_BYTES = 4 << 20
 # The pause between the checkpoints of an alignment.
 ALIGNMENT_INTERVAL = USUAL_SKEW * 1.05
-# The partition stores nothing while it waits for a listener, so it gives up after this many request timeouts.
-MAX_TIMEOUTS = 5
 RETRY_DELAY = 0.1
 
 
@@ -145,7 +143,7 @@ class OutageRecovery:
     ) -> tuple[str, standby_pb2.Held] | None:
         """Ask replicas in turn, and return the first complete listener with its answer, if there is one."""
         pending = list(brokers)
-        deadline = trio.current_time() + MAX_TIMEOUTS * self._timeout
+        deadline = trio.current_time() + self._standby.listener_timeout
         while True:
             for broker in list(pending):
                 held = await self._ask(broker, position, max_bytes)
