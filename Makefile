@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 help:
 	@echo "make build   create .venv and install liftbridge in it"
 	@echo "make run     build, and start a server with an embedded NATS server (liftbridge dev)"
-	@echo "make test    run the unit tests and a few tests of each feature: about 3 minutes on two cores"
+	@echo "make test    run the unit tests and a few tests of each feature: 3 to 5 minutes on two cores"
 	@echo "make test-all  make test, then all other tests, with old releases, other clients and a browser"
 	@echo "make test-long  soak tests at full length, and upgrades and rollbacks of each released version"
 	@echo "make mutants  list the mutations of MUTANTS='liftbridge.core.raft.quorum.*' that no test detects"

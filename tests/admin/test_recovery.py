@@ -117,6 +117,7 @@ def recover_until(directory, steps, monkeypatch):
     return True
 
 
+@pytest.mark.slow
 def test_interrupted_recovery_is_refused_by_servers_and_can_be_repeated(data, tmp_path, monkeypatch):
     old_id, old = read_stored_state(data)
     outcomes = []

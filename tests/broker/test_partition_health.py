@@ -20,6 +20,7 @@ from liftbridge.proto import api_pb2
 NO_ACK = (PartitionProblemCause.NO_LEADER,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 async def test_fault_is_reported_until_it_ends(fault, tmp_path):
     async with scene_of(fault, tmp_path) as scene:

@@ -360,6 +360,7 @@ with connect(address) as client:
 """
 
 
+@pytest.mark.slow
 def test_greenlets_use_clients_at_the_same_time(server, client):
     pytest.importorskip("gevent")
     client.create_stream(name := fresh())

@@ -330,6 +330,7 @@ def test_files_of_unknown_streams_are_named(tmp_path):
     assert done.documents[0]["messages"] == 1
 
 
+@pytest.mark.slow
 def test_invalid_server_ids_are_replaced(tmp_path):
     """The original server also accepts host names as ids."""
     streams = [creation(stream("a", replicas=("b.example.org", "a.example.org", "c")))]

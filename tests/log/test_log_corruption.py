@@ -136,6 +136,7 @@ def test_flipped_byte_in_an_index_loses_nothing(scratch):
         log.close()
 
 
+@pytest.mark.slow
 def test_flipped_byte_in_an_index_is_detected(tmp_path):
     log = open_log(tmp_path)
     for n in range(0, 300, 10):
@@ -339,6 +340,7 @@ def test_log_opens_although_the_ids_of_its_messages_cannot_be_read(tmp_path):
     log.close()
 
 
+@pytest.mark.slow
 def test_changed_records_with_valid_checksum_are_handled(tmp_path):
     """Readers get complete messages or an error."""
     (position,) = build(tmp_path, batches=1)

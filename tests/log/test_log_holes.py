@@ -170,6 +170,7 @@ def test_truncation_into_a_hole_keeps_the_rest_of_it(scratch, place, reopens):
     replica.check()
 
 
+@pytest.mark.slow
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(soak(40, 600)))
 def test_any_sequence_of_damage_and_use_ends_in_an_equal_log(scratch, seed):

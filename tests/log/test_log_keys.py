@@ -16,6 +16,7 @@ from liftbridge.log.range_repair import ReplicaBatchRange
 from liftbridge.protocol.keys import partition_of_key
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_index_agrees_with_the_records_after_any_operations(tmp_path, seed):
     choices, throttle = random.Random(seed), DiskBandwidthThrottle(0)

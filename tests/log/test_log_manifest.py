@@ -106,6 +106,7 @@ def test_last_frame_that_reached_the_disk_in_part_is_torn(path, zeros):
     assert read_manifest(path) == ManifestContent(STATES[1], 2, is_torn=True)
 
 
+@pytest.mark.slow
 def test_flipped_bit_before_the_last_frame_is_damage(path):
     _, ends = write_states(path)
     data = path.read_bytes()
@@ -117,6 +118,7 @@ def test_flipped_bit_before_the_last_frame_is_damage(path):
             assert found.is_damaged or (found.is_torn and at >= ends[1]), (at, bit)
 
 
+@pytest.mark.slow
 def test_arbitrary_bytes_never_raise(path):
     _, ends = write_states(path)
     data, chance = path.read_bytes(), random.Random(85)

@@ -264,6 +264,7 @@ log.close()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.soak
 @pytest.mark.parametrize("action", KILLS, ids=lambda action: action.name)
 def test_repair_survives_a_kill_at_every_call(machine, scratch, action):

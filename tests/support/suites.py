@@ -90,7 +90,6 @@ PATHS = {
         "system/conformance/test_conformance_retention.py",
         "system/conformance/test_conformance_streams.py",
         "system/conformance/test_conformance_subscribing.py",
-        "system/server/test_every_rpc.py",
         "system/server/test_server_authz.py",
         "system/server/test_server_direct.py",
         "system/server/test_server_encryption.py",

@@ -165,15 +165,18 @@ def report(tmp_path_factory):
     return done.out + done.err
 
 
+@pytest.mark.slow
 def test_each_test_gets_an_empty_server(report):
     """`anyio` runs an async test once on Trio and once on asyncio."""
     assert report.count("PASSED test_helpers.py") == 6, report
 
 
+@pytest.mark.slow
 def test_worker_on_three_replicas_is_stopped_cleanly(report):
     assert report.count("PASSED test_workers.py") == 7, report
 
 
+@pytest.mark.slow
 def test_fixture_works_with_xdist(report):
     assert set(re.findall(r"\[(gw\d)\].* PASSED", report)) == {"gw0", "gw1"}, report
     assert " 13 passed in " in report, report

@@ -30,6 +30,7 @@ async def read_in_group(client, count):
         return [(await anext(messages)).value for _ in range(count)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", ["group", "mirror", "copy"])
 @scenario
 async def test_reader_waits_for_a_repair_while_one_source_is_silent(cluster, reader):

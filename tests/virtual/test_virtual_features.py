@@ -2,6 +2,7 @@
 
 from datetime import datetime, timedelta, timezone
 
+import pytest
 import trio
 from virtual_cluster import calls
 from virtual_cluster.scenarios import scenario
@@ -75,6 +76,7 @@ async def test_queue_keeps_done_dead_and_delayed_jobs_when_its_leader_loses_powe
         assert [job.offset for job in await client.cluster.dead_jobs(STREAM, "q")] == [2]
 
 
+@pytest.mark.slow
 @scenario
 async def test_mirror_follows_failovers_of_both_clusters(cluster):
     await cluster.form()
@@ -114,6 +116,7 @@ async def test_server_without_a_replica_forwards_to_each_new_leader(cluster):
     assert sorted(set(map(int, values))) == numbers(1, 11)
 
 
+@pytest.mark.slow
 @scenario
 async def test_message_expires_on_time_although_a_clock_jumps(cluster):
     await cluster.form()

@@ -345,6 +345,7 @@ async def test_joined_server_becomes_voter(tmp_path):
         assert await controllers.running[3].catalog.delete_stream("orders") == stream
 
 
+@pytest.mark.slow
 async def test_server_with_replaced_disk_gets_a_new_node_id(tmp_path):
     async with controllers_of(tmp_path, 3) as controllers:
         await registered(controllers, 1, 2, 3)
@@ -361,6 +362,7 @@ async def test_server_with_replaced_disk_gets_a_new_node_id(tmp_path):
         assert old not in controllers.running[gone].consensus.core.members.voters
 
 
+@pytest.mark.slow
 async def test_each_run_of_a_server_has_a_new_epoch(tmp_path):
     async with controllers_of(tmp_path, 3) as controllers:
         await registered(controllers, 1, 2, 3)

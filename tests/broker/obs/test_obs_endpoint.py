@@ -242,6 +242,7 @@ def test_server_without_nats_is_not_ready_with_a_reason(tmp_path):
             until(lambda: ask(server, "/readyz")[0] == 200)
 
 
+@pytest.mark.slow
 def test_server_with_a_silent_nats_is_not_ready_with_a_reason(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {"http.listen": "127.0.0.1:0", "nats.servers": nats.url}

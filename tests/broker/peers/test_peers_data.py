@@ -225,6 +225,7 @@ async def test_slow_follower_holds_at_most_its_window_and_one_batch(monkeypatch)
         assert lead.lost is follow.lost is None
 
 
+@pytest.mark.slow
 async def test_link_stays_open_while_the_follower_is_busy(monkeypatch):
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
     async with (

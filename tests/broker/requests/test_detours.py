@@ -74,6 +74,7 @@ async def test_complete_network_costs_no_request(network):
     assert (await network("ab", "ac", "bc")).sent == []
 
 
+@pytest.mark.slow
 async def test_server_that_is_down_costs_no_request_once_it_is_fenced(network):
     net = await network("ab", "ac", "bc")
     net.links, net.active = {frozenset("ab")}, {"a", "b"}
@@ -95,6 +96,7 @@ async def test_older_server_is_a_destination_but_never_in_the_middle(network):
     assert (await net.ask("a", "b", PeerRequest("new", TEXT, TEXT))).declined
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["ac", "cb"])
 async def test_request_that_may_have_run_is_lost_and_not_sent_again(network, link):
     net = await network("ac", "cb")

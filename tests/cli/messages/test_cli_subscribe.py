@@ -267,6 +267,7 @@ def test_deletion_of_the_stream_ends_subscribe_with_status_3(shared, stubs):
         assert b"was deleted" in process.stderr.read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stop", "kill"])
 def test_follow_continues_after_a_restart(tmp_path, how):
     with Server(tmp_path / "server", CONFIG) as server:

@@ -70,6 +70,7 @@ def dev(directory: Path, nodes: int, prepare: str = "", nats: str = "") -> Itera
         running.process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_single_server_grows_to_three_and_restarts(tmp_path):
     with dev(tmp_path, 1) as running:
@@ -111,6 +112,7 @@ def test_nats_gets_its_configuration(tmp_path, nodes):
         assert running.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_removed_server_is_not_restarted(tmp_path):
     with dev(tmp_path, 3, "patch('liftbridge.admin.dev.supervisor.RESTART_DELAY', 0.1)") as running:

@@ -257,6 +257,7 @@ def test_a_backup_of_all_streams_waits_for_the_leaders_of_new_ones(tmp_path):
             thread.join()
 
 
+@pytest.mark.slow
 def test_a_backup_names_what_a_dead_server_has(tmp_path):
     with Servers(tmp_path, 3, {"cursors.stream.partitions": 1} | SLOW_FAILOVER) as three:
         wait_formed(three)
@@ -285,6 +286,7 @@ def test_a_backup_names_what_a_dead_server_has(tmp_path):
         assert publish(api, "copy", b"new", partition=lost).offset == 42
 
 
+@pytest.mark.slow
 def test_a_backup_without_readable_positions_has_the_messages(tmp_path):
     config = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 1}
     with Servers(tmp_path, 3, config | NO_FAILOVER) as three:
@@ -429,6 +431,7 @@ atexit.register(lambda: print(re.search(r"VmHWM:\s*(\d+) kB", open("/proc/self/s
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_memory_of_a_backup_does_not_grow_with_its_stream(shared, stubs, tmp_path):
     def peak(name):

@@ -248,6 +248,7 @@ def test_cancel_of_an_asyncio_task_lets_the_running_job_finish(server, plain):
     assert plain.cluster.queues(name)[0].done == 1
 
 
+@pytest.mark.slow
 @on_trio
 def test_job_that_blocks_the_event_loop_beyond_its_lease_runs_once(server, plain, backend):
     name, seen = filled(plain, 100), []

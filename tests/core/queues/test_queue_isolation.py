@@ -109,6 +109,7 @@ def test_only_the_guilty_job_uses_up_its_deliveries(partitions, jobs, concurrenc
     assert stream.crashes == crashes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes_every", [0, 37, 53])
 @pytest.mark.parametrize("partitions", [1, 3])
 def test_several_guilty_jobs_are_found_while_leaders_change(partitions, changes_every):

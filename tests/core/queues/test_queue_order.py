@@ -119,6 +119,7 @@ def test_long_line_blocks_no_other_key_and_needs_little_memory():
     assert leader.offsets_read < 201_000
 
 
+@pytest.mark.slow
 def test_reading_stops_at_the_limit_of_waiting_jobs():
     leader, _ = with_worker("a" * 2 * MAX_BEHIND_KEYS, credit=2)
     assert settle(leader) == [0]
@@ -210,6 +211,7 @@ def test_waiting_jobs_are_dropped_trimmed_rewound_and_purged():
     assert not leader.successor().queue.state.order.waiting
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_random_results_commands_and_leader_changes(seed):
     chance = random.Random(seed)

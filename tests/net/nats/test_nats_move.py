@@ -228,6 +228,7 @@ async def test_silent_server_is_left_and_what_it_kept_arrives(tmp_path, log, mon
             assert (len(inbox.values), connection.reconnects, gaps) == (sent, 0, [])
 
 
+@pytest.mark.slow
 async def test_silent_server_that_does_not_come_back_leaves_a_gap(tmp_path, monkeypatch):
     be_patient(monkeypatch)
     with cluster(tmp_path, 2) as servers, trio.fail_after(SECONDS * 3):

@@ -50,6 +50,7 @@ def test_publishing_continues_when_its_permission_returns(tmp_path, subject, nee
         assert publish(api, b"after") == 1
 
 
+@pytest.mark.slow
 def test_missing_discovery_permission_does_not_stop_the_server(tmp_path):
     with Nats(tmp_path / "nats", denied("*.servers.ask")) as nats, server_on(tmp_path, nats) as server:
         server.wait_log("servers.ask': Permissions Violation")

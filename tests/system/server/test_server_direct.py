@@ -206,6 +206,7 @@ def test_clients_with_tls_and_authorization_take_the_direct_path(tmp_path):
             publish(server.api(files.credentials("bob")), "s")
 
 
+@pytest.mark.slow
 def test_stopping_server_says_how_many_copies_nats_has_not_confirmed(tmp_path):
     with Nats(tmp_path / "nats") as shared:
         with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:

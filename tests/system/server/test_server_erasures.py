@@ -225,6 +225,7 @@ def test_command_erases_a_key_in_every_partition(server, api, client, keyed):
     assert "the key is empty" in command(server, "stream", "erase-key", name, "", status=2).err
 
 
+@pytest.mark.slow
 def test_message_is_hidden_while_its_file_cannot_be_written_and_erased_after_a_kill(tmp_path):
     with Server(tmp_path) as server:
         api = server.api()

@@ -93,6 +93,7 @@ async def test_workers_keep_the_order_of_each_key_across_retries(source):
     assert events == {key: sorted(set(found)) for key, found in events.items()}
 
 
+@pytest.mark.slow
 def test_long_line_blocks_no_other_key_before_and_after_the_queue_is_loaded_again(client):
     name = with_keys(client, "a" * 100_001 + "b")
     with client.queue(name, group=GROUP, ordered=True) as jobs:

@@ -128,6 +128,7 @@ def test_publish_is_acked_only_by_the_named_stream(api, policy):
     assert len(read_all(api, wide)) == 3
 
 
+@pytest.mark.slow
 async def test_timeout_mentions_an_ack_of_another_stream(tmp_path):
     with Server(tmp_path / "leader") as server:
         await _mentions_an_ack_of_another_stream(server, create_uncommitted(server, tmp_path / "follower"))

@@ -150,6 +150,7 @@ def test_each_way_to_publish_keeps_each_quota_of_a_client(files, server):
             list(pool.map(lambda way, case=case: check(way, *case), WAYS))
 
 
+@pytest.mark.slow
 def test_connections_of_a_login_share_its_quota_and_others_do_not_wait(files, server, api, user):
     stream, other = create(api), fresh("user")
     publish(api, stream, bytes(50_000))
@@ -302,6 +303,7 @@ def metrics(server):
     return {name.removeprefix("liftbridge_quota_"): float(value) for name, value in pairs}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [AckPolicy.LEADER, AckPolicy.NONE])
 def test_python_client_waits_beyond_its_timeout_and_operators_see_why(open_server, policy, caplog):
     stream, values = fresh(), [b"%d" % number for number in range(300)]
