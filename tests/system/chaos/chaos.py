@@ -179,13 +179,14 @@ class Chaos:
         in_order = OrderedJobs(f"in-order{number}", self._network.connect_async, chance, 20 * self._pause)
         with workers.running() if self._queue else nullcontext():
             with ExitStack() as stack:
-                for scene, its_clients in zip(scenes, clients.values(), strict=True):
-                    stack.enter_context(at_work(scene, its_clients))
                 finish_writers = stack.enter_context(writers.running_in_thread())
                 finish_values = stack.enter_context(
                     values.running_in_thread(self._network.connect_async, 0.5)
                 )
                 finish_jobs = stack.enter_context(in_order.running_in_thread()) if self._queue else list
+                # These many threads start last, because they would delay the setup of the workloads above.
+                for scene, its_clients in zip(scenes, clients.values(), strict=True):
+                    stack.enter_context(at_work(scene, its_clients))
                 self._wait_for_clients(scenes)
                 healed, check_plain = self._run_with_plain_messages(
                     f"plain{number}", scenes, seconds, timed=timed
