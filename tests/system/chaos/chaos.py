@@ -184,7 +184,7 @@ class Chaos:
                     values.running_in_thread(self._network.connect_async, 0.5)
                 )
                 finish_jobs = stack.enter_context(in_order.running_in_thread()) if self._queue else list
-                # These many threads start last, because they would delay the setup of the workloads above.
+                # Start these clients last, because their threads would delay the setup of the others.
                 for scene, its_clients in zip(scenes, clients.values(), strict=True):
                     stack.enter_context(at_work(scene, its_clients))
                 self._wait_for_clients(scenes)

@@ -72,7 +72,7 @@ class ListenerState:
     """What a listener knows about its buffer. It lasts as long as the subscriptions are uninterrupted.
 
     Attributes:
-        last_checkpoint: when the newest checkpoint was requested. An outage of the leader began later.
+        last_checkpoint_time: when the newest checkpoint was requested. Any outage of the leader began later.
     """
 
     def __init__(self, buffer: MatchingBuffer) -> None:
@@ -84,8 +84,8 @@ class ListenerState:
         self._first: _Checkpoint | None = None  # of the alignment
         self._uncommitted: _Checkpoint | None = None
         self._epoch = self._repetitions = 0
-        self._match_before_absence: int | None = None  # None unless `note_absence` applies
-        self.last_checkpoint = math.inf
+        self._match_before_absence: int | None = None  # a position, or None without an absence
+        self.last_checkpoint_time = math.inf
 
     @property
     def is_complete(self) -> bool:
@@ -150,7 +150,7 @@ class ListenerState:
             repetitions: changes when the leader may have stored messages twice. Their records have then
                 cancelled other messages.
         """
-        self.last_checkpoint = asked
+        self.last_checkpoint_time = asked
         if repetitions != self._repetitions:
             self._repetitions = repetitions
             self._align_again()

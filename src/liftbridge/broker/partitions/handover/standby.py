@@ -54,7 +54,7 @@ class Standby:
     Arguments:
         is_enabled: whether the configuration and the cluster's feature level allow listening.
         hasten: asks the coordinator to attend to this standby soon.
-        listener_timeout: how long a leader waits for an in-sync listener before it skips an outage.
+        listener_timeout: how long a leader waits for an in-sync listener before it reports a gap.
 
     Attributes:
         outage: on a leader, what it has to recover before it stores further plain messages.
@@ -184,7 +184,7 @@ class Standby:
         if (
             replicator.broker not in self.replica.metadata.isr
             or now >= replicator.lease.until  # the metadata may be stale
-            or now >= self.state.last_checkpoint + self.listener_timeout
+            or now >= self.state.last_checkpoint_time + self.listener_timeout
         ):
             self.state.note_absence()
 
