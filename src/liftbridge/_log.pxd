@@ -7,6 +7,7 @@ cdef class BatchBuilder:
     cdef uint8_t* buf            # NULL before the first record
     cdef size_t length           # bytes used, with the header
     cdef size_t capacity
+    cdef size_t previous_length  # of the last batch, which predicts the size of the next one
     cdef readonly uint32_t count  # records added
     cdef uint32_t skipped        # the number of skipped offsets before and between the records
     cdef readonly int64_t base_timestamp  # of the first record
@@ -15,7 +16,8 @@ cdef class BatchBuilder:
     cdef public bint linked      # whether records with a key get space for a link, as a keyed log needs
 
     cpdef void reset(self) noexcept
-    cdef void _clear(self) noexcept
+    cdef void clear(self) noexcept nogil  # `reset` without the GIL
+    cdef void _free(self) noexcept nogil
     cdef int _grow(self, size_t needed) except -1 nogil
 
     # Add a record. `key_len` is -1 without a key. `value` is NULL for a tombstone, and not NULL for an empty value.

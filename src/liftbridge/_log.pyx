@@ -223,7 +223,7 @@ ATTRIBUTE_NUMBERS = BATCH_NUMBERS  # some messages have producer sequence number
 
 cdef enum:
     BUILDER_FIRST_CAPACITY = 1024  # bytes; small, because most partitions are idle
-    BUILDER_KEPT_CAPACITY = 1024 * 1024  # bytes
+    BUILDER_KEPT_CAPACITY = 4096  # bytes
     INDEX_INTERVAL = 4096  # minimum number of bytes per entry of the sparse index
     # A read returns whole batches, unless that would exceed the requested size by more than this factor.
     HARD_LIMIT_FACTOR = 4
@@ -329,16 +329,20 @@ cdef ClockSkewPeriodTable NO_CLOCK_ERRORS = ClockSkewPeriodTable()
 cdef class BatchBuilder:
     """A buffer in which the records of one batch are encoded.
 
-    The first record allocates the buffer, and the next batches reuse it. It shrinks again after a large batch.
+    Only a small buffer is kept between batches. A larger one returns to the allocator, so that all partitions share
+    that memory.
     """
 
     def __cinit__(self):
-        self._clear()
+        self.clear()
 
     def __dealloc__(self):
         free(self.buf)
 
-    cdef void _clear(self) noexcept:
+    cdef void clear(self) noexcept nogil:
+        if self.capacity > BUILDER_KEPT_CAPACITY:
+            self._free()
+        self.previous_length = self.length
         self.length = BATCH_HEADER
         self.count = 0
         self.skipped = 0
@@ -402,7 +406,7 @@ cdef class BatchBuilder:
         return 0
 
     cdef int _grow(self, size_t needed) except -1 nogil:
-        cdef size_t capacity = self.capacity if self.capacity else BUILDER_FIRST_CAPACITY
+        cdef size_t capacity = self.capacity or max(self.previous_length, <size_t> BUILDER_FIRST_CAPACITY)
         cdef uint8_t* buf
         while capacity < needed:
             capacity *= 2
@@ -461,21 +465,18 @@ cdef class BatchBuilder:
         return self.length
 
     cpdef void reset(self) noexcept:
-        """Remove all records. The buffer is kept for reuse, but shrinks if it is large and was mostly unused."""
-        cdef uint8_t* buf
-        if self.capacity > BUILDER_KEPT_CAPACITY and self.length < self.capacity // 4:
-            buf = <uint8_t*>realloc(self.buf, BUILDER_KEPT_CAPACITY)
-            if buf != NULL:
-                self.buf = buf
-                self.capacity = BUILDER_KEPT_CAPACITY
-        self._clear()
+        """Remove all records."""
+        self.clear()
 
     def release(self):
-        """Free the buffer if there are no records."""
+        """Free even a small buffer, if there are no records."""
         if self.count == 0:
-            free(self.buf)
-            self.buf = NULL
-            self.capacity = 0
+            self._free()
+
+    cdef void _free(self) noexcept nogil:
+        free(self.buf)
+        self.buf = NULL
+        self.capacity = 0
 
 
 cdef bytes encode_body(codec, const uint8_t* records, batch_info* info):

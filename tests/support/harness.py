@@ -17,6 +17,7 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
@@ -303,6 +304,16 @@ class Server:
         """The process id of the embedded NATS server."""
         (ports,) = (self.data_dir / "nats" / "ports").glob("*.ports")
         return int(ports.stem.rpartition("_")[2])
+
+    def metric(self, name: str) -> float:
+        """Return a metric without labels. The server needs `http.listen`."""
+        url = re.findall(r"metrics and health at (http://[\d.:]+)", self.log)[-1]
+        with urllib.request.urlopen(f"{url}/metrics", timeout=TIMEOUT) as response:
+            return float(re.findall(rf"^liftbridge_{name} (\S+)", response.read().decode(), re.MULTILINE)[0])
+
+    def resident_bytes(self) -> int:
+        """Return the memory of the process, on Linux."""
+        return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
     def command(self) -> list[str]:
         """The command line, with the files it needs written."""

@@ -98,6 +98,8 @@ PATHS = {
         "system/server/test_server_filters.py",
         "system/server/test_server_groups.py",
         "system/server/test_server_keys.py",
+        "system/server/test_server_memory.py::test_long_correlation_ids_are_refused",
+        "system/server/test_server_memory.py::test_stalled_readers_share_the_limit_and_miss_nothing",
         "system/server/test_server_ordered_queues.py",
         "system/server/test_server_publish.py",
         "system/server/test_server_queues.py",

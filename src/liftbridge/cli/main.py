@@ -102,12 +102,11 @@ def _run(arguments: list[str]) -> int:
         path, overrides = parse_flags(arguments)
     # Garbage collection during imports frees nothing and costs a tenth of the startup time.
     gc.disable()
-    from liftbridge.broker.config import load
     from liftbridge.cli.servers.server import run_server
 
     gc.freeze()
     gc.enable()
-    return run_server(lambda: load(path, overrides, os.environ))
+    return run_server(path, overrides)
 
 
 def _run_command(options: argparse.Namespace, command: str) -> int:

@@ -36,7 +36,7 @@ class FilteredLogReader:
     """The filtered reads of one subscription, which must not run concurrently.
 
     `only` is the filter. `skips` says whether it tests subjects or keys; summaries do not cover headers.
-    `keys` are the filter's keys.
+    `keys` are the filter's keys. `read_from` is the offset to which the last read has skipped.
     """
 
     def __init__(self, only: RecordFilter, *, skips: bool = True, keys: Collection[bytes] = ()) -> None:
@@ -47,6 +47,7 @@ class FilteredLogReader:
         self._skips = skips
         self._forecast = CandidateOffsetRanges()
         self._found_nothing = False
+        self.read_from = 0
 
     def read(
         self,
@@ -74,6 +75,7 @@ class FilteredLogReader:
         if offset != self._previous and UNKNOWN_OFFSET != (newest := table.newest(self._keys[0])) <= offset:
             offset = self._previous = newest
         if offset == self._previous:
+            self.read_from = offset
             read = reader.read_frames_reverse
             frames, next_offset = read(offset, bound, framing, _LINKED_READ_BYTES, nowait, self._only)
         else:
@@ -108,6 +110,7 @@ class FilteredLogReader:
             frames, next_offset = reader.read_frames(
                 start, min(part.stop, bound), framing, max_bytes, nowait, only
             )
+        self.read_from = start
         self._found_nothing = self._skips and not frames and next_offset in wanted
         return frames, next_offset
 

@@ -27,7 +27,7 @@ import outcome
 import trio
 
 from liftbridge.native._wire import POLLER_POSSIBLE, EpollLoop, ReadCycle
-from liftbridge.util.processors import usable_processors
+from liftbridge.util.cgroups import usable_processors
 
 # The environment variable lets tests cover the fallback without epoll on Linux.
 POSSIBLE = POLLER_POSSIBLE and not os.environ.get("LIFTBRIDGE_NO_POLLER")

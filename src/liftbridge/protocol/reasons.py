@@ -71,6 +71,8 @@ class Reason(str, enum.Enum):
     """The call needs a [keyed stream](../guides/keyed-streams.md). Create one, or edit this stream."""
     NOTHING_TO_CHANGE = "NOTHING_TO_CHANGE", INVALID_ARGUMENT
     """`EditStream` contains no change. Correct the request."""
+    READ_QUOTA_EXCEEDED = "READ_QUOTA_EXCEEDED", RESOURCE_EXHAUSTED
+    """`FetchKey` has waited for the client's [quota](limits.md#quotas) as long as it could. Call again."""
 
     # Consumer groups
     GROUP_NOT_FOUND = "GROUP_NOT_FOUND", NOT_FOUND

@@ -188,7 +188,7 @@ async def test_concurrent_requests_share_a_response():
         for _ in range(100):
             nursery.start_soon(ask)
     assert len(answers) == 100
-    assert len({id(answer) for answer in answers}) <= 2
+    assert len({id(answer.data) for answer in answers}) <= 2
 
 
 async def test_response_includes_changes_before_the_request():

@@ -144,10 +144,10 @@ class Api(api_grpc.APIServicer):
                 for _ in range(10_000):
                     yield api_pb2.Message(value=b"y" * 1000)
             elif action == "flood frames":
-                batch = EncodedGrpcMessages(length_prefixed(*[LARGE] * 1000))
+                batch = length_prefixed(*[LARGE] * 1000)
                 while True:
-                    yield batch
-                    self.state.sent += len(batch.data)
+                    yield EncodedGrpcMessages(batch)
+                    self.state.sent += len(batch)
 
     async def PublishAsync(self, input_messages, request):
         async with self._running("PublishAsync"):

@@ -407,10 +407,10 @@ async def test_unread_responses_of_all_connections_are_limited(nursery, connect)
             deaf = await connect(port, settings={4: (1 << 31) - 1}, window=1 << 30)
             await deaf.call("Subscribe", request)
         seen = -1
-        while server.bytes_unsent != seen or seen <= MIB:  # until all of them are full
-            seen = server.bytes_unsent
+        while server.budget.unsent != seen or seen <= MIB:  # until all send buffers are full
+            seen = server.budget.unsent
             await trio.sleep(0.05)
-        assert seen < 5 * MIB  # without the bound: 20 times 1 MiB
+        assert seen < 2 * MIB  # without the bound: 20 times 1 MiB
 
 
 async def test_reset_of_a_waiting_call_releases_its_bytes(nursery, connect):

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
-import urllib.request
 
 import grpc
 import pytest
@@ -23,12 +21,6 @@ CONFIG = {"cursors.stream.partitions": 1, "http.listen": "127.0.0.1:0"}
 def shared(tmp_path_factory):
     with Servers(tmp_path_factory.mktemp("shared"), 3, CONFIG | NO_FAILOVER) as servers:
         yield servers
-
-
-def metric(server, name):
-    url = re.findall(r"metrics and health at (http://[\d.:]+)", server.log)[-1]
-    with urllib.request.urlopen(f"{url}/metrics", timeout=TIMEOUT) as response:
-        return float(re.findall(rf"^liftbridge_{name} (\S+)", response.read().decode(), re.MULTILINE)[0])
 
 
 def stream_and_servers(servers, **fields):
@@ -135,7 +127,7 @@ def test_cancellation_and_deadline_end_the_call_at_the_leader(shared):
     until(lambda: not readers(leader, name))
     late = other.api().Subscribe(api_pb2.SubscribeRequest(stream=name), timeout=0.3)
     assert drain(late)[1] is Code.DEADLINE_EXCEEDED
-    until(lambda: not readers(leader, name) and not metric(other, "grpc_forwarded_calls"))
+    until(lambda: not readers(leader, name) and not other.metric("grpc_forwarded_calls"))
 
 
 def test_heartbeats_of_the_leader_are_forwarded(shared):

@@ -166,7 +166,7 @@ PUBLISHING = _area(
         "two streams on the subject: stored twice, one ack; no stream and a deadline: `DEADLINE_EXCEEDED`",
     ),
     ("Keys and headers", "1.0", "a subscriber gets both, and the headers `subject` and `reply`"),
-    ("Correlation id", "1.0", "the ack has the same one, or none"),
+    ("Correlation id", "1.0", "the ack has the same one, or none", "over gRPC, it has at most 4,096 bytes"),
     (
         "Ack inbox",
         "1.0",

@@ -615,7 +615,7 @@ def test_publisher_that_never_reads_its_acks_is_harmless(tmp_path):
             nonlocal sent
             for _ in range(2_000_000):
                 sent += 1
-                yield api_pb2.PublishRequest(stream=stream, value=b"v", correlationId="c" * 8000)
+                yield api_pb2.PublishRequest(stream=stream, value=b"v", correlationId="c" * 4000)
 
         flood = api.PublishAsync(requests())
         # The server has stopped taking requests when it takes none while it serves fifty others.

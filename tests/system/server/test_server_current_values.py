@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
-from pathlib import Path
 
 import pytest
 from calls import create, drain, partition_metadata, until
@@ -34,17 +32,13 @@ def store(server, keys):
     until(lambda: partition_metadata(api, "s").newestOffset == newest)
 
 
-def resident_bytes(server):
-    return int(Path(f"/proc/{server.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_slow_readers_hold_no_copy_of_the_index(server):
     store(server, range(300_000))  # their offsets alone take 2.3 MiB
-    api, before = server.api(**{"grpc.http2.bdp_probe": 0}), resident_bytes(server)
+    api, before = server.api(**{"grpc.http2.bdp_probe": 0}), server.resident_bytes()
     calls = [subscribe_batches(api, "s", **CURRENT) for _ in range(20)]
     assert all(next(call).records[0].offset == 0 for call in calls)
-    assert resident_bytes(server) - before < len(calls) << 20
+    assert server.resident_bytes() - before < len(calls) << 20
     for call in calls:
         call.cancel()
 

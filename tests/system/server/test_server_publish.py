@@ -893,7 +893,7 @@ def test_number_of_acks_waiting_for_a_commit_is_limited(tmp_path):
 def _number_of_waiting_acks_is_limited(api, lonely):
     other = create(api)
     requests = (
-        PublishRequest(stream=lonely, ackPolicy="ALL", correlationId="x" * 500_000) for _ in range(80)
+        PublishRequest(stream=lonely, ackPolicy="ALL", correlationId="x" * 4000) for _ in range(10_000)
     )
     answers = api.PublishAsync(requests, timeout=60)
     assert next(answers).asyncError.code == PublishAsyncError.UNKNOWN

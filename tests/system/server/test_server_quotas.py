@@ -320,6 +320,26 @@ def test_python_client_waits_beyond_its_timeout_and_operators_see_why(open_serve
     open_server.wait_log("'127.0.0.1' is above quotas.client.publish.messages")
 
 
+def test_each_event_of_an_append_counts(api):
+    stream = create(api, keyed={"value": True})
+    request = api_pb2.AppendRequest(stream=stream, key=b"ann", events=[{"value": b"x"}] * 25)
+    with slowed(75, MESSAGES):
+        for _ in range(4):
+            api.Append(request, timeout=TIMEOUT)
+
+
+def test_history_comes_in_pages_that_fit_the_quota(api):
+    stream = create(api, keyed={"value": True})
+    publish_many(api, stream, [bytes(1000)] * 40, key=b"ann")
+    request = api_pb2.FetchKeyRequest(stream=stream, key=b"ann")
+    pages = [api.FetchKey(request, timeout=TIMEOUT)]
+    while pages[-1].before:
+        request.before = pages[-1].before
+        pages.append(api.FetchKey(request, timeout=TIMEOUT))
+    assert sorted(each.offset for page in pages for each in page.messages) == list(range(40))
+    assert max(page.ByteSize() for page in pages) < READ_BYTES + 2000
+
+
 def test_messages_from_nats_are_stored_counted_and_reported(open_server):
     api = open_server.api()
     stream = create(api)

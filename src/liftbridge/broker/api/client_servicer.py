@@ -410,12 +410,14 @@ class ApiServicer(PublishServicer):
             offset = key_reads.newest_offset(partition, message)
             if offset > partition.replica_log.high_watermark:
                 return False
-            page = key_reads.read_page(partition, message, offset, nowait=True)
+            read = partial(key_reads.read_page, partition, message, offset, key_reads.PAGE_BYTES)
+            page = read(nowait=True)
             if self.guard is not None:
                 self.guard(rpc.context, message, rpc.abort)
         except (DecodeError, MetadataError, OSError, LogError, AdmissionPendingException):
             return False  # the handler waits, or reports the error once the caller is authorized
-        rpc.respond(key_reads.encode_page(partition, page))
+        response = key_reads.response_of(partition, page, read)
+        rpc.respond(bytes(response.data), response.reread)
         return True
 
     @inline(_begin_fetch_key)
@@ -433,10 +435,9 @@ class ApiServicer(PublishServicer):
         partition = self._find(name, number)
         if partition.state is ReplicaState.OPENING:
             await partition.wait_if_starting_as_leader()
-        response = await key_reads.fetch_key(partition, input_message)
-        if (reader := self._quotas.reader(request)) is not None:
-            await reader.wait(len(response))
-        return EncodedGrpcMessages(response)
+        if (throttle := self._quotas.reader(request)) is None:
+            return await key_reads.fetch_key(partition, input_message)
+        return await throttle.delay(await key_reads.fetch_key(partition, input_message, throttle.page_bytes))
 
     # -- cursors ---------------------------------------------------------------------------------------
 

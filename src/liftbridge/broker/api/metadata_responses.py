@@ -77,7 +77,7 @@ class MetadataResponseBuilder:
         self._external = ExternalAddressTable(own.external)
         # Keyed by this server's advertised address and the client's network, which together determine the
         # addresses in a response.
-        self._everything: dict[tuple[Address, int], CoalescedCall[EncodedGrpcMessages]] = {}
+        self._everything: dict[tuple[Address, int], CoalescedCall[bytes]] = {}
 
     async def of_cluster(
         self, request: api_pb2.FetchMetadataRequest, authority: str = ""
@@ -97,11 +97,11 @@ class MetadataResponseBuilder:
                 )
             everything = await self._everything[own, network].ask()
             if not request.groups:
-                return everything
-            parts: list[bytes | memoryview] = [memoryview(everything.data)[PREFIX_SIZE:]]
+                return EncodedGrpcMessages(everything)
+            parts: list[bytes | memoryview] = [memoryview(everything)[PREFIX_SIZE:]]
         else:
             parts = [self._describe_brokers(own, network), *await self._describe_streams(request.streams)]
-        return _framed([*parts, self._describe_groups(request.groups)])
+        return EncodedGrpcMessages(_framed([*parts, self._describe_groups(request.groups)]))
 
     def _address_for(self, dialled: Address | None) -> Address:
         """Return the address under which this server is advertised to a client.
@@ -118,7 +118,7 @@ class MetadataResponseBuilder:
         given = self._addresses(self._address_for(dialled), self._external.place_of(dialled))
         return {server for server, (host, port) in given.items() if (host.lower(), port) == dialled}
 
-    async def _describe_everything(self, own: Address, network: int) -> EncodedGrpcMessages:
+    async def _describe_everything(self, own: Address, network: int) -> bytes:
         return _framed(
             [self._describe_brokers(own, network), *await self._describe_streams(list(self._state.streams))]
         )
@@ -282,9 +282,9 @@ class _StreamMetadataCache:
         return self._entry
 
 
-def _framed(parts: Sequence[bytes | memoryview]) -> EncodedGrpcMessages:
+def _framed(parts: Sequence[bytes | memoryview]) -> bytes:
     """Join the parts of a response into one length-prefixed gRPC message."""
-    return EncodedGrpcMessages(b"".join([message_prefix(sum(map(len, parts))), *parts]))
+    return b"".join([message_prefix(sum(map(len, parts))), *parts])
 
 
 def _field(number: int, data: bytes) -> bytes:

@@ -33,8 +33,6 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.validation import belongs_to_servers, check_publish_subject, shown
 from liftbridge.native._wire import (
-    MAX_ANSWERS,
-    MAX_OUTSTANDING,
     MessageCollectingSink,
     PublishCall,
     PublishWaitReason,
@@ -189,7 +187,9 @@ class PublishServicer(api_grpc.APIServicer):
                 continue
             with self._until_stop():
                 await trio.lowlevel.checkpoint()
-                if call.obstacle is PublishWaitReason.PAYLOAD_LIMIT:
+                if call.obstacle is PublishWaitReason.BACKLOG:
+                    await _wait_for_backlog(call, call.owner)
+                elif call.obstacle is PublishWaitReason.PAYLOAD_LIMIT:
                     await self._publisher.connection.check_max_payload()
                     call.limit_checked = True
                 elif call.obstacle is PublishWaitReason.COPIES_UNCONFIRMED:
@@ -237,7 +237,7 @@ class PublishServicer(api_grpc.APIServicer):
         if call is None:
             return False
         call.appends, call.silent = appends, rpc.timeout is None and not appends
-        owner.answered = partial(self._end_publish, request, rpc, call)
+        owner.answered = partial(self._end_publish, rpc, call)
         rpc.on_end = close = partial(self._publisher.router.close, call)
         if not call.offer(request):
             rpc.on_end = None
@@ -246,7 +246,7 @@ class PublishServicer(api_grpc.APIServicer):
         if call.outstanding:
             rpc.on_late = partial(_missing_ack_reason, call)
         elif not rpc.ended:
-            owner.answered()
+            self._end_publish(rpc, call, request)
         return True
 
     def _open_inline(self, owner: Owner, rpc: InlineUnaryCall) -> PublishCall[Owner] | None:
@@ -274,10 +274,11 @@ class PublishServicer(api_grpc.APIServicer):
         call.inherit(caller.template)
         return call
 
-    def _end_publish(self, request: bytes, rpc: InlineUnaryCall, call: PublishCall[Any]) -> None:
+    def _end_publish(self, rpc: InlineUnaryCall, call: PublishCall[Any], request: bytes = b"") -> None:
+        """Answer an inline call. Its request is not kept while it waits for the ack."""
         answer = call.take_answers()
         if call.failed:
-            stream = api_pb2.PublishRequest.FromString(request).stream
+            stream = call.stream if call.published else api_pb2.PublishRequest.FromString(request).stream
             rpc.fail(self._failure(call, answer, stream), not_run=not call.published)
         else:
             rpc.respond(answer or NO_ACK)
@@ -431,12 +432,14 @@ class PublishServicer(api_grpc.APIServicer):
         wakeups = _PublishCallWakeupEvents()
         call = self._open(wakeups, request.context, unary=False)
         call.batches = batches
+        call.flow = request.inlet.flow
         closing = trio.Event()
         self._publishing += 1
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_send_answers, call, wakeups, request, closing)
-                complete = await self._take_requests(call, wakeups, input_messages, request)
+                await self._take_requests(call, input_messages, request)
+                complete = not call.forgot
                 timeout = SHUTDOWN_ACK_TIMEOUT if self._stopping else ACK_TIMEOUT
                 with trio.move_on_after(timeout):
                     await _wait_until(call, wakeups, lambda: not call.outstanding)
@@ -462,15 +465,10 @@ class PublishServicer(api_grpc.APIServicer):
     async def _take_requests(
         self,
         call: PublishCall[_PublishCallWakeupEvents],
-        wakeups: _PublishCallWakeupEvents,
         received: AsyncIterator[EncodedGrpcMessages],
         request: RpcRequest,
-    ) -> bool:
-        """Publish requests until the client has sent its last one or the server shuts down.
-
-        Returns False if the call has given up waiting for some acks.
-        """
-        complete = True
+    ) -> None:
+        """Publish requests until the client has sent its last one or the server shuts down."""
         wait = partial(self._wait_async, call, PublishThrottle(request))
         request.inlet.intake = call  # the socket reader publishes inline while this task is idle
         try:
@@ -479,14 +477,7 @@ class PublishServicer(api_grpc.APIServicer):
                     frames = await anext(received, None)
                 if frames is None:
                     break
-                await self._feed(call, memoryview(frames.data), wait)
-                await _wait_until(call, wakeups, lambda: call.answers_size <= MAX_ANSWERS)
-                with trio.move_on_after(ACK_TIMEOUT) as timeout:
-                    await _wait_until(call, wakeups, lambda: call.outstanding <= MAX_OUTSTANDING)
-                if timeout.cancelled_caught:
-                    call.forget_outstanding()  # acks can be lost, so stop waiting for them
-                    wakeups.answers.set()
-                    complete = False
+                await self._feed(call, memoryview(frames.take()), wait)
         except _ServerStoppingError:
             call.end_requests()  # the client sends the rest to another server
         except ValueError as error:
@@ -495,7 +486,6 @@ class PublishServicer(api_grpc.APIServicer):
             ) from error
         finally:
             request.inlet.intake = None
-        return complete
 
     async def _wait_async(
         self, call: PublishCall[Any], pace: PublishThrottle, obstacle: PublishWaitReason
@@ -510,6 +500,16 @@ class PublishServicer(api_grpc.APIServicer):
         except MetadataError as error:
             return (Reason.INTERNAL if error.reason is error.code else error.reason), error.text
         return None
+
+
+async def _wait_for_backlog(call: PublishCall[Any], wakeups: _PublishCallWakeupEvents) -> None:
+    """Wait until enough responses have been read and enough acks have arrived for the call to continue."""
+    await _wait_until(call, wakeups, lambda: not call.has_answer_backlog())
+    with trio.move_on_after(ACK_TIMEOUT) as timeout:
+        await _wait_until(call, wakeups, lambda: not call.has_ack_backlog())
+    if timeout.cancelled_caught:
+        call.forget_outstanding()  # acks can be lost, so stop waiting for them
+        wakeups.answers.set()
 
 
 async def _wait_until(
@@ -529,8 +529,8 @@ async def _send_answers(
 ) -> None:
     """Send responses as they become available, until the call is closing and none are left."""
     while True:
-        if answers := call.take_answers():
-            await request.send(EncodedGrpcMessages(answers))
+        if (answers := EncodedGrpcMessages(call.take_answers())).data:
+            await request.send(answers)
             wakeups.progress.set()
         elif closing.is_set():
             return

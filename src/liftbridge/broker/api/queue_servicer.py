@@ -179,7 +179,7 @@ async def _receive(
     queue: RunningQueue, sender: WorkResponseSender, requests: AsyncIterator[EncodedGrpcMessages]
 ) -> None:
     async for frames in requests:
-        _take(queue, sender, frames.data)
+        _take(queue, sender, frames.take())
     if queue.runs and not sender.failed:
         queue.core.leave(sender.call, now())
         sender.last = sender.call.received

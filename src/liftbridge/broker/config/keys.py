@@ -395,7 +395,7 @@ class LimitsConfig:
     request_timeout: int = _option(values.duration(TIMEOUT, minimum=1), 60 * SECOND)
     """† The time for a frame, a call's headers or a unary request to arrive completely."""
     inflight_max_bytes: int = _option(values.size(1 << 20), 1 << 30)
-    """† The maximum bytes of requests waiting to be handled, on all connections together."""
+    """† The maximum bytes of requests that are unread or wait for acks, on all connections together."""
     inflight_connection_max_bytes: int = _option(values.size(1 << 20), 64 << 20)
     """† The maximum bytes of partly received requests that are buffered for a connection, in addition to its
     16 MiB flow-control window."""

@@ -5,6 +5,7 @@ Invariant: a setting that this server cannot honor is refused, never ignored.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -20,6 +21,7 @@ from liftbridge.broker.config.keys import (
     all_keys,
     section_fields,
 )
+from liftbridge.broker.config.memory_limits import fit_budgets
 from liftbridge.broker.config.secret_files import with_secrets
 from liftbridge.broker.config.values import ConfigError, RawConfigValue
 from liftbridge.broker.config.written_values import SECRETS, separate_ports
@@ -36,12 +38,15 @@ from liftbridge.util.quantities import MINUTE, SECOND
 _KEYS = frozenset(all_keys())
 
 
-def load(path: str | None, flags: Mapping[str, object], environ: Mapping[str, str]) -> ServerConfig:
+def load(
+    path: str | None, flags: Mapping[str, object], environ: Mapping[str, str], memory_limit: float = math.inf
+) -> ServerConfig:
     """Return the configuration. The command line overrides the environment, which overrides the file.
 
     Args:
         path: the YAML file, or None. No default location is searched.
         flags: command-line settings by key, as returned by `liftbridge.cli.flags.parse_flags`.
+        memory_limit: the bytes that the server may use.
 
     Raises:
         ConfigError: an unreadable file, an unknown key, an invalid value or an unsupported feature.
@@ -57,11 +62,12 @@ def load(path: str | None, flags: Mapping[str, object], environ: Mapping[str, st
     given = {key: setting for key, setting in settings.items() if setting.value is not None}
     two_ports = separate_ports(given)
     config = _complete(_build(given), given)
+    config, memory_warnings = fit_budgets(config, given, memory_limit)
     _check_combinations(config)
     config = _with_keys(config, environ)
     empty = [key for key, setting in settings.items() if setting.value is None and key in SECRETS]
     warnings = [*ignored, *two_ports, *map(_no_secret, empty), *_warnings(config, given, environ)]
-    return replace(config, warnings=tuple(warnings))
+    return replace(config, warnings=(*warnings, *memory_warnings))
 
 
 def _no_secret(key: str) -> str:

@@ -254,9 +254,11 @@ class ConnectionService(BaseServerService):
         found.counter("grpc_connections_refused_total", text, self.rpc.refused)
         text = "Connections whose TLS handshake failed."
         found.counter("grpc_tls_refused_total", text, self.rpc.tls_refused)
-        text = "Bytes of requests that no handler has taken yet."
+        text = "Bytes of requests that are unread, being handled, or waiting for acks."
         found.gauge("grpc_request_bytes", text, self.rpc.bytes_held)
-        found.gauge("grpc_response_bytes", "Bytes of responses that wait for sockets.", self.rpc.bytes_unsent)
+        found.gauge("grpc_response_bytes", "Bytes of responses that wait for clients.", self.rpc.bytes_unsent)
+        text = "Responses for slow clients that were dropped from memory to stay within the limit."
+        found.counter("grpc_responses_dropped_total", text, self.rpc.budget.dropped)
 
 
 def _credentials(nats: NatsConfig, servers: list[str]) -> NatsCredentials:

@@ -1,8 +1,7 @@
 """Serves a call here if possible, and otherwise relays it to the responsible server.
 
-Responses are relayed as whole buffers, and only `older_leaders.py` decodes any. The next buffer is read only
-when the client has accepted the previous one, so back-pressure reaches the responsible server. Deadlines and
-cancellations are propagated.
+`relay.py` passes the responses on, with back-pressure to the responsible server. Deadlines and cancellations
+are propagated.
 
 Until the first response, a leader change is hidden from the client: the call is retried, locally or at the
 next leader, for as long as an election may take. After that, the call ends with UNAVAILABLE, as it would on a
@@ -12,7 +11,6 @@ Invariants:
 - The server that receives a forwarded call does not retry it. It forwards it again only in the middle of a
   detour (`requests/detours.py`), and then directly to the server that the sender cannot reach.
 - Only calls that clients may repeat (`authz/rpcs.py`) are forwarded.
-- The client receives whole messages only, even if the other server dies in the middle of one.
 
 Tests: tests/system/clustering/test_forwarded_calls.py, tests/system/clustering/test_secured_detours.py,
 tests/virtual/test_virtual_detours.py.
@@ -21,7 +19,7 @@ tests/virtual/test_virtual_detours.py.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial, wraps
@@ -35,21 +33,19 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.callers import FORWARDED, ForwardedIdentityVerifier, metadata_value
 from liftbridge.broker.forwarding.errors import CutOffError, WrongServerError
 from liftbridge.broker.forwarding.go_subscriptions import GoClientSubscriptionRegistry
-from liftbridge.broker.forwarding.older_leaders import as_batches
 from liftbridge.broker.forwarding.redirects import RedirectPolicy
+from liftbridge.broker.forwarding.relay import ResponseRelay
 from liftbridge.broker.forwarding.upstreams import UpstreamConnectionPool
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.relays import UNREACHABLE
 from liftbridge.client.errors import RpcError, UnsupportedError
-from liftbridge.native._wire import whole_messages
 from liftbridge.net.rpc import (
     CallContext,
     EncodedGrpcMessages,
     RpcFailedError,
     RpcRequest,
 )
-from liftbridge.net.rpc import Metadata as CallMetadata
 from liftbridge.net.rpc.errors import relayed_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
@@ -64,7 +60,6 @@ FIRST_BACKOFF, MAX_BACKOFF = 0.02, 0.5
 # The fraction of a client's timeout that may be spent waiting for a leader. The rest leaves time to report
 # the error.
 LEADER_WAIT_FRACTION = 0.8
-_LARGEST_MESSAGE = (1 << 32) - 1
 
 T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Message | EncodedGrpcMessages]])
@@ -119,11 +114,13 @@ class RpcForwarder:
         """Serve a subscription with `local`, or relay it from the responsible server."""
 
         async def relay(call: GrpcClientCall) -> None:
-            with self.go_subscriptions.forwarding(request):
+            with self.go_subscriptions.forwarding(request), ResponseRelay(request, call) as responses:
                 await call.send(message_frame(message.SerializeToString()), last=True)
-                converts = request.context.method == SUBSCRIBE_BATCHES and call.method == "Subscribe"
-                batch_bytes = max_batch_bytes(message.maxBatchBytes) if converts else 0
-                await _relay_responses(request, call, await call.receive_bytes(), batch_bytes)
+                await responses.receive()
+                if request.context.method == SUBSCRIBE_BATCHES and call.method == "Subscribe":
+                    await responses.stream_as_batches(max_batch_bytes(message.maxBatchBytes))
+                else:
+                    await responses.stream()
 
         # A context manager would cost each open subscription nearly a kilobyte.
         await self.go_subscriptions.admit(request)
@@ -263,18 +260,10 @@ def _is_temporary(error: RpcError) -> bool:
     return error.code.name == Reason.UNAVAILABLE or error.reason == Reason.NOT_LEADER
 
 
-def _own_metadata(headers: Mapping[str, str]) -> CallMetadata:
-    """Return only the `liftbridge-*` entries of a response's headers or trailers."""
-    return tuple((name, value) for name, value in headers.items() if name.startswith("liftbridge-"))
-
-
 async def _relay_unary(request: RpcRequest, message: Message, call: GrpcClientCall) -> EncodedGrpcMessages:
     await call.send(message_frame(message.SerializeToString()), last=True)
-    response = bytearray()
-    while received := await call.receive_bytes():
-        response += received
-    request.trailing = _own_metadata(call.trailing)
-    return EncodedGrpcMessages(response)
+    with ResponseRelay(request, call) as response:
+        return await response.unary()
 
 
 async def _relay_bidirectional(
@@ -284,44 +273,23 @@ async def _relay_bidirectional(
     call: GrpcClientCall,
 ) -> None:
     await call.send(memoryview(first.data))
-    # Relay later requests only after the first response. Until then, the call can be retried elsewhere.
-    received = await call.receive_bytes()
     failure = None
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(_relay_requests, later, call)
-        try:
-            await _relay_responses(request, call, received)
-        except RpcError as error:
-            failure = error  # re-raised below, since the nursery would wrap it in an ExceptionGroup
-        nursery.cancel_scope.cancel()
+    with ResponseRelay(request, call) as responses:
+        # Relay later requests only after the first response. Until then, the call can be retried elsewhere.
+        await responses.receive()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_relay_requests, later, call)
+            try:
+                await responses.stream()
+            except RpcError as error:
+                failure = error  # re-raised below, since the nursery would wrap it in an ExceptionGroup
+            nursery.cancel_scope.cancel()
     if failure is not None:
         raise failure
 
 
 async def _relay_requests(requests: AsyncIterator[EncodedGrpcMessages], call: GrpcClientCall) -> None:
-    with suppress(RpcError):  # `_relay_responses` gets the same error after the last response
+    with suppress(RpcError):  # the `ResponseRelay` gets the same error after the last response
         async for frames in requests:
-            await call.send(memoryview(frames.data))
+            await call.send(memoryview(frames.take()))
         await call.send(b"", last=True)
-
-
-async def _relay_responses(
-    request: RpcRequest, call: GrpcClientCall, received: bytearray, batch_bytes: int = 0
-) -> None:
-    """Relay the responses of a call, starting with the bytes in `received`. Raises RpcError.
-
-    With `batch_bytes`, messages are converted to batches of at most that size.
-    """
-    request.begin_response(_own_metadata(call.leading))
-    pending = received
-    while received:
-        end = whole_messages(pending, _LARGEST_MESSAGE)[0]
-        if end:
-            whole, pending = memoryview(pending)[:end], pending[end:]
-            for frames in as_batches(whole, batch_bytes) if batch_bytes else (whole,):
-                await request.send(EncodedGrpcMessages(frames))
-        received = await call.receive_bytes()
-        if pending:
-            pending += received
-        else:
-            pending = received

@@ -44,8 +44,8 @@ from liftbridge.protocol.reasons import Reason
 # Servers at this feature level or later accept the identity of a forwarded client. Earlier ones see a
 # forwarded call as a call from this server with the client's token.
 FORWARDING_LEVEL = 5
-# The flow-control window of one forwarded call, in bytes. A stalled call buffers at most twice this much.
-WINDOW = 1024 * 1024
+# The flow-control window that each forwarded call has without a reservation (`relay.py`), in bytes.
+INITIAL_WINDOW = 64 * 1024
 # The maximum number of open plus cancelled calls on one connection. It must stay below `limits.flood.resets`:
 # after that many cancellations, the other server closes the connection, which would end the calls of all
 # clients that share it.
@@ -87,7 +87,7 @@ class UpstreamConnectionPool:
             connect_timeout=link_limits.CONNECT_SECONDS,
             keepalive_interval=timeouts.link_silence,
             keepalive_timeout=timeouts.session,
-            stream_window=WINDOW,
+            stream_window=INITIAL_WINDOW,
         )
         self._open: dict[str, list[_UpstreamConnection]] = {}
         self._connecting: dict[str, CoalescedCall[None]] = {}

@@ -26,6 +26,12 @@ from liftbridge.native._wire import BURST_SECONDS, QuotaRateLimiter
 SLICE_SECONDS = 0.02
 # How long a client or a stream counts as slowed down after its last wait.
 RECENT_SECONDS = 10.0
+_MAX_WAIT_FRACTION = 0.8
+
+
+def max_wait(deadline: float) -> float:
+    """Return how long a unary call may wait for a quota, so that time is left for its response."""
+    return max(0, deadline - trio.current_time()) * _MAX_WAIT_FRACTION
 
 
 @dataclass(slots=True)
@@ -108,6 +114,11 @@ class TokenBucketQuota(QuotaRateLimiter):
                 del queue.lines[sender]
             queue.delayed_at = trio.current_time()
             self.delay_seconds += queue.delayed_at - began
+
+    def explain(self, owner: str) -> str:
+        """Return why a call waits."""
+        kind = "stream" if self.of_streams else "client"
+        return f"{kind} {owner!r} is above its quota of {self.rate} per second ({self.key})"
 
     def slowed(self) -> list[str]:
         """Return the clients or streams that are being throttled, or were within `RECENT_SECONDS`."""

@@ -25,7 +25,7 @@ from collections.abc import Callable, Collection
 import trio
 
 from liftbridge.broker.config import ServerConfig
-from liftbridge.broker.quotas.buckets import TokenBucketQuota
+from liftbridge.broker.quotas.buckets import TokenBucketQuota, max_wait
 from liftbridge.native._wire import QuotaMeter
 from liftbridge.net.rpc import CallContext, RpcFailedError, RpcRequest, rpc_error
 from liftbridge.proto import api_pb2
@@ -35,8 +35,6 @@ from liftbridge.protocol.reasons import Reason
 
 # The interval between such notifications.
 NOTICE_INTERVAL = 0.25
-# A unary call waits for at most this fraction of its timeout, which leaves time for the ack or the error.
-MAX_WAIT_FRACTION = 0.8
 
 Charge = tuple[TokenBucketQuota, str, int]
 """A charge against a quota: the quota, the client or stream that is charged, and the amount."""
@@ -70,6 +68,8 @@ class PublishQuotas:
         self._client_of = client_of
         self._held: Counter[str] = Counter()  # bytes of the unary calls that wait, by client
         self._all_held = 0
+        # A waiting request is in memory twice, and half of the budget stays free for other clients.
+        self._max_held = config.limits.inflight_max_bytes // 4
 
     def meter(self, context: CallContext) -> QuotaMeter:
         """Return the step of the publish pipeline that charges the messages of a call."""
@@ -97,14 +97,12 @@ class PublishQuotas:
         client = self._client_of(context)
         if (
             self._held[client] >= self._limits.inflight_connection_max_bytes
-            or self._all_held >= self._limits.inflight_max_bytes
+            or self._all_held >= self._max_held
         ):
             raise self._refusal(charge, "too many messages are already waiting")
         self._hold(client, size)
         try:
-            with trio.move_on_after(
-                max(0, context.deadline - trio.current_time()) * MAX_WAIT_FRACTION
-            ) as waiting:
+            with trio.move_on_after(max_wait(context.deadline)) as waiting:
                 await quota.take(owner, amount, context.peer)
         finally:
             self._hold(client, -size)
@@ -126,8 +124,7 @@ class PublishQuotas:
 def _explain(charge: Charge) -> str:
     """Return why a call waits."""
     quota, owner, _ = charge
-    kind = "stream" if quota.of_streams else "client"
-    return f"{kind} {owner!r} is above its quota of {quota.rate} per second ({quota.key})"
+    return quota.explain(owner)
 
 
 class PublishThrottle:

@@ -12,12 +12,20 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from liftbridge.broker.quotas.buckets import TokenBucketQuota
+import trio
+
+from liftbridge.broker.quotas.buckets import TokenBucketQuota, max_wait
 from liftbridge.native._wire import whole_messages
-from liftbridge.net.rpc import EncodedGrpcMessages, NonblockingResponseSender, RpcRequest
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcRequest, rpc_error
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
+from liftbridge.protocol.names import DELAYS_HEADER
+from liftbridge.protocol.reasons import Reason
 
 _LARGEST_MESSAGE = (1 << 32) - 1
+# A page is larger than a slice of a subscription, because each one costs the client a round trip.
+_SLICES_PER_PAGE = 10
+# How long a unary call waits if its client has asked to be told of delays.
+_MAX_SILENT_WAIT = 0.5
 
 
 class ReadThrottle:
@@ -30,8 +38,8 @@ class ReadThrottle:
     def __init__(self, quota: TokenBucketQuota, client: str, request: RpcRequest) -> None:
         self._quota = quota
         self._client = client
-        self._peer = request.context.peer
-        self._outlet: NonblockingResponseSender = request.outlet
+        self._context = request.context
+        self._outlet = request.outlet
 
     @property
     def room(self) -> int:
@@ -42,6 +50,11 @@ class ReadThrottle:
     def slice_bytes(self) -> int:
         """How many bytes `paced` sends at a time, unless a single gRPC message is larger."""
         return self._quota.slice
+
+    @property
+    def page_bytes(self) -> int:
+        """The size of a unary response that delays the client's next one only briefly."""
+        return _SLICES_PER_PAGE * self._quota.slice
 
     def send_at_once(self, data: bytes) -> bool:
         """Send complete length-prefixed messages if there is room for all. Otherwise return False."""
@@ -57,7 +70,21 @@ class ReadThrottle:
 
     async def wait(self, size: int) -> None:
         """Wait until the task may send this number of bytes."""
-        await self._quota.take(self._client, size, self._peer)
+        await self._quota.take(self._client, size, self._context.peer)
+
+    async def delay(self, message: EncodedGrpcMessages) -> EncodedGrpcMessages:
+        """Return a unary response once the quota allows it. Raises RpcFailedError if the call cannot wait."""
+        timeout = max_wait(self._context.deadline)
+        if any(name == DELAYS_HEADER for name, _ in self._context.metadata):
+            timeout = min(timeout, _MAX_SILENT_WAIT)
+        with self._outlet.hold(message) as response:
+            with trio.move_on_after(timeout) as waiting:
+                await self.wait(response.size)
+            if waiting.cancelled_caught:
+                raise rpc_error(
+                    Reason.READ_QUOTA_EXCEEDED, f"{self._quota.explain(self._client)}; call again"
+                )
+            return EncodedGrpcMessages(await response.load(), response.reread)
 
     async def paced(
         self, batches: AsyncGenerator[EncodedGrpcMessages, None]
@@ -68,11 +95,20 @@ class ReadThrottle:
         """
         async with aclosing(batches):
             yield await anext(batches)
-            async for frames in batches:
-                rest = memoryview(frames.data)
-                while rest:
-                    end, _, length = whole_messages(rest[: self._quota.slice + PREFIX_SIZE], _LARGEST_MESSAGE)
-                    end = end or PREFIX_SIZE + length
-                    await self.wait(end)
-                    yield EncodedGrpcMessages(rest[:end])
-                    rest = rest[end:]
+            async for messages in batches:
+                size = len(messages.data)
+                if size <= self._quota.slice and self._quota.take_at_once(self._client, size):
+                    yield messages
+                    continue
+                with self._outlet.hold(messages) as response:
+                    start = 0
+                    while start < size:
+                        end = start + self._slice_size((await response.load())[start:])
+                        await self.wait(end - start)
+                        yield await response.part(start, end)
+                        start = end
+
+    def _slice_size(self, messages: memoryview) -> int:
+        """Return the size of the first messages that fit into a slice, or of the first one if none does."""
+        end, _, length = whole_messages(messages[: self._quota.slice + PREFIX_SIZE], _LARGEST_MESSAGE)
+        return end or PREFIX_SIZE + length

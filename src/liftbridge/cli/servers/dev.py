@@ -71,7 +71,7 @@ def parser() -> argparse.ArgumentParser:
 def _run(options: argparse.Namespace) -> int:
     from liftbridge.admin.dev.nats_probe import running_nats
     from liftbridge.admin.errors import CommandError
-    from liftbridge.broker.config import ConfigError, load, namespace_of
+    from liftbridge.broker.config import ConfigError, namespace_of
     from liftbridge.cli.servers.server import run_server
 
     if options.member is not None:
@@ -110,7 +110,8 @@ def _run(options: argparse.Namespace) -> int:
         print(welcome(addresses, options), flush=True)
 
     return run_server(
-        lambda: load(None, overrides(settings), os.environ),
+        None,
+        overrides(settings),
         embedded_host="127.0.0.1",
         embedded_port=options.nats_port,
         started=started,
@@ -156,7 +157,6 @@ def _run_member(file: str) -> int:
     import signal
     import threading
 
-    from liftbridge.broker.config import load
     from liftbridge.cli.servers.server import run_server
 
     def stop_with_parent() -> None:
@@ -164,7 +164,7 @@ def _run_member(file: str) -> int:
         os.kill(os.getpid(), signal.SIGTERM)
 
     threading.Thread(target=stop_with_parent, daemon=True).start()
-    return run_server(lambda: load(file, {}, os.environ))
+    return run_server(file, {})
 
 
 def _welcome_cluster(options: argparse.Namespace, members: Sequence[ServerProcess], nats: str) -> None:

@@ -14,14 +14,14 @@ import gc
 import logging
 import os
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 
 import trio
 
 from liftbridge.admin.errors import ExitStatus
 from liftbridge.broker.app import LiftbridgeServer, ServerAddresses, run_until_signal
 from liftbridge.broker.cluster.bootstrap import MembershipRefusedError
-from liftbridge.broker.config import ConfigError, ServerConfig
+from liftbridge.broker.config import ConfigError, load
 from liftbridge.broker.config.written_values import suspicions
 from liftbridge.broker.datadir.identity import DataDirectoryError
 from liftbridge.broker.internal_streams.creation import InternalStreamError
@@ -32,6 +32,7 @@ from liftbridge.broker.obs import logs, notify
 from liftbridge.broker.obs.endpoint import MonitoringEndpoint
 from liftbridge.broker.services import ServerStartError, ServiceRegistry, background
 from liftbridge.net.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
+from liftbridge.util.cgroups import memory_limit
 from liftbridge.util.exception_groups import leaves
 from liftbridge.util.launcher import ServerReadyNotification
 from liftbridge.util.printable import hide_users, printable
@@ -54,19 +55,23 @@ _PERMANENT_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errn
 
 
 def run_server(
-    configure: Callable[[], ServerConfig],
+    path: str | None,
+    flags: Mapping[str, object],
     *,
     embedded_host: str | None = None,
     embedded_port: int | None = None,
     started: Callable[[ServerAddresses], None] = lambda addresses: None,
 ) -> int:
-    """Run a server in the foreground until a signal stops it, and return the exit status."""
+    """Run a server in the foreground until a signal stops it, and return the exit status.
+
+    `path` is the configuration file, and `flags` has the settings from the command line.
+    """
 
     def run() -> None:
         # Startup creates little garbage. At the default threshold, collections take a tenth of its time.
         thresholds = gc.get_threshold()
         gc.set_threshold(STARTUP_GC_THRESHOLD)
-        config = configure()
+        config = load(path, flags, os.environ, memory_limit())
         logs.setup(
             config.logging.level,
             form=config.logging.format,

@@ -72,7 +72,7 @@ from liftbridge.protocol.credentials import HEADER, is_loopback
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER, heartbeat_header, heartbeat_interval
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
-from liftbridge.protocol.names import QUEUE_SERVICE, SUBSCRIBE_METHODS
+from liftbridge.protocol.names import DELAYS_HEADER, QUEUE_SERVICE, SUBSCRIBE_METHODS
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
@@ -121,6 +121,7 @@ class GrpcClientCall:
         "max_silence",
         "method",
         "on_messages",
+        "replenishes_window",
         "send_window",
         "silence",
         "token",
@@ -143,6 +144,8 @@ class GrpcClientCall:
         self._inbound = bytearray()
         self._precredited = 0  # bytes of `_inbound` for which the window is already replenished
         self._window_owed = 0
+        self.replenishes_window = True
+        """Whether reading replenishes the flow control window. If not, the reader calls `grant_window`."""
         self.on_messages: Callable[[list[bytes]], bool] | None = None
         """An optional callback that handles small batches of messages inline while `receive` is waiting. It
         may run outside a task, and returns False to leave the messages to `receive`."""
@@ -232,7 +235,7 @@ class GrpcClientCall:
         self._inbound += data
         self.silence.heard = True
         if padding:
-            self._replenish_window(padding)
+            self.grant_window(padding)
         if not self._needed:
             return
         if len(self._inbound) < self._needed:
@@ -243,6 +246,8 @@ class GrpcClientCall:
     @property
     def is_backlogged(self) -> bool:
         """Whether the reader is so far behind that flow control may hold the server back."""
+        if not self.replenishes_window:
+            return not self._needed
         return (len(self._inbound) - self._precredited) * 2 > self._connection.options.stream_window
 
     def _wake(self) -> None:
@@ -394,9 +399,14 @@ class GrpcClientCall:
 
     def _replenish_window(self, size: int) -> None:
         self._window_owed += size
-        if self._window_owed * 4 >= self._connection.options.stream_window and not self._finished:
-            self._connection.write(http2.window_update(self.id, self._window_owed))
+        if self._window_owed * 4 >= self._connection.options.stream_window and self.replenishes_window:
+            self.grant_window(self._window_owed)
             self._window_owed = 0
+
+    def grant_window(self, size: int) -> None:
+        """Allow the server to send `size` more bytes."""
+        if not self._finished:
+            self._connection.write(http2.window_update(self.id, size))
 
 
 class GrpcClientConnection:
@@ -670,6 +680,8 @@ class GrpcClientConnection:
             block += http2.literal(HEADER, f"Bearer {token}")
         if self.maybe_proxied and method in SUBSCRIBE_METHODS:
             metadata = {HEARTBEAT_HEADER: heartbeat_header(self.options.keepalive_interval), **metadata}
+        if self.maybe_proxied and method == "FetchKey":
+            metadata = {DELAYS_HEADER: "1", **metadata}  # a wait for a quota would look like silence
         for name, value in metadata.items():
             block += http2.literal(name, value)
         call_id, self._next_id = self._next_id, self._next_id + 2

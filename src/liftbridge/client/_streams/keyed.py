@@ -88,7 +88,7 @@ def append_request(
 
 @dataclass(frozen=True, slots=True)
 class KeyReader:
-    """The reads of keys in one stream. `timeout` applies to each page."""
+    """The reads of keys in one stream. `timeout` applies to each page, but not to waits for a quota."""
 
     router: RpcRouter
     options: Options
@@ -152,6 +152,8 @@ class KeyReader:
                 )
                 return api_pb2.FetchKeyResponse.FromString(raw)
             except RpcError as error:
+                if error.reason == Reason.READ_QUOTA_EXCEEDED:
+                    continue  # the server has already delayed this attempt
                 if error.reason != Reason.PARTITION_PAUSED:
                     raise
                 if not resume:

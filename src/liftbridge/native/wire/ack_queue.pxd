@@ -58,7 +58,8 @@ cdef class AckQueue:
     cpdef bytes release(self, int64_t below, int64_t now)
     # Replace the acks at offset `first` and above with negative acks.
     cdef int refuse(self, int64_t first, AckEncoder encoder, const Refusal* refusal, int64_t now) except -1
-    cdef void shrink(self) noexcept
+    # Free the memory of an empty queue, if it has more than `kept_bytes`.
+    cdef void shrink(self, size_t kept_bytes) noexcept nogil
 
     # Internal to this part:
     cdef void cut(self, size_t position) noexcept nogil

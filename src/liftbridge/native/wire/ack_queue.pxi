@@ -231,10 +231,7 @@ cdef class AckQueue:
         memmove(self.data.data, self.data.data + gone, self.data.length - gone)
         self.data.length -= gone
         self.base = position
-        if self.head == self.count:
-            self.head = self.count = 0
-            if self.data.capacity > LARGE_BUFFER and self.data.length == 0:
-                bytes_free(&self.data)
+        self.shrink(IDLE_BUFFER_BYTES)
 
     cpdef bytes release(self, int64_t below, int64_t now):
         """Return the acks of all messages below an offset, as NATS protocol bytes.
@@ -320,14 +317,15 @@ cdef class AckQueue:
         end = self.entries[keep - 1].end if keep > self.head else self.base
         self.count = keep
         self.data.length = end - self.base
-        if self.head == self.count:
-            self.head = self.count = 0
+        self.shrink(IDLE_BUFFER_BYTES)
         return 0
 
-    cdef void shrink(self) noexcept:
-        """Free the memory of an empty queue."""
-        if self.head == self.count:
+    cdef void shrink(self, size_t kept_bytes) noexcept nogil:
+        if self.head != self.count:
+            return
+        self.head = self.count = 0
+        if self.data.capacity > kept_bytes:
             bytes_free(&self.data)
             free(self.entries)
             self.entries = NULL
-            self.head = self.count = self.capacity = 0
+            self.capacity = 0

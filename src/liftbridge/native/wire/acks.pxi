@@ -74,6 +74,7 @@ cdef class AckRouter(SubscriptionSink):
                 kept += 1
         self.waiting_count = kept
         call.owner = None  # break the reference cycle
+        call.update_charge()
         self.slots[call.slot] = NULL
         self.calls[call.slot] = None
         self.free_slots.append(call.slot)

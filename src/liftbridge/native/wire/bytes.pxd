@@ -4,8 +4,8 @@ cdef extern from "native/shared/varint.h" nogil:
     const uint8_t* varint_read(const uint8_t* p, const uint8_t* end, uint64_t* value)
 
 cdef enum:
-    LARGE_BUFFER = 1048576  # `bytes_clear` frees a buffer above this capacity
-    IDLE_BUFFER_BYTES = 4096  # an empty buffer above this capacity is freed, as thousands of streams may be idle
+    # An empty buffer above this capacity is freed, because thousands of partitions and calls may be idle.
+    IDLE_BUFFER_BYTES = 4096
 
 cdef struct ByteBuffer:
     uint8_t* data
@@ -20,7 +20,7 @@ cdef void put(ByteBuffer* b, const void* data, size_t length) noexcept nogil
 cdef void put_byte(ByteBuffer* b, uint8_t value) noexcept nogil
 # Return the content as bytes, and empty the buffer.
 cdef object bytes_take(ByteBuffer* b)
-# Empty the buffer, and free its memory if it is large.
+# Empty the buffer, and free its memory if that exceeds IDLE_BUFFER_BYTES.
 cdef void bytes_clear(ByteBuffer* b) noexcept nogil
 cdef int out_of_memory() except -1 nogil
 cdef void put_varint(ByteBuffer* b, uint64_t value) noexcept nogil

@@ -52,7 +52,7 @@ cdef object bytes_take(ByteBuffer* b):
 
 cdef inline void bytes_clear(ByteBuffer* b) noexcept nogil:
     b.length = 0
-    if b.capacity > LARGE_BUFFER:
+    if b.capacity > IDLE_BUFFER_BYTES:
         bytes_free(b)
 
 

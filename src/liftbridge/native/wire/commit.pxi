@@ -9,10 +9,11 @@
 #   and the sync policy are satisfied.
 # - Each commit serves or wakes the subscribers that wait for it (`commit_waiters.py`), before it sends the acks.
 #
-# Uses: gathering, partition, progress
+# Uses: bytes, gathering, partition, progress
 
 cdef enum:
     # The maximum size of a partition's pending acks. Beyond it, the leader role pauses reading or sends negative acks.
+    # Partitions with too few in-sync replicas share this limit, because their acks may wait indefinitely.
     MAX_PENDING_ACK_BYTES = 33554432
 
 
@@ -30,7 +31,8 @@ cdef class BatchCommitter:
     cdef LogAppender log
     cdef readonly PartitionSink sink
     cdef public object followers  # the other replicas, or None if there are none
-    cdef public bint ended  # whether this leader has stopped storing messages
+    cdef readonly bint ended  # whether this leader has stopped storing messages
+    cdef int64_t blocked_ack_bytes  # its part of `IngestConnection.blocked_ack_bytes`
     cdef public uint64_t refused_batches  # how many batches in a row could not be written
     cdef BatchGatherer gatherer
     cdef bint batch_waits  # whether the role's timer will call `append`
@@ -69,6 +71,11 @@ cdef class BatchCommitter:
             self.metadata, self.stream = replica.metadata, replica.stream
         return 0
 
+    def end(self) -> None:
+        """Stop storing messages."""
+        self.ended = True
+        self.count_blocked_acks()
+
     def admits(self) -> bool:
         """Return whether publish calls may add messages to the sink directly."""
         return not self.sink.keeping and self.role.admits()
@@ -84,6 +91,7 @@ cdef class BatchCommitter:
             self.batch_waits = True
             self.role.delay_batch(delay)
         self.send_refusals()
+        bytes_clear(&self.sink.headers)
 
     def complete_batch(self) -> None:
         """Append the batch that waits for more messages, if there is one."""
@@ -135,9 +143,21 @@ cdef class BatchCommitter:
             self.commit(end)
         self.gatherer.appended(count, sink.count_acks(), time.monotonic())
         replica.request_sync_of(self.log)
-        if sink.leader_acks.data.length + sink.commit_acks.data.length > MAX_PENDING_ACK_BYTES:
+        if (
+            self.count_blocked_acks() > MAX_PENDING_ACK_BYTES
+            or sink.leader_acks.data.length + sink.commit_acks.data.length > MAX_PENDING_ACK_BYTES
+        ):
             self.role.bound_waiting_acks(self.enough_in_sync)
+            self.count_blocked_acks()
         return 0
+
+    cdef int64_t count_blocked_acks(self) except -1:
+        """Update the server's total of the acks that wait for a larger ISR. Return it if this partition has any."""
+        cdef int64_t size = 0 if self.enough_in_sync or self.ended else self.sink.commit_acks.data.length
+        if size != self.blocked_ack_bytes:
+            self.ingest.blocked_ack_bytes += size - self.blocked_ack_bytes
+            self.blocked_ack_bytes = size
+        return self.ingest.blocked_ack_bytes if size else 0
 
     cpdef int note_appended(self, int64_t count, size) except -1:
         """Count appended messages and bytes in the replica's statistics, and notify the followers."""
@@ -187,6 +207,7 @@ cdef class BatchCommitter:
             if released:
                 self.acks.enqueue(released)
             self.send_refusals()
+        self.count_blocked_acks()
         timed = 0 < self.timed_end <= (committed if self.timed_commit else leader)
         if timed:
             self.timed_end = 0

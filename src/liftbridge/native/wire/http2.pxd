@@ -24,6 +24,7 @@ cdef class InboundHttp2Stream:
 
     # Internal to this part:
     cdef int append(self, const uint8_t* data, size_t size, size_t padding) except -1
+    cdef int move_to_smaller_buffer(self) except -1
 
 
 cdef class Http2FrameReader:
@@ -60,7 +61,7 @@ cdef class ConnectionFlowControl:
     cdef readonly SharedBufferBudget account
     cdef public int64_t send_window  # how many bytes the client accepts
     cdef public size_t frame_size  # the maximum size of a frame for the client
-    cdef readonly int64_t held  # bytes of requests that no handler has read
+    cdef readonly int64_t held  # bytes of requests that are unread, being handled, or waiting for acks
     cdef public int64_t partial_bytes  # bytes of incomplete messages whose window was returned early
     cdef public int64_t max_partial_bytes
     cdef public int64_t due_updates  # how many window updates the client may send before they count as a flood

@@ -179,10 +179,23 @@ cdef class InboundHttp2Stream:
             taken = PyBytes_FromStringAndSize(<char*> self.inbound.data + self.start + skipped, size - skipped)
         self.start += size
         if self.start == self.inbound.length:
-            self.start = self.inbound.length = 0
-            if self.inbound.capacity > IDLE_BUFFER_BYTES:
-                bytes_free(&self.inbound)
+            self.start = 0
+            bytes_clear(&self.inbound)
+        elif self.start > self.inbound.length - self.start + IDLE_BUFFER_BYTES:
+            self.move_to_smaller_buffer()
         return taken
+
+    cdef int move_to_smaller_buffer(self) except -1:
+        """Free the bytes that have been taken, which no budget counts any more."""
+        cdef ByteBuffer rest
+        bytes_init(&rest)
+        if bytes_reserve(&rest, self.inbound.length - self.start) < 0:
+            raise MemoryError("no memory to buffer data received from a client")
+        put(&rest, self.inbound.data + self.start, self.inbound.length - self.start)
+        bytes_free(&self.inbound)
+        self.inbound = rest
+        self.start = 0
+        return 0
 
     def drop(self) -> int:
         """Discard the buffered data. Returns the number of bytes removed, excluding those that `take_fresh` has
@@ -357,8 +370,8 @@ cdef class Http2FrameReader:
             if bytes_reserve(&self.rest, left) < 0:
                 raise MemoryError("no memory to buffer data received from a client")
             put(&self.rest, self.p + self.position, left)
-        if not self.rest.length and self.rest.capacity > IDLE_BUFFER_BYTES:
-            bytes_free(&self.rest)
+        if not self.rest.length:
+            bytes_clear(&self.rest)
         self.received = None
         self.p = NULL
         self.size = self.position = 0

@@ -251,6 +251,7 @@ cdef class PartitionSink(SubscriptionSink):
         message.subject, message.subject_length = subject, subject_length
         message.reply, message.reply_length, message.timestamp = reply, reply_length, now
         if self.standby is not None and self.offer_to_standby(&message, &delivery):
+            bytes_clear(&self.headers)
             return 0
         decode_incoming(&message, payload, payload_length, self.acks.json_length > 0, &self.headers)
         if message.envelope.mark != NULL:
@@ -768,9 +769,9 @@ cdef class PartitionSink(SubscriptionSink):
     def shrink(self) -> None:
         """Free unused memory, for an idle partition."""
         self.builder.release()
-        self.leader_acks.shrink()
-        self.commit_acks.shrink()
-        self.conflicts.shrink()
+        self.leader_acks.shrink(0)
+        self.commit_acks.shrink(0)
+        self.conflicts.shrink(0)
         bytes_free(&self.headers)
         bytes_free(&self.acks.answer)
         if not self.acks.refused.length:

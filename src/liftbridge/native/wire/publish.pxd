@@ -6,6 +6,7 @@ cpdef enum PublishWaitReason:
     QUOTA_EXCEEDED
     COPIES_UNCONFIRMED  # NATS has to confirm the copies of earlier messages
     MESSAGES_IN_FLIGHT  # the direct path opens once earlier messages have arrived through NATS
+    BACKLOG  # the call has too many unacked messages or unsent responses
 
 cdef uint64_t NO_NUMBER  # stands for the message number if an ack inbox contains none
 
@@ -32,11 +33,14 @@ cdef class PublishCall(InlineRequestHandler):
     cdef readonly SendBuffer upstream
     cdef public object owner
     cdef public GrpcCallStream outlet
+    cdef public ConnectionFlowControl flow  # the budget of a streaming call; None for a unary one
+    cdef int64_t charged  # the bytes that `flow` counts for this call
     cdef public bint awaited
     cdef readonly bint unary
     cdef public bint appends  # whether the requests are AppendRequests
     cdef public bint batches  # whether they are PublishBatchRequests
     cdef set pending_batches  # those without a response
+    cdef int64_t batch_bytes  # their memory
     cdef PendingBatch batch  # the one whose messages are being published, or None
     cdef public bint silent  # whether the caller of a unary call does not wait for an ack
     cdef object permit  # see `restrict`; None without authorization
@@ -50,6 +54,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef public bint arrival_awaited  # set after handling MESSAGES_IN_FLIGHT
     cdef readonly bint failed  # whether any response was an error
     cdef readonly bint lost  # whether `lose` has failed a message
+    cdef readonly bint forgot  # whether `forget_outstanding` was called
     cdef readonly uint64_t acks_of_others  # the number of acks from other streams on the same subject
     cdef ByteBuffer other_name
     cdef StreamRoute subject_route  # see `use_subject`
@@ -72,6 +77,10 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int64_t now  # ns; 0 until a message needs it, and again after `store`
     cdef bint full  # whether a sink in `filled` has a full batch
 
+    cpdef bint has_ack_backlog(self) noexcept
+    cpdef bint has_answer_backlog(self) noexcept
+    # Charge `flow` for the memory of the unacked messages and unsent responses, or for none after the call's end.
+    cdef void update_charge(self) noexcept
     # Send the pending responses inline if possible, otherwise notify the owner.
     cdef int send_answers(self) except -1
     # Handle a serialized Ack for a message to stream `number`, which also stands for the next `repeats` messages.
@@ -110,6 +119,9 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int store(self) except -1
     cdef int refuse(self, DecodedRequest* request, int code, bytes reason, bytes text) except -1
     cdef int refuse_invalid(self, DecodedRequest* request, bytes text) except -1
+    cdef int refuse_long_id(self, DecodedRequest* request) except -1
+    cdef inline int64_t unacked_bytes(self) noexcept
+    cdef inline bint exceeds_budget(self, int64_t size) noexcept
     cdef int put_error(self, const uint8_t* correlation, size_t correlation_length, bytes error) except -1
     cdef int answer_if_complete(self, PendingBatch batch) except -1
     cdef bint counts(self, uint64_t number, const uint8_t* stream, size_t length) noexcept nogil

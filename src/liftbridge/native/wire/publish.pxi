@@ -7,8 +7,8 @@
 # Invariant: a message that has to wait has had no effect yet and has not been charged to a quota. The earlier messages
 # of its batch are skipped when the request is submitted again.
 #
-# Uses: bytes, grpc, delays, appends, envelope, reasons, plain, request, read_cycle, stream, direct, partition,
-# ack_decoding, batches, unacked, quota, routes, outgoing
+# Uses: bytes, grpc, delays, appends, envelope, reasons, plain, request, read_cycle, http2, stream, direct,
+# partition, ack_decoding, batches, unacked, quota, routes, outgoing
 
 cdef enum:
     # How many names of denied or missing streams a call caches.
@@ -18,10 +18,12 @@ cdef enum:
     ANSWER_BYTES_LIMIT = 4194304
     # An ack counts as lost after this many later messages, which `UnackedMessages` has to remember until then.
     MAX_MESSAGES_AFTER_UNACKED = 2097152
-
-MAX_OUTSTANDING = OUTSTANDING_LIMIT
-MAX_ANSWERS = ANSWER_BYTES_LIMIT
-
+    MAX_CORRELATION_BYTES = 4096
+    # Estimates of the memory that an encoded ack and a `PendingBatch` take, without their correlation ids.
+    ACK_BYTES = 320
+    PENDING_BATCH_BYTES = 640
+    # What a call may have outstanding while the server is short of memory for requests.
+    MIN_BACKLOG_BYTES = 65536
 
 NO_NUMBER = 0xFFFFFFFFFFFFFFFF
 
@@ -89,9 +91,9 @@ cdef class PublishCall(InlineRequestHandler):
         return self.sent is not None
 
     @property
-    def answers_size(self) -> int:
-        """The number of bytes of responses that were not sent yet."""
-        return self.answers.length
+    def stream(self) -> str:
+        """The name of the stream to which this call has last published."""
+        return self.sent.name.decode()
 
     def use_subject(self, bytes subject, plain_recorders=()) -> None:
         """Publish to a subject instead of a stream. The first ack of any stream is the response, even a negative one.
@@ -116,6 +118,36 @@ cdef class PublishCall(InlineRequestHandler):
         """Reuse the cached permissions and the quota meter of `template`. Calls that share a meter must not wait
         for a quota."""
         self.permit, self.permitted, self.meter = template.permit, template.permitted, template.meter
+
+    # -- memory
+
+    cpdef bint has_ack_backlog(self) noexcept:
+        """Return whether the next request has to wait for acks."""
+        return self.unacked.waiting > OUTSTANDING_LIMIT or self.exceeds_budget(self.unacked_bytes())
+
+    cpdef bint has_answer_backlog(self) noexcept:
+        """Return whether the next request has to wait until the client reads its responses."""
+        return self.answers.length > ANSWER_BYTES_LIMIT or self.exceeds_budget(self.answers.length)
+
+    cdef inline bint exceeds_budget(self, int64_t size) noexcept:
+        # Calls slow down at half of the budget. The rest is for what their windows still allow the clients to send.
+        return (
+            size > MIN_BACKLOG_BYTES and self.flow is not None
+            and self.flow.account.held - self.charged + size > self.flow.account.max_held // 2
+        )
+
+    cdef inline int64_t unacked_bytes(self) noexcept:
+        # A correlation id is in the encoded ack too.
+        return (
+            self.unacked.count * sizeof(SentMessage) + self.unacked.waiting * ACK_BYTES
+            + 2 * self.unacked.correlations.length + self.batch_bytes
+        )
+
+    cdef void update_charge(self) noexcept:
+        cdef int64_t size = 0 if self.owner is None else self.unacked_bytes() + self.answers.length
+        if self.flow is not None:
+            self.flow.hold(size - self.charged)
+            self.charged = size
 
     # -- entering the pipeline
 
@@ -153,10 +185,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1:
         cdef size_t taken
         cdef const char* problem = NULL
-        if (
-            not self.upstream.has_room() or self.unacked.waiting > OUTSTANDING_LIMIT
-            or self.answers.length > ANSWER_BYTES_LIMIT
-        ):
+        if not self.upstream.has_room():
             return 0
         taken = self.take(data, size, None, &problem)
         if self.answers.length:
@@ -170,9 +199,14 @@ cdef class PublishCall(InlineRequestHandler):
         cdef size_t length
         cdef Py_ssize_t count, batched = 0
         cdef DecodedRequest request
+        cdef bint has_waited = self.obstacle not in (NO_OBSTACLE, BACKLOG)
         self.obstacle = NO_OBSTACLE
         try:
             while p < end and batched < 2 * MAX_BATCH_MESSAGES:
+                # The result of a wait, such as `failure`, is for the first request, so that one must not stop here.
+                if (p > data or not has_waited) and (self.has_ack_backlog() or self.has_answer_backlog()):
+                    self.obstacle = BACKLOG
+                    break
                 length = message_length(p) if end - p >= GRPC_PREFIX else 0
                 if end - p < GRPC_PREFIX or p[0] != 0 or <size_t> (end - p) < GRPC_PREFIX + length:
                     problem[0] = "a gRPC message is compressed or cut off"
@@ -214,9 +248,12 @@ cdef class PublishCall(InlineRequestHandler):
                 return self.refuse_invalid(
                     common, b"a batch has 1 to %d messages, not %d; nothing was stored" % (MAX_BATCH_MESSAGES, count),
                 )
+            if common.correlation_length > MAX_CORRELATION_BYTES:
+                return self.refuse_long_id(common)
             batch = self.batch = PendingBatch(common.correlation[:common.correlation_length], count)
             batch.silent = common.policy == POLICY_NONE
             self.pending_batches.add(batch)
+            self.batch_bytes += PENDING_BATCH_BYTES + len(batch.correlation)
         elif failure is not None:
             batch.failures[self.blocked[1]] = failure
         assert count == batch.count, "a request that had to wait must be submitted again"
@@ -268,6 +305,8 @@ cdef class PublishCall(InlineRequestHandler):
             return self.refuse(
                 request, ERROR_PERMISSION_DENIED, b"PERMISSION_DENIED", b"only servers publish to this stream",
             )
+        if request.correlation_length > MAX_CORRELATION_BYTES:
+            return self.refuse_long_id(request)
         if self.appends:
             if not route.keyed:
                 return self.refuse(
@@ -330,7 +369,9 @@ cdef class PublishCall(InlineRequestHandler):
         obstacle = self.choose_path(request, route, sink, &layout)
         if obstacle != NO_OBSTACLE:
             return obstacle
-        if self.meter is not None and not self.meter.charge(route.quota_owner, request.size):
+        if self.meter is not None and not self.meter.charge(
+            route.quota_owner, request.size, max(request.append.events, 1u),
+        ):
             return QUOTA_EXCEEDED
         self.send(request, route, sink, &layout)
         return NO_OBSTACLE
@@ -554,6 +595,7 @@ cdef class PublishCall(InlineRequestHandler):
         self.store()
         while self.unacked.count - self.unacked.head > MAX_MESSAGES_AFTER_UNACKED:
             self.forget_oldest()
+        self.update_charge()
         return self.send_publishes()
 
     cdef int store(self) except -1:
@@ -594,11 +636,14 @@ cdef class PublishCall(InlineRequestHandler):
             bytes_clear(&self.answers)
         else:
             self.owner.answered()
+        self.update_charge()
         return 0
 
     def take_answers(self) -> bytes:
         """Return the publish responses since the last call, as gRPC messages."""
-        return bytes_take(&self.answers) if self.answers.length else b""
+        cdef bytes answers = bytes_take(&self.answers) if self.answers.length else b""
+        self.update_charge()
+        return answers
 
     cdef int refuse(self, DecodedRequest* request, int code, bytes reason, bytes text) except -1:
         if self.meter is not None:
@@ -611,6 +656,13 @@ cdef class PublishCall(InlineRequestHandler):
 
     cdef int refuse_invalid(self, DecodedRequest* request, bytes text) except -1:
         return self.refuse(request, ERROR_BAD_REQUEST, b"BAD_REQUEST", text)
+
+    cdef int refuse_long_id(self, DecodedRequest* request) except -1:
+        return self.refuse_invalid(
+            request,
+            b"the correlationId has %d bytes, and the limit is %d; put data into the value or a header"
+            % (request.correlation_length, MAX_CORRELATION_BYTES),
+        )
 
     cdef int put_error(self, const uint8_t* correlation, size_t correlation_length, bytes error) except -1:
         """Answer a whole request with a serialized PublishAsyncError."""
@@ -630,6 +682,7 @@ cdef class PublishCall(InlineRequestHandler):
             if batch.refusals or not batch.silent:
                 batch.put_response(&self.answers)
             self.pending_batches.discard(batch)
+            self.batch_bytes -= PENDING_BATCH_BYTES + len(batch.correlation)
         return 0
 
     cdef bint counts(self, uint64_t number, const uint8_t* stream, size_t length) noexcept nogil:
@@ -823,6 +876,7 @@ cdef class PublishCall(InlineRequestHandler):
 
     def forget_outstanding(self) -> None:
         """Stop waiting for the acks of all earlier messages."""
+        self.forgot = True
         while self.unacked.waiting:
             self.forget_oldest()
 

@@ -13,5 +13,5 @@ cdef class QuotaMeter:
     cdef readonly tuple due
 
     # Charge a message to all quotas. Returns False, and charges nothing, if one of them is exhausted.
-    cdef bint charge(self, str stream, int64_t size) except -1
+    cdef bint charge(self, str stream, int64_t size, int64_t count) except -1
     cdef void end_batch(self) noexcept

@@ -66,7 +66,7 @@ cdef class QuotaMeter:
         """Record that the amount in `due` has been charged."""
         self.paid |= 1 << self.quotas.index(self.due[0])
 
-    cdef bint charge(self, str stream, int64_t size) except -1:
+    cdef bint charge(self, str stream, int64_t size, int64_t count) except -1:
         cdef QuotaRateLimiter quota
         cdef int64_t amount
         cdef str owner
@@ -75,13 +75,15 @@ cdef class QuotaMeter:
             self.now, self.timed = self.clock(), True
         for i in range(len(self.quotas)):
             quota = self.quotas[i]
-            owner, amount = stream if quota.of_streams else self.client, 1 if quota.counts_messages else size
+            owner = stream if quota.of_streams else self.client
+            amount = count if quota.counts_messages else size
             if not self.paid >> i & 1 and self.allowance[i] < amount and quota.available_at(owner, self.now) < 0:
                 self.due = (quota, owner, amount)
                 return False
         for i in range(len(self.quotas)):
             quota = self.quotas[i]
-            owner, amount = stream if quota.of_streams else self.client, 1 if quota.counts_messages else size
+            owner = stream if quota.of_streams else self.client
+            amount = count if quota.counts_messages else size
             if self.paid >> i & 1:
                 self.allowance[i] = quota.slice
             else:

@@ -47,7 +47,6 @@ cdef class SendBuffer:
 
 
 cdef class SharedBufferBudget:
-    cdef public int64_t connections
     cdef public int64_t held  # bytes of requests
     cdef public int64_t unsent  # bytes of responses
     cdef int64_t max_held
@@ -56,6 +55,3 @@ cdef class SharedBufferBudget:
 
     cpdef bint exceeds_share(self, int64_t held) noexcept
     cpdef int64_t write_room(self, int64_t unsent) noexcept
-
-    # Internal to this part:
-    cdef int64_t share(self, int64_t limit) noexcept

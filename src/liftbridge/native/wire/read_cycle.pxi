@@ -10,6 +10,7 @@
 
 cdef enum:
     MIN_SHARE_BYTES = 65536  # the bytes that a connection may always hold; see `SharedBufferBudget`
+    SHARE_FACTOR = 16
 
 
 cdef class ReadCycle:
@@ -191,27 +192,21 @@ cdef class SendBuffer:
 cdef class SharedBufferBudget:
     """The request and response bytes that all connections of a server buffer, and the limits on them.
 
-    While the total is below its limit, any connection may buffer more. Above the limit, only connections that hold more
-    than their share are refused. The total therefore stays below roughly the limit plus MIN_SHARE_BYTES per connection,
-    and a connection that holds little is never refused.
+    Each total stays below its limit plus MIN_SHARE_BYTES per connection. A connection's share of the requests is
+    SHARE_FACTOR times what is still free. One connection can thus use most of the limit, but the shares shrink as it
+    fills up, and the connections that hold the most are refused first.
     """
 
-    def __init__(self, limits):
-        self.max_held = limits.max_held
-        self.max_unsent = limits.max_unsent
-        self.write_buffer = limits.write_buffer
-
-    cdef int64_t share(self, int64_t limit) noexcept:
-        cdef int64_t equal = limit // (2 * (self.connections if self.connections > 1 else 1))
-        return equal if equal > MIN_SHARE_BYTES else MIN_SHARE_BYTES
+    def __init__(self, int64_t max_held, int64_t max_unsent, int64_t write_buffer):
+        self.max_held = max_held
+        self.max_unsent = max_unsent
+        self.write_buffer = write_buffer
 
     cpdef bint exceeds_share(self, int64_t held) noexcept:
         """Return whether a connection that holds `held` bytes of requests exceeds its share."""
-        return self.held > self.max_held and held > self.share(self.max_held)
+        return held > MIN_SHARE_BYTES and held // SHARE_FACTOR > self.max_held - self.held
 
     cpdef int64_t write_room(self, int64_t unsent) noexcept:
         """Return how many more response bytes a connection may buffer if it has `unsent` bytes already."""
-        cdef int64_t room = self.write_buffer
-        if self.unsent > self.max_unsent and self.share(self.max_unsent) < room:
-            room = self.share(self.max_unsent)
-        return room - unsent
+        cdef int64_t room = max(self.max_unsent - self.unsent, MIN_SHARE_BYTES - unsent)
+        return min(room, self.write_buffer - unsent)

@@ -114,7 +114,7 @@ cdef class StandbyBuffer:
             envelope.value_length, headers.data, headers.length, 0, 0, 0, 0,
         )
         hash = record_hash(self.scratch.buf + start)
-        self.scratch.length, self.scratch.count = start, 0
+        self.scratch.clear()
         return self.hear(delivery, hash, &ids, message.timestamp)
 
     cdef bint hear(
@@ -230,8 +230,7 @@ cdef class StandbyBuffer:
             self.remove_oldest(&self.records)
 
     def shrink(self) -> None:
-        """Free what a burst or a large message has left behind."""
-        self.scratch.release()
+        """Free what a burst has left behind."""
         if self.capacity > KEPT_SLOTS and self.occupied < self.capacity // 16:
             self.resize(self.capacity // 4)
 

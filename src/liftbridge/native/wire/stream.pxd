@@ -16,9 +16,11 @@ cdef class GrpcCallStream(InboundHttp2Stream):
     cdef int64_t full_window
     cdef int64_t owed
     cdef int64_t ahead  # waiting bytes whose window was already given back
+    cdef int64_t kept  # see `keep`
 
     cpdef on_data(self)
     cpdef int consumed(self, int64_t size) except -1
+    cpdef bint keep(self, int64_t size) noexcept
     cpdef int give_back_ahead(self) except -1
     cdef bint put_at_once(self, const uint8_t* data, size_t size) except -1
 

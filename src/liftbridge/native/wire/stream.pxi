@@ -4,7 +4,7 @@
 # Invariants:
 # - The receive window is replenished only for bytes that the handler has read, except while the handler waits for the
 #   rest of a message, which may be longer than the window. A stream thus buffers at most one window and one message.
-# - A call's buffered bytes also count towards the limits of its connection and of the server.
+# - A call's requests count towards the limits of its connection and of the server until its handler is done with them.
 #
 # Uses: grpc, read_cycle, socket, http2
 
@@ -90,6 +90,12 @@ cdef class GrpcCallStream(InboundHttp2Stream):
             self.give_back(size - ahead)
         return 0
 
+    cpdef bint keep(self, int64_t size) noexcept:
+        """Set how many bytes of requests the handler has in memory. Returns whether that exceeds the budget."""
+        cdef int64_t change = size - self.kept
+        self.kept = size
+        return self.flow.hold(change)
+
     cpdef int give_back_ahead(self) except -1:
         """Replenish the receive window for the buffered part of a message, so that the client can send the rest."""
         cdef int64_t size = self.inbound.length - self.start - self.ahead
@@ -118,6 +124,7 @@ cdef class GrpcCallStream(InboundHttp2Stream):
         dropped = self.drop()
         unread = dropped - self.ahead
         self.flow.hold(-dropped)
+        self.keep(0)
         self.ahead = 0
         if unread:
             self.flow.give_back(unread)

@@ -81,6 +81,10 @@ cdef class UnackedMessages:
         self.head = self.count = self.waiting = 0
         self.base += self.correlations.length
         bytes_clear(&self.correlations)
+        if self.capacity * sizeof(SentMessage) > IDLE_BUFFER_BYTES:
+            free(self.messages)
+            self.messages = NULL
+            self.capacity = 0
 
     cdef const uint8_t* correlation(self, SentMessage* message) noexcept nogil:
         return self.correlations.data + (message.correlation - self.base)

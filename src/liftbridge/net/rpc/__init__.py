@@ -2,17 +2,20 @@
 
 `server` accepts a connection, `connection` reads its frames and `headers` decodes them, a `stream` buffers
 the request and sends responses, and `call` runs the servicer's method. `limits` defines the limits for each
-peer, and `context` what a handler knows about its call. `inline_calls` serves calls without a task,
-`deadlines` ends them in time, and `peer_calls` serves calls between servers.
+peer, and `budget` the memory that all share. A handler gets a `context`, a `request` and `messages`.
+`inline_calls` serves calls without a task, `deadlines` ends them in time, and `peer_calls` serves calls
+between servers.
 """
 
 from .call import AdmissionPendingException, inline, raw_requests
-from .context import CallContext, EncodedGrpcMessages, Metadata, NonblockingResponseSender, RpcRequest
+from .context import CallContext, Metadata
 from .errors import ErrorStatus, RpcFailedError, Status, StatusCode, rpc_error
 from .health import HealthServicer
 from .inline_calls import InlineUnaryCall
 from .limits import RpcLimits
+from .messages import EncodedGrpcMessages
 from .peer_calls import RawGrpcCall, RawGrpcService, RawHandler
+from .request import NonblockingResponseSender, RpcRequest
 from .server import RpcServer, client_address
 
 __all__ = [

@@ -19,11 +19,13 @@ from purerpc import Cardinality
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.reasons import Reason
 
-from .context import CallContext, EncodedGrpcMessages, RpcRequest
+from .context import CallContext
 from .deadlines import DeadlineScheduler
 from .errors import ErrorStatus, Status, rpc_error
 from .inline_calls import InlineHandler, InlineUnaryCall
+from .messages import EncodedGrpcMessages
 from .peer_calls import RawGrpcCall, RawGrpcService, RawHandler
+from .request import RpcRequest
 from .stream import Http2ServerStream
 
 _GENERATED = "_grpc"  # the suffix of purerpc's generated modules
@@ -162,7 +164,7 @@ class RpcMethod:
             await self._wait_admitted(stream, request.context, message)
             handler = self._function(argument, request=request)
             if not self._streamed_response:
-                await stream.respond(bytes(_framed(await handler)), request.trailing)
+                await stream.respond(_framed(await handler), request.trailing)
             elif hasattr(handler, "__aiter__"):
                 async with aclosing(handler):
                     async for response in handler:
@@ -189,6 +191,7 @@ class RpcMethod:
         data = await stream.receive_message()
         if data is None:
             raise rpc_error(Reason.INTERNAL, f"{self._name} takes one request message and got none")
+        stream.count_handled(2 * len(data))  # handlers encode a request again to publish or forward it
         if await stream.receive_message() is not None:
             raise rpc_error(Reason.INTERNAL, f"{self._name} takes one request message and got more")
         return data
@@ -200,8 +203,10 @@ class RpcMethod:
             await trio.lowlevel.checkpoint()
 
     async def _batches(self, stream: Http2ServerStream) -> AsyncIterator[EncodedGrpcMessages]:
-        while (data := await stream.receive_batch()) is not None:
-            yield EncodedGrpcMessages(data)
+        while (requests := EncodedGrpcMessages(await stream.receive_batch() or b"")).data:
+            stream.count_handled(len(requests.data))
+            yield requests
+            stream.count_handled(0)
             await trio.lowlevel.checkpoint()
 
     def _decode(self, data: bytes) -> Message:
@@ -229,18 +234,15 @@ class RawRpcMethod(RpcMethod):
         await self._handler(RawGrpcCall(stream, request.context))
 
 
-async def _send(stream: Http2ServerStream, response: EncodedGrpcMessages | Message) -> None:
+def _send(stream: Http2ServerStream, response: EncodedGrpcMessages | Message) -> Awaitable[None]:
     """Send one response or a batch. Waits until flow control allows it."""
-    await stream.send(_framed(response))
+    return stream.send(_framed(response))
 
 
-def _framed(response: EncodedGrpcMessages | Message) -> bytes | bytearray | memoryview:
-    """Return a response as length-prefixed bytes. `EncodedGrpcMessages` are already encoded."""
-    return (
-        response.data
-        if isinstance(response, EncodedGrpcMessages)
-        else message_frame(response.SerializeToString())
-    )
+def _framed(response: EncodedGrpcMessages | Message) -> EncodedGrpcMessages:
+    if isinstance(response, EncodedGrpcMessages):
+        return response
+    return EncodedGrpcMessages(message_frame(response.SerializeToString()))
 
 
 class RpcMethodTable:

@@ -30,12 +30,13 @@ from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Ht
 from liftbridge.protocol.reasons import Reason
 
 from . import headers
+from .budget import BufferBudget
 from .call import RpcMethod, RpcMethodTable
 from .context import CallContext
 from .deadlines import DeadlineScheduler
 from .errors import ErrorStatus
 from .inline_calls import InlineUnaryCall
-from .limits import Http2FloodDetector, RpcLimits, SharedBufferBudget
+from .limits import Http2FloodDetector, RpcLimits
 from .stream import Http2ServerStream
 from .timeouts import ConnectionTimeouts, TimeoutKind
 
@@ -73,7 +74,7 @@ class GrpcServerConnection:
         methods: RpcMethodTable,
         limits: RpcLimits,
         peer: str,
-        account: SharedBufferBudget,
+        budget: BufferBudget,
         deadlines: DeadlineScheduler,
         *,
         over_limit: "Callable[[], str] | None" = None,
@@ -85,6 +86,7 @@ class GrpcServerConnection:
         `on_uncount` is called when `uncount` exempts the connection from the limits.
         """
         self.limits = limits
+        self.budget = budget
         self._deadlines = deadlines
         self._counted = True  # counts against the connection limits for clients
         self._internal = over_limit is not None
@@ -117,7 +119,7 @@ class GrpcServerConnection:
         self.flow = ConnectionFlowControl(
             self._writer,
             self._frames,
-            account,
+            budget,
             send_window=http2.DEFAULT_WINDOW,
             frame_size=http2.DEFAULT_FRAME_SIZE,
             max_partial_bytes=limits.max_partial_bytes,
@@ -318,7 +320,8 @@ class GrpcServerConnection:
             return
         self._counted = False
         default = RpcLimits()
-        self.flow.move_to(SharedBufferBudget(default))
+        self.budget = BufferBudget(default)
+        self.flow.move_to(self.budget)
         self.limits = replace(self.limits, write_buffer=default.write_buffer)
         self._max_unsent = 2 * default.write_buffer
         self.flow.max_partial_bytes = default.max_partial_bytes

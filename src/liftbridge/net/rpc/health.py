@@ -12,9 +12,9 @@ import trio
 from liftbridge.proto import health_grpc, health_pb2
 from liftbridge.protocol.reasons import Reason
 
-from .context import RpcRequest
 from .errors import rpc_error
 from .reflection import SERVICES
+from .request import RpcRequest
 
 Serving = health_pb2.HealthCheckResponse.ServingStatus
 

@@ -18,13 +18,14 @@ Invariant: an inline call ends exactly once. If it has a stream, `abort_inline` 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeAlias
 
 from .context import CallContext
 from .errors import Status
 from .headers import ParsedRequestHeaders
+from .messages import EncodedGrpcMessages
 from .stream import Http2ConnectionProtocol, Http2ServerStream
 
 InlineHandler: TypeAlias = Callable[[bytes, "InlineUnaryCall"], bool]
@@ -70,8 +71,8 @@ class InlineUnaryCall:
             self._stream.abort_inline = self.abort
         return self._stream
 
-    def respond(self, frame: bytes) -> None:
-        """End the call with OK and one length-prefixed response, unless it has already ended."""
+    def respond(self, frame: bytes, reread: Callable[[], Awaitable[bytes]] | None = None) -> None:
+        """End the call with OK and one response, unless it has ended. See `EncodedGrpcMessages`."""
         if self.ended:
             return
         if self._stream is None and self.connection.respond_without_stream(self._id, frame):
@@ -83,7 +84,9 @@ class InlineUnaryCall:
         if sent:
             self.connection.call_ended(stream)
         else:  # only a task can wait for the client's flow control window
-            self.connection.start_task(stream, stream.supervise, partial(stream.respond, frame))
+            # One read can contain thousands of calls, so the budget must apply before their tasks start.
+            response = stream.hold(EncodedGrpcMessages(frame, reread))
+            self.connection.start_task(stream, stream.supervise, partial(stream.send_held, response))
 
     def fail(self, error: Exception, *, not_run: bool = False) -> None:
         """End the call with the status for `error`, unless it has already ended.

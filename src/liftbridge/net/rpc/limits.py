@@ -9,10 +9,10 @@ from dataclasses import dataclass, fields
 
 import trio
 
-from liftbridge.native._wire import ConnectionFlowControl, SharedBufferBudget
+from liftbridge.native._wire import ConnectionFlowControl
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
 
-__all__ = ["SharedBufferBudget", "Http2FloodDetector", "RpcLimits", "RateLimiter"]
+__all__ = ["Http2FloodDetector", "RpcLimits", "RateLimiter"]
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -50,13 +50,12 @@ class RpcLimits:
     max_partial_bytes: int = 64 * MIB
     """Bytes of incomplete request messages that one connection may hold beyond its window."""
     max_held: int = 1024 * MIB
-    """Bytes of buffered requests across all connections. Above this, a call is aborted if it sends more data
-    on a connection that already holds more than its fair share of these bytes; see `SharedBufferBudget`."""
+    """Bytes of requests in memory across all connections. A call is aborted if it sends more data on a
+    connection that holds more than its share of them; see `SharedBufferBudget`."""
     write_buffer: int = 1 * MIB
     """The size of a connection's send buffer for responses. Handlers wait while it is full."""
     max_unsent: int = 256 * MIB
-    """Bytes of unsent responses across all connections. Above this, each connection may buffer only its fair
-    share of these bytes."""
+    """Bytes of unsent responses across all connections; see `BufferBudget`."""
     handshake_timeout: float = 10.0
     """Timeout of the TLS handshake."""
     preface_timeout: float = 10.0

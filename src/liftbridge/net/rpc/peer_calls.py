@@ -71,7 +71,7 @@ class RawGrpcCall:
 
         Only one task may send at a time, and nothing may be sent after a send was cancelled.
         """
-        await self._stream.send(data)
+        await self._stream.send_reserved(data, is_complete=True)
 
 
 def split(batch: bytes) -> list[bytes]:

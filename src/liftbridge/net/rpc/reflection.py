@@ -23,8 +23,8 @@ from liftbridge.proto import (
 )
 from liftbridge.proto.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
-from .context import RpcRequest
 from .errors import StatusCode
+from .request import RpcRequest
 
 _FILES: dict[str, FileDescriptor] = {
     module.DESCRIPTOR.name: module.DESCRIPTOR

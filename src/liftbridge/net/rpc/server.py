@@ -21,10 +21,11 @@ import trio
 
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 
+from .budget import BufferBudget
 from .call import Guard, RpcMethodTable
 from .connection import GrpcServerConnection, log_broken
 from .deadlines import DeadlineScheduler
-from .limits import RpcLimits, SharedBufferBudget
+from .limits import RpcLimits
 from .tls_handshake import TlsRefusedError, accept_tls
 
 logger = logging.getLogger("liftbridge.rpc")
@@ -79,7 +80,7 @@ class RpcServer:
         self.connections = 0
         self._of_address: Counter[str] = Counter()
         self._reserve: Counter[str] = Counter()  # connections above the client limits, counted by address
-        self._account = SharedBufferBudget(self._limits)
+        self.budget = BufferBudget(self._limits)
         self._read_cycle = read_cycle or ReadCycle()
         self._deadlines = DeadlineScheduler()
         self.refused = 0
@@ -94,13 +95,13 @@ class RpcServer:
 
     @property
     def bytes_held(self) -> int:
-        """Bytes of received requests that no handler has taken yet."""
-        return self._account.held
+        """Bytes of requests that are unread, being handled, or waiting for acks."""
+        return self.budget.held
 
     @property
     def bytes_unsent(self) -> int:
-        """Bytes of responses that are buffered but not yet written to their sockets."""
-        return self._account.unsent
+        """Bytes of responses that wait for their clients, or are reserved for them."""
+        return self.budget.unsent + self.budget.waiting + self.budget.reserved
 
     def add(self, services: "Sequence[Any]", guard: "Guard | None" = None, *, starting: bool = False) -> None:
         """Add services that were not ready when the server was created. The guard checks only their calls.
@@ -195,7 +196,6 @@ class RpcServer:
 
     def _count(self, change: int) -> None:
         self.connections += change
-        self._account.connections = self.connections
 
     def _refusal(self, address: str) -> str:
         """Return which limit a new connection exceeds; empty if none."""
@@ -250,7 +250,7 @@ class RpcServer:
             self._methods,
             self._limits,
             peer,
-            self._account,
+            self.budget,
             self._deadlines,
             over_limit=over_limit,
             on_uncount=slot.leave,

@@ -4,8 +4,7 @@ The base class `GrpcCallStream` implements the synchronous operations in C.
 
 Invariants:
 - Nothing is sent after the end of the stream, whichever side ended it.
-- There is no checkpoint between waiting for the send window and reserving bytes of it, so a cancelled handler
-  never leaks a reservation.
+- The send windows are reduced in the same step in which bytes are written, so a cancelled handler leaks none.
 """
 
 from __future__ import annotations
@@ -27,9 +26,11 @@ from liftbridge.protocol.names import PYTHON_CLIENT
 from liftbridge.protocol.reasons import Reason
 
 from . import headers
+from .budget import SMALL_MESSAGE, BufferBudget, WaitingResponse
 from .context import CallContext, Metadata
 from .errors import ErrorStatus, RpcFailedError, Status, StatusCode, failure_in, rpc_error, status_of
 from .limits import RpcLimits
+from .messages import EncodedGrpcMessages
 
 logger = logging.getLogger("liftbridge.rpc")
 
@@ -37,12 +38,17 @@ _OK = Status(StatusCode.OK)
 # Before 0.4.0, the Python client sent no version, and did not close calls that the server had ended. Unless
 # they are reset, such calls count towards a proxy's limit on concurrent calls.
 _EARLY_PYTHON_CLIENT = ("user-agent", PYTHON_CLIENT)
+_TOO_MANY_REQUESTS = (
+    "the server holds as many requests as it can: wait for answers before sending more, or raise "
+    "limits.inflight.max.bytes"
+)
 
 
 class Http2ConnectionProtocol(Protocol):
     """The part of a connection that its streams and calls use. `connection.py` documents the members."""
 
     limits: RpcLimits
+    budget: BufferBudget
     read_cycle: ReadCycle
     peer: str
 
@@ -137,8 +143,7 @@ class Http2ServerStream(GrpcCallStream):
 
     def refuse_held(self) -> None:
         """Abort the call because its connection buffers too many request bytes."""
-        text = "the server holds as many requests as it can: wait for answers before sending more"
-        self.abort(ErrorStatus(Reason.RESOURCE_EXHAUSTED, text))
+        self.abort(ErrorStatus(Reason.RESOURCE_EXHAUSTED, _TOO_MANY_REQUESTS))
 
     def refuse_partial(self) -> None:
         """Abort the call because incomplete messages on its connection use too much memory."""
@@ -203,6 +208,12 @@ class Http2ServerStream(GrpcCallStream):
             if not await self._wait(PREFIX_SIZE + max(length, 0)):
                 return None
 
+    def count_handled(self, size: int) -> None:
+        """Set the memory of the requests that the handler is working on. Raises RpcFailedError."""
+        # Uncompressed requests were admitted when they arrived.
+        if self.keep(size if size > SMALL_MESSAGE else 0) and self.head.gzip:
+            raise rpc_error(Reason.RESOURCE_EXHAUSTED, _TOO_MANY_REQUESTS)
+
     def _take_compressed_batch(self) -> bytes:
         """Decompress the complete messages, until they fill a chunk. The first one must be complete."""
         batch = bytearray()
@@ -260,30 +271,56 @@ class Http2ServerStream(GrpcCallStream):
 
     # Sending: called by the task of the handler.
 
-    async def send(self, data: bytes | bytearray | memoryview) -> None:
-        """Send complete length-prefixed messages. Waits while the client or the socket cannot accept more."""
-        assert not self.mid_message, "one task at a time sends, and none after it was cancelled"
-        view = memoryview(data)
-        flow = self.flow
-        position, size = 0, len(view)
-        while position < size:
-            count = await self._reserve(min(size - position, STREAM_CHUNK))
-            self.mid_message = position + count < size
-            with self.connection.read_cycle:  # flush now, not in the next iteration of Trio's loop
-                if not self.responding:
-                    flow.write(self.response_headers())
-                self.write_data(view[position : position + count])
-            position += count
-            flow.note_sent(count, count == size)
-            self.connection.pass_room_on()
+    def hold(self, messages: EncodedGrpcMessages) -> WaitingResponse:
+        """Count a response towards the server's budget, until a `with` block on the result ends."""
+        return WaitingResponse(self.connection.budget, messages, self.abort)
+
+    async def send(self, messages: EncodedGrpcMessages) -> None:
+        """Send messages as fast as the client and the socket accept them. Raises RpcFailedError."""
+        await self.send_held(self.hold(messages))
+
+    async def send_held(self, response: WaitingResponse) -> None:
+        """Send and release a result of `hold`."""
+        with response:
+            assert not self.mid_message, "one task at a time sends, and none after it was cancelled"
+            position = 0
+            while position < response.size:
+                await self._wait_for_room()
+                position += self._write((await response.load())[position:], is_complete=True)
         # Yield, because a handler that always has more to send would otherwise starve other tasks.
         await trio.lowlevel.checkpoint()
 
-    async def respond(self, data: bytes, trailing: Metadata = ()) -> None:
-        """Send the only response, with its length prefix, and end the call with OK and this metadata."""
+    async def send_reserved(self, data: bytes | memoryview, *, is_complete: bool) -> None:
+        """Send bytes whose memory the caller accounts for. With `is_complete`, a message ends there."""
+        rest = memoryview(data)
+        while rest:
+            await self._wait_for_room()
+            rest = rest[self._write(rest, is_complete=is_complete) :]
+        await trio.lowlevel.checkpoint()
+
+    def _write(self, data: memoryview, *, is_complete: bool) -> int:
+        """Write as much as both windows and the send buffer allow, and return the number of bytes."""
+        flow = self.flow
+        count = min(len(data), STREAM_CHUNK, self.send_window, flow.send_room())
+        if count <= 0 or self.finished:  # possible after a response has been read again
+            return 0
+        self.send_window -= count
+        flow.send_window -= count
+        is_whole = count == len(data) and not self.mid_message
+        self.mid_message = count < len(data) or not is_complete
+        with self.connection.read_cycle:  # flush now, not in the next iteration of Trio's loop
+            if not self.responding:
+                flow.write(self.response_headers())
+            self.write_data(data[:count])
+        flow.note_sent(count, is_whole)
+        self.connection.pass_room_on()
+        return count
+
+    async def respond(self, message: EncodedGrpcMessages, trailing: Metadata = ()) -> None:
+        """Send the only response, and end the call with OK and this metadata."""
         trailers = headers.with_metadata(headers.TRAILERS_OK, trailing)
-        if not self.respond_at_once(data, trailers):
-            await self.send(data)
+        if not self.respond_at_once(bytes(message.data), trailers):
+            await self.send(message)
             if not self.finished:
                 self._end(self._headers_frame(trailers, last=True))
 
@@ -311,9 +348,9 @@ class Http2ServerStream(GrpcCallStream):
             self._end(self.response_headers() + frames + self._headers_frame(trailers, last=True))
         return True
 
-    async def _reserve(self, wanted: int) -> int:
-        """Reserve room in both windows and the write buffer. Returns the number of bytes, at least one."""
-        connection, flow = self.connection, self.flow
+    async def _wait_for_room(self) -> None:
+        """Wait until both windows and the send buffer have room."""
+        connection = self.connection
         while True:
             if self.finished:
                 # The client reset the stream just before the handler resumed. This checkpoint delivers the
@@ -328,14 +365,9 @@ class Http2ServerStream(GrpcCallStream):
                 finally:
                     self._window_changed = None
                 continue
-            room = flow.send_room()
-            if room <= 0:
-                await connection.wait_for_room()
-                continue
-            count = min(wanted, self.send_window, room)
-            self.send_window -= count
-            flow.send_window -= count
-            return count
+            if self.flow.send_room() > 0:
+                return
+            await connection.wait_for_room()
 
     # Ending.
 

@@ -22,10 +22,10 @@ from hpack import Decoder, Encoder
 
 from fuzz_targets.script import Script, pieces, written
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcLimits, raw_requests, rpc_error
+from liftbridge.net.rpc.budget import BufferBudget
 from liftbridge.net.rpc.call import RpcMethodTable
 from liftbridge.net.rpc.connection import GrpcServerConnection
 from liftbridge.net.rpc.deadlines import DeadlineScheduler
-from liftbridge.net.rpc.limits import SharedBufferBudget
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.protocol import http2
@@ -219,8 +219,7 @@ async def converse(data: bytes, clock: trio.testing.MockClock) -> bytes:
     ]
     near, far = trio.socket.socketpair()
     client, server = trio.SocketStream(near), SocketConnection(far, ReadCycle())
-    account = SharedBufferBudget(LIMITS)
-    account.connections = 1
+    account = BufferBudget(LIMITS)
     connection = GrpcServerConnection(server, METHODS, LIMITS, "test", account, DeadlineScheduler())
     received = bytearray()
     begun = trio.current_time()
@@ -254,7 +253,7 @@ async def converse(data: bytes, clock: trio.testing.MockClock) -> bytes:
     await client.aclose()
     assert trio.current_time() - begun <= waited + AN_HOUR_AND_MORE
     assert not connection._streams and connection.flow.partial_bytes == 0, "calls are left"
-    assert (account.held, account.unsent) == (0, 0), "bytes are left on the account"
+    assert (account.held, account.unsent, account.waiting) == (0, 0, 0), "bytes are left on the account"
     return bytes(received)
 
 

@@ -31,10 +31,9 @@ from liftbridge.broker.partitions.reading.subscriptions import (
     SubscriptionRange,
     check_running,
     forward,
-    read_batch,
+    read_messages,
 )
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
-from liftbridge.log.reader import Framing
 from liftbridge.net.rpc import EncodedGrpcMessages, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
@@ -79,7 +78,7 @@ async def current_values(
 
     log = partition.log
     end = log.next_offset
-    async for frames in _values_below(end, partition, request.keys, wanted, delivery.framing):
+    async for frames in _values_below(end, partition, request.keys, wanted, delivery):
         yield frames
     caught_up = log.next_offset
     async for frames in changes(max(end, wanted.start), caught_up - 1):
@@ -97,7 +96,7 @@ async def _values_below(
     partition: PartitionReplica,
     keys: Collection[bytes],
     wanted: SubscriptionRange,
-    framing: Framing,
+    delivery: Delivery,
 ) -> AsyncIterator[EncodedGrpcMessages]:
     scan, offset = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False), wanted.start
     while offset < end:
@@ -112,13 +111,11 @@ async def _values_below(
         while part := window.part(max(offset, partition.replica_log.start_offset), _OFFSETS_PER_READ):
             wanted.sent.noted = part[0]
             scan.only.keep_offsets(part)
-            frames, offset = await read_batch(
-                partition, part[0], part[-1] + 1, scan, reverse=False, framing=framing
-            )
+            messages, offset = await read_messages(partition, part[0], part[-1] + 1, scan, delivery)
+            if messages.data:
+                partition.replica_log.sent.add(scan.only.passed, len(messages.data), time.monotonic())
+                yield messages
             scan.only.keep_offsets(None)
-            if frames:
-                partition.replica_log.sent.add(scan.only.passed, len(frames), time.monotonic())
-                yield EncodedGrpcMessages(frames)
             check_running(partition, wanted)
         offset = window.next_offset
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -27,12 +27,12 @@ from liftbridge.broker.partitions.reading.availability import (
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.reading.frame_cache import Read
 from liftbridge.broker.partitions.reading.read_limits import read_soon
-from liftbridge.broker.partitions.reading.subscriptions import read_log
+from liftbridge.broker.partitions.reading.subscriptions import read_log, reread
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log import Log
 from liftbridge.log.search import FilteredLogReader
-from liftbridge.net.rpc import rpc_error
+from liftbridge.net.rpc import EncodedGrpcMessages, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.keys import MAX_KEY_BYTES
@@ -67,9 +67,14 @@ def newest_offset(partition: PartitionReplica, request: api_pb2.FetchKeyRequest)
 
 
 def read_page(
-    partition: PartitionReplica, request: api_pb2.FetchKeyRequest, offset: int, *, nowait: bool
+    partition: PartitionReplica,
+    request: api_pb2.FetchKeyRequest,
+    offset: int,
+    max_bytes: int,
+    *,
+    nowait: bool,
 ) -> Read:
-    """Return the encoded response with a key's messages up to a committed offset, and their number.
+    """Return the length-prefixed response with a key's messages up to a committed offset, and their number.
 
     Raises the errors of `LogReader.read_frames`.
     """
@@ -79,7 +84,7 @@ def read_page(
     if request.newestOnly:
         deletes = log.options.compact
         only.keep_newest(expired_deletes=deletes, tombstone_deletes=deletes and log.options.tombstones)
-    linked, page = FilteredLogReader(only, keys=[request.key]), _Page(request.limit)
+    linked, page = FilteredLogReader(only, keys=[request.key]), _Page(request.limit, max_bytes)
     # Links lead backwards, so a forward read does without them for as long as it finds messages.
     search, offset, bound = (
         (linked, offset, floor) if reverse else (FilteredLogReader(only), floor, offset + 1)
@@ -97,7 +102,7 @@ def read_page(
             continue
         if request.newestOnly:
             page.add(b"" if only.deleted else frames)
-            return bytes(page.fields), page.count
+            return message_frame(bytes(page.fields)), page.count
         if reverse or not page.count:
             page.previous = only.previous
         if (left_out := page.add(frames)) is not None:
@@ -115,7 +120,7 @@ def read_page(
     has_beginning = not (reverse and has_more) if page.count else not (has_more or request.before)
     if has_beginning and (truncated := _is_truncated(partition, request, page, wanted.stop)) is not None:
         rest.truncated.value = truncated
-    return bytes(page.fields) + rest.SerializeToString(), page.count
+    return message_frame(bytes(page.fields) + rest.SerializeToString()), page.count
 
 
 @dataclass(slots=True)
@@ -123,6 +128,7 @@ class _Page:
     """The encoded messages of a response. `previous` is the link of the oldest one."""
 
     limit: int
+    max_bytes: int
     fields: bytearray = field(default_factory=bytearray)
     count: int = 0
     previous: int = UNKNOWN_OFFSET
@@ -133,7 +139,7 @@ class _Page:
         while at < len(frames):
             size = int.from_bytes(frames[at + 1 : at + PREFIX_SIZE], "big")
             at += PREFIX_SIZE + size
-            if len(self.fields) >= PAGE_BYTES or 0 < self.limit == self.count:
+            if len(self.fields) >= self.max_bytes or 0 < self.limit == self.count:
                 return api_pb2.Message.FromString(frames[at - size : at]).offset
             # The tag of `messages`, and the length as a varint that is padded to 4 bytes.
             self.fields.extend(
@@ -159,22 +165,24 @@ def _is_truncated(
     return False if is_whole else None
 
 
-def encode_page(partition: PartitionReplica, page: Read) -> bytes:
-    """Prefix a result of `read_page` with its length, and count it as sent."""
-    response, count = page
-    partition.replica_log.sent.add(count, len(response), time.monotonic())
-    return message_frame(response)
+def response_of(partition: PartitionReplica, page: Read, read: Callable[..., Read]) -> EncodedGrpcMessages:
+    """Count a page as sent, and return it as a response. `read` is the call of `read_page` that made it."""
+    frame, count = page
+    partition.replica_log.sent.add(count, len(frame) - PREFIX_SIZE, time.monotonic())
+    return EncodedGrpcMessages(frame, partial(reread, partition, read))
 
 
-async def fetch_key(partition: PartitionReplica, request: api_pb2.FetchKeyRequest) -> bytes:
-    """Return the length-prefixed response to a request, if this replica leads. Raises RpcFailedError."""
+async def fetch_key(
+    partition: PartitionReplica, request: api_pb2.FetchKeyRequest, max_bytes: int = PAGE_BYTES
+) -> EncodedGrpcMessages:
+    """Return a response of about `max_bytes` at most, if this replica leads. Raises RpcFailedError."""
     await confirm_leader(partition)
     if not partition.serves_as_leader:
         raise unavailable_error(partition)
     offset = newest_offset(partition, request)
     await wait_committed(partition, offset, replica=False)
-    read = partial(read_soon, partial(read_page, partition, request, offset))
-    return encode_page(partition, await read_log(partition, offset, read))
+    read = partial(read_page, partition, request, offset, min(max_bytes, PAGE_BYTES))
+    return response_of(partition, await read_log(partition, offset, partial(read_soon, read)), read)
 
 
 def start_of_append(log: Log, offset: int, floor: int) -> int:

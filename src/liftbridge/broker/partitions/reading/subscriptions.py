@@ -58,8 +58,6 @@ from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
 from liftbridge.protocol.reader_state import ReaderState
 from liftbridge.protocol.reasons import Reason
 
-# An empty message, as a gRPC frame. It tells the client that the subscription is active.
-HANDSHAKE = EncodedGrpcMessages(EMPTY_MESSAGE)
 READ_BYTES = 262144
 # The maximum number of bytes that a commit callback sends to one subscriber. Larger amounts are left to the
 # subscription's task, so that commits stay short.
@@ -125,7 +123,7 @@ class Delivery:
 
 async def refuse_paused(partition: PartitionReplica) -> AsyncIterator[EncodedGrpcMessages]:
     """Send the initial empty response, and then fail the subscription because the partition is paused."""
-    yield HANDSHAKE
+    yield EncodedGrpcMessages(EMPTY_MESSAGE)
     raise interruption_error(partition)
 
 
@@ -141,14 +139,14 @@ async def deliver(
     """
     partition.subscribers += 1
     try:
-        yield HANDSHAKE
+        yield EncodedGrpcMessages(EMPTY_MESSAGE)
         if wanted.readonly and wanted.is_empty:
             raise _readonly_end_error()
         if wanted.is_empty:
             raise rpc_error(Reason.STOP_REACHED, "there is nothing to deliver")
         if batches is None:
             batches = (
-                _backward(partition, wanted, delivery.framing)
+                _backward(partition, wanted, delivery)
                 if wanted.reverse
                 else forward(partition, wanted, delivery)
             )
@@ -207,26 +205,20 @@ async def forward(
                 offset = await tail.follow(offset)
             continue
         first = offset
-        read = partial(read_batch, partition, offset, limit, scan, reverse=False, framing=delivery.framing)
-        if scan is None and _shareable(partition, offset):
-            content = partition.replica_log.log_version, delivery.framing
-            data, next_offset = await delivery.cache.read(content, offset, limit, read)
-        else:
-            data, next_offset = await read()
-        check_deletions(partition, wanted.reader, offset)
-        if wanted.due is not None and offset < log.start_offset:
+        messages, offset = await read_messages(partition, first, limit, scan, delivery)
+        check_deletions(partition, wanted.reader, first)
+        if wanted.due is not None and first < log.start_offset:
             # The log start moved during the read. Report a gap, but only up to the first message read.
-            begin = min(log.start_offset, _first_read(data, next_offset, scan))
-            if begin > offset:
+            begin = min(log.start_offset, _first_read(bytes(messages.data), offset, scan))
+            if begin > first:
                 yield _gap(begin, scan)
                 first = begin
-        offset = next_offset
         if scan is not None:
-            scan.note(first, offset, len(data), partition.replica_log.sent)
-        elif data:
-            partition.replica_log.sent.add(offset - first, len(data), time.monotonic())
-        if data:
-            yield EncodedGrpcMessages(data)
+            scan.note(first, offset, len(messages.data), partition.replica_log.sent)
+        elif messages.data:
+            partition.replica_log.sent.add(offset - first, len(messages.data), time.monotonic())
+        if messages.data:
+            yield messages
 
 
 def _tail_of(
@@ -350,7 +342,7 @@ def _shareable(partition: PartitionReplica, offset: int) -> bool:
 
 
 async def _backward(
-    partition: PartitionReplica, wanted: SubscriptionRange, framing: Framing
+    partition: PartitionReplica, wanted: SubscriptionRange, delivery: Delivery
 ) -> AsyncIterator[EncodedGrpcMessages]:
     offset, scan = wanted.start, wanted.scan
     floor = wanted.stop
@@ -359,21 +351,68 @@ async def _backward(
     while offset >= (floor := max(floor, partition.replica_log.start_offset)):
         check_running(partition, wanted)
         last = wanted.sent.noted = offset
-        data, offset = await read_batch(partition, offset, floor, scan, reverse=True, framing=framing)
-        if scan is not None and scan.newest_only and data:
+        messages, offset = await read_messages(partition, offset, floor, scan, delivery, reverse=True)
+        size = len(messages.data)
+        if scan is not None and scan.newest_only and size:
             if not scan.only.deleted:
-                partition.replica_log.sent.add(1, len(data), time.monotonic())
-                yield EncodedGrpcMessages(data)
+                partition.replica_log.sent.add(1, size, time.monotonic())
+                yield messages
             scan.report()  # discard the pending position report, which is older than this message
             return
         if scan is not None:
-            scan.note(last, max(offset, floor - 1), len(data), partition.replica_log.sent)
-            if scan.deadline <= trio.current_time():
-                data += scan.report()
-        elif data:
-            partition.replica_log.sent.add(last - offset, len(data), time.monotonic())
-        if data:
-            yield EncodedGrpcMessages(data)
+            scan.note(last, max(offset, floor - 1), size, partition.replica_log.sent)
+        elif size:
+            partition.replica_log.sent.add(last - offset, size, time.monotonic())
+        if size:
+            yield messages
+        if scan is not None and scan.deadline <= trio.current_time():
+            yield EncodedGrpcMessages(scan.report())
+
+
+async def read_messages(
+    partition: PartitionReplica,
+    offset: int,
+    bound: int,
+    scan: FilteredScan | None,
+    delivery: Delivery,
+    *,
+    reverse: bool = False,
+) -> tuple[EncodedGrpcMessages, int]:
+    """Return the next response of a subscription, and the offset at which to continue.
+
+    The filter must not change until the response is sent, because it may have to be read again.
+    """
+    framing = delivery.framing
+    read = partial(read_batch, partition, offset, bound, scan, reverse=reverse, framing=framing)
+    if scan is None and not reverse and _shareable(partition, offset):
+        content = partition.replica_log.log_version, framing
+        data, next_offset = await delivery.cache.read(content, offset, bound, read)
+    else:
+        data, next_offset = await read()
+    start = offset if scan is None else scan.search.read_from
+    end = max(bound, next_offset + 1) if reverse else min(bound, next_offset)
+
+    def read_same_offsets(*, nowait: bool = False) -> Read:
+        reader = partition.log.reader
+        read_frames = reader.read_frames_reverse if reverse else reader.read_frames
+        # The size is generous, so that only the offsets end this read.
+        return read_frames(start, end, framing, 2 * READ_BYTES, nowait, None if scan is None else scan.only)
+
+    return EncodedGrpcMessages(data, partial(reread, partition, read_same_offsets, scan)), next_offset
+
+
+async def reread(
+    partition: PartitionReplica, read: Callable[..., Read], scan: FilteredScan | None = None
+) -> bytes:
+    """Repeat the read of a dropped response. If that fails, return no bytes, so that the client calls again.
+
+    It does not wait for a repair, because the other calls of the connection may be waiting for their turn.
+    """
+    try:
+        frames, _ = await (read_soon(read) if scan is None else scan.read(read, offsets=0))
+    except (OSError, LogError):
+        return b""
+    return frames
 
 
 async def read_batch(

@@ -334,7 +334,7 @@ class LeaderRole(ReplicaRole):
 
     def stop(self, cause: str, reason: Reason) -> None:
         """Stop storing, and send negative acks for all unacknowledged and all future messages."""
-        self._committer.ended = True
+        self._committer.end()
         self._sink.readonly, self._sink.standby = True, None
         self._sink.refusal = reason, cause
         self.store_held()
@@ -351,7 +351,7 @@ class LeaderRole(ReplicaRole):
         """
         reception = self._subscriptions
         assert reception is not None, f"{self._replica} receives no messages"
-        self._committer.ended = True
+        self._committer.end()
         self._refuse_waiting(cause)
         return reception
 
@@ -385,7 +385,7 @@ class LeaderRole(ReplicaRole):
     def end(self) -> None:
         """End the leadership immediately. Unlike `stop` and `hand_over`, this sends no negative acks."""
         super().end()
-        self._committer.ended = True
+        self._committer.end()
         self._sink.detach_deduplication()
         self._sink.standby = self._sink.on_unawaited = None
         if self.standby is not None and self.standby.subscriptions is None:

@@ -1,7 +1,8 @@
-"""Determines how much CPU time this process may use on Linux.
+"""Determines how much CPU time and memory this process may use on Linux.
 
 A container sees all processors of its machine, but a quota of its control group may allow far less. The
-kernel throttles a process that has used up its quota for the rest of the period, usually 100 ms.
+kernel throttles a process that has used up its quota for the rest of the period, usually 100 ms, and kills
+one that exceeds its memory limit.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 MEMBERSHIPS = Path("/proc/self/cgroup")
@@ -17,10 +19,20 @@ GROUPS = Path("/sys/fs/cgroup")
 
 def usable_processors(memberships: Path = MEMBERSHIPS, groups: Path = GROUPS) -> float:
     """Return how many processors this process can use, given its CPU affinity and cgroup quotas."""
-    return min([len(os.sched_getaffinity(0)), *map(_quota, _directories(memberships, groups))])
+    return min([len(os.sched_getaffinity(0)), *map(_quota, _directories("cpu", memberships, groups))])
 
 
-def _directories(memberships: Path, groups: Path) -> Iterator[Path]:
+def memory_limit(memberships: Path = MEMBERSHIPS, groups: Path = GROUPS) -> float:
+    """Return the lowest memory limit of this process's cgroups in bytes, or infinity if they have none."""
+    limit = math.inf
+    for directory in _directories("memory", memberships, groups):
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            with suppress(OSError, ValueError):  # the file is missing, or says "max"
+                limit = min(limit, int((directory / name).read_text()))
+    return limit
+
+
+def _directories(controller: str, memberships: Path, groups: Path) -> Iterator[Path]:
     """Yield the directories of this process's cgroups and of their parents.
 
     Some may not exist, because a container often sees its own cgroup as the root.
@@ -31,7 +43,7 @@ def _directories(memberships: Path, groups: Path) -> Iterator[Path]:
         return
     for line in lines:
         _, controllers, name = line.split(":", 2)
-        if controllers and "cpu" not in controllers.split(","):  # the controller list is empty for cgroup v2
+        if controllers and controller not in controllers.split(","):  # the list is empty for cgroup v2
             continue
         group = PurePosixPath(name.lstrip("/"))
         for each in (group, *group.parents):
