@@ -55,7 +55,7 @@ def test_new_cluster_has_nothing_to_finish_and_keeps_old_releases_out(tmp_path):
         assert "is finished" in cli(server, "cluster", "upgrade", "finish").out
         assert "no upgrade to hold" in cli(server, "cluster", "upgrade", "hold", status=1).err
         server.stop()
-        for version in released.RELEASES:
+        for version in released.LOWER_LEVEL:
             released.assert_refuses(server, version)
 
 

@@ -44,7 +44,9 @@ def test_released_cluster_is_recovered_from_one_server(tmp_path, version):
         assert api.FetchCursor(api_pb2.FetchCursorRequest(**CURSOR), timeout=10).offset == 7
         assert publish(api, "orders", b"secret new", ackPolicy=api_pb2.ALL).offset == len(VALUES)
         assert not any(b"secret " in each.read_bytes() for each in survivor.data_dir.rglob("*.log"))
-        assert Operator(survivor).Status().upgrade.rollback_version == version
+        assert Operator(survivor).Status().upgrade.rollback_version == (
+            version if version in released.LOWER_LEVEL else ""
+        )
 
         if version >= "0.5.0":
             for server in former:

@@ -21,7 +21,11 @@ from liftbridge.client import AckPolicy, LiftbridgeError, sync
 
 STAGES = ("midway", "upgraded", "finished")
 SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
-COMBINATIONS = list(itertools.product(released.RELEASES, STAGES, SIGNALS))
+COMBINATIONS = [
+    (version, stage, how)
+    for version, stage, how in itertools.product(released.RELEASES, STAGES, SIGNALS)
+    if stage != "finished" or version in released.LOWER_LEVEL
+]
 REPRESENTATIVE = [
     ("0.5.0", "upgraded", "kill"),
     pytest.param("0.4.0", "upgraded", "kill", marks=pytest.mark.long),
@@ -121,7 +125,8 @@ def test_rollback_loses_no_acked_message(tmp_path, version, stage, how):
             with client.consumer("group", streams=["before"], start="earliest") as consumer:
                 next(consumer)
         status = Operator(servers[0]).Status().upgrade
-        assert status.rollback_version == ("" if stage == "finished" else version)
+        is_open = stage != "finished" and version in released.LOWER_LEVEL
+        assert status.rollback_version == (version if is_open else "")
 
         if stage == "finished":
             stop(upgraded, how)
