@@ -56,7 +56,16 @@ REVERTED_FIXES = (
     ),
     Bug(
         "moved-replica-deleted-with-stale-metadata",
-        [Edit("broker/partitions/removal.py", "await self._wait_current()", "pass")],
+        [
+            Edit(
+                "broker/partitions/removal.py", "await self._controller.wait_current()  # the", "pass  # the"
+            ),
+            Edit(
+                "broker/partitions/removal.py",
+                "await self._controller.wait_current()  # before",
+                "pass  # before",
+            ),
+        ],
     ),
     Bug(
         "damaged-log-deleted-with-stale-metadata",

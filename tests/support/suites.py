@@ -113,6 +113,7 @@ PATHS = {
         "virtual/test_virtual_broker_removal.py::test_removal_of_a_dead_server_removes_its_vote",
         "virtual/test_virtual_damage_with_features.py",
         "virtual/test_virtual_deletions.py::test_replica_that_is_away_holds_back_the_removal",
+        "virtual/test_virtual_departures.py::test_unnoticed_bad_byte_is_repaired_before_the_other_replicas_go",
         "virtual/test_virtual_failover.py",
         "virtual/test_virtual_features.py",
         "virtual/test_virtual_recovery.py::test_replicas_and_min_isr_return_as_servers_join",

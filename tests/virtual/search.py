@@ -2,7 +2,7 @@
 
     matrix   every fault against every role, alone and with a restart of the other servers, and then all pairs
     random   random runs, without end
-    damage   damaged files, in runs that cover every combination of three choices
+    damage   damaged files, with and without replicas that leave, in every combination of three choices
     all      the single faults of the leader, and then random runs and the other parts of the matrix in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
 
@@ -57,11 +57,16 @@ def matrix_runs(seed: int) -> list[list[Run]]:
 
 
 def damage_runs(seed: int) -> Iterator[Run]:
-    """Return the known losses, and the covering array in a random order. Each seed has its own array."""
-    cases, choices = damage.cases(seed), random.Random(seed)
-    choices.shuffle(cases)
-    seeded = [*damage.KNOWN_LOSSES, *((case, choices.randrange(10**6)) for case in cases)]
-    return (Run(damage.__name__, "test_damage", {"case": case}, each) for case, each in seeded)
+    """Return the departures, the known losses and the other cases. Each seed has its own covering arrays."""
+    for name, dimensions, known in (
+        ("test_departure", damage.DEPARTURE_DIMENSIONS, ()),
+        ("test_damage", damage.DIMENSIONS, damage.KNOWN_LOSSES),
+    ):
+        cases = damage.cases(seed, dimensions)
+        choices = random.Random(seed)
+        choices.shuffle(cases)
+        seeded = [*known, *((case, choices.randrange(10**6)) for case in cases)]
+        yield from (Run(damage.__name__, name, {"case": case}, each) for case, each in seeded)
 
 
 def planned_runs(kind: str, seed: int) -> Iterator[Run]:

@@ -3,19 +3,24 @@
 `make virtual-damage` runs every combination of three choices. A case is written
 FILE,DAMAGE,ROLE,STATE,OTHERS,ACTIVITY,PAST. The seed chooses the victim, the bytes that are damaged,
 whether the last messages were acked just before a kill, and whether the victim's next start is interrupted.
+
+In the cases with a departure, an operator then takes the intact replicas away. They are written
+FILE,DAMAGE,ROLE,STATE,OTHERS,ACTIVITY,PAST,CHANGE.
 """
 
 import itertools
 
 import pytest
 import trio
+from virtual_cluster.calls import rpc
 from virtual_cluster.covering import covering_array
 from virtual_cluster.damage import DAMAGES, FILES, damage_files
 from virtual_cluster.damage_checks import DamageChecks
 from virtual_cluster.damage_setup import PASTS, RECORDED_SECONDS, ROLES, DamageSetup
 from virtual_cluster.faults import restart_supervised
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import running, wait_exit
+from virtual_cluster.servers import running, start, stop, wait_exit
+from virtual_cluster.steps import STREAM
 from virtual_cluster.world import world
 
 STATES = ("running", "stopped", "killed")  # of the victim, during the damage
@@ -25,6 +30,24 @@ OTHERS = ("on-time", "late")
 ACTIVITIES = ("active", "paused")
 DIMENSIONS = (FILES, DAMAGES, ROLES, STATES, OTHERS, ACTIVITIES, PASTS)
 LATE_SECONDS = 8  # longer than an election waits for an absent replica
+# The replicas before and after, as initials of the victim, its partner and the third server.
+CHANGES = {
+    "three-to-one": ("vpt", "v"),
+    "two-to-one": ("vp", "v"),
+    "move-partner": ("vp", "vt"),
+    "move-both": ("vp", "t"),
+}
+# Here "late" means that the partner is down during the change.
+DEPARTURE_DIMENSIONS = (
+    ("first-segment", "middle-segment", "last-segment", "directory"),
+    DAMAGES,
+    ("leader", "follower"),
+    STATES,
+    OTHERS,
+    ACTIVITIES,
+    PASTS,
+    tuple(CHANGES),
+)
 
 # These cases need more than three choices to go wrong, and have failed with these seeds.
 KNOWN_LOSSES = (
@@ -38,8 +61,8 @@ KNOWN_LOSSES = (
 )
 
 
-def cases(seed):
-    return [",".join(row) for row in covering_array(DIMENSIONS, seed)]
+def cases(seed, dimensions=DIMENSIONS):
+    return [",".join(row) for row in covering_array(dimensions, seed)]
 
 
 def test_cases_cover_every_combination_of_three():
@@ -114,3 +137,47 @@ async def test_damage(cluster, case):
             await setup.ledger.try_publish(setup.third)
         setup.bring_back(setup.partner)
     await checks.finish(paused=is_paused, detectable=not damage.startswith("flip"))
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "middle-segment,flip-middle,leader,running,on-time,paused,compaction,three-to-one",
+        "first-segment,deleted,follower,stopped,late,active,purge,two-to-one",
+    ],
+)
+@scenario
+async def test_departure(cluster, case):
+    file, damage, role, state, others, activity, past, change = values = case.split(",")
+    assert all(value in known for value, known in zip(values, DEPARTURE_DIMENSIONS, strict=True))
+    setup = DamageSetup(cluster, role, past)
+    victim = setup.victim
+    names = {"v": victim, "p": setup.partner, "t": setup.third}
+    before, after = ([names[initial] for initial in each] for each in CHANGES[change])
+    setup.replicas = before
+    is_keyed = world.choices.random() < 0.25
+    await setup.create(keyed=is_keyed, needs_middle_segment=file == "middle-segment", min_isr=1)
+    await setup.assign_role(paused=activity == "paused", outdated_third=False)
+    if others == "late":
+        await stop(cluster, setup.partner)
+    await trio.sleep(RECORDED_SECONDS)
+
+    if state != "running":
+        await take_down(cluster, [victim], state)
+    damage_files(cluster.directories[victim], [setup.log_of(victim)], file, damage, setup.backups)
+    checks = DamageChecks(setup, killed_at=None, manifest_damaged=False, partner_is_late=False)
+    if state != "running":
+        await start(cluster, victim)
+    await rpc(victim, "ReassignPartitions", moves=[{"stream": STREAM, "replicas": after}])
+    setup.replicas = after
+    await trio.sleep(2)
+    setup.bring_back(setup.partner)
+    if world.choices.random() < 0.25:
+        await trio.sleep(world.choices.uniform(0.1, 1))
+        restart_supervised(cluster, setup.partner)
+    if state == "running":  # its open files may hide the damage
+        await trio.sleep(3)
+        await stop(cluster, victim)
+        setup.bring_back(victim)
+    await checks.wait_departed()
+    await checks.finish(paused=activity == "paused", detectable=True)

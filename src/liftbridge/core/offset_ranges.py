@@ -8,6 +8,9 @@ from collections.abc import Iterable, Sequence
 OffsetRanges = tuple[tuple[int, int], ...]
 """Half-open ranges as (first offset, next offset). They are ascending, not empty and not adjacent."""
 
+# The maximum number of ranges that a message lists.
+MAX_NAMED = 3
+
 
 def joined(ranges: Iterable[tuple[int, int]]) -> OffsetRanges:
     """Return the union of ranges, which may be empty, adjacent or in any order."""
@@ -35,3 +38,10 @@ def without(ranges: Iterable[tuple[int, int]], removed: Iterable[tuple[int, int]
 def overlap(ranges: Sequence[tuple[int, int]], others: Iterable[tuple[int, int]]) -> OffsetRanges:
     """Return the offsets that are in both `ranges` and `others`."""
     return without(ranges, without(ranges, others)) if ranges else ()
+
+
+def named_ranges(ranges: OffsetRanges) -> str:
+    """Format the first `MAX_NAMED` ranges for a message."""
+    names = [f"{first} to {next_offset - 1}" for first, next_offset in ranges[:MAX_NAMED]]
+    more = f" and {len(ranges) - MAX_NAMED} more ranges" if len(ranges) > MAX_NAMED else ""
+    return ", ".join(names) + more

@@ -1,4 +1,4 @@
-"""Reads a range of offsets for another replica that needs it to repair its damaged log.
+"""Reads a range of offsets for another replica that needs it to repair its damaged log, or verifies it.
 
 The range is returned in pieces. Each piece either contains all batches that this log has for its offsets, or
 marks those offsets as damaged here too, so that the other replica can request exactly those from a third one.
@@ -57,6 +57,37 @@ def read_range(log: Log, first: int, next_offset: int, max_bytes: int) -> list[R
         pieces.append(piece)
         place = piece.next_offset
     return pieces
+
+
+def verify_range(log: Log, first: int, next_offset: int, max_bytes: int) -> tuple[int, list[tuple[int, int]]]:
+    """Sync the log, and scan the segments of a range until their size exceeds `max_bytes`. Blocks.
+
+    Returns the offset reached and the damaged ranges. Unlike a read, this notices the loss of a file that is
+    still open. Raises OSError or LogError.
+    """
+    log.writer.sync()
+    damaged = []
+    place = first
+    size = 0
+    while size < max_bytes:
+        segments = log.segments
+        place = max(place, segments.start)
+        if place >= min(next_offset, segments.active.next_offset):
+            break
+        segment = segments.holder(place) or segments.active
+        end = segment.next_offset
+        found = log.reader.damage_at(place)
+        if (log.segments.holder(place) or log.segments.active) is not segment:
+            continue  # the scan may have covered other offsets
+        if segment is segments.active:
+            segment.path.stat()  # it was scanned through its open file
+        for each in found:
+            # A damaged header costs no message now, but may cost the segment when it is opened again.
+            has_offsets = each.first_offset < each.next_offset
+            damaged.append((each.first_offset, each.next_offset) if has_offsets else (place, end))
+        size += segments.active.end if segment is segments.active else segment.size
+        place = end
+    return place, damaged
 
 
 def _end_of_damage(log: Log, offset: int, next_offset: int) -> int:

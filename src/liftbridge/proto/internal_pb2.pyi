@@ -1527,6 +1527,42 @@ class RangePiece(_message.Message):
     damaged: bool
     def __init__(self, first: _Optional[int] = ..., next: _Optional[int] = ..., batches: _Optional[bytes] = ..., damaged: bool = ...) -> None: ...
 
+class VerifyRange(_message.Message):
+    __slots__ = ("range", "offered_by", "applied")
+    RANGE_FIELD_NUMBER: _ClassVar[int]
+    OFFERED_BY_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
+    range: ReadRange
+    offered_by: str
+    applied: int
+    def __init__(self, range: _Optional[_Union[ReadRange, _Mapping]] = ..., offered_by: _Optional[str] = ..., applied: _Optional[int] = ...) -> None: ...
+
+class VerifiedRange(_message.Message):
+    __slots__ = ("refusal", "next", "damaged", "shared_end", "log_start")
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    SHARED_END_FIELD_NUMBER: _ClassVar[int]
+    LOG_START_FIELD_NUMBER: _ClassVar[int]
+    refusal: str
+    next: int
+    damaged: _containers.RepeatedCompositeFieldContainer[RangePiece]
+    shared_end: int
+    log_start: int
+    def __init__(self, refusal: _Optional[str] = ..., next: _Optional[int] = ..., damaged: _Optional[_Iterable[_Union[RangePiece, _Mapping]]] = ..., shared_end: _Optional[int] = ..., log_start: _Optional[int] = ...) -> None: ...
+
+class DeparturesQuestion(_message.Message):
+    __slots__ = ("applied",)
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
+    applied: int
+    def __init__(self, applied: _Optional[int] = ...) -> None: ...
+
+class DeparturesAnswer(_message.Message):
+    __slots__ = ("finished",)
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    finished: bool
+    def __init__(self, finished: bool = ...) -> None: ...
+
 class CompareRange(_message.Message):
     __slots__ = ("partition", "leader_epoch", "first", "next", "digest")
     PARTITION_FIELD_NUMBER: _ClassVar[int]

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import uuid
 
-from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager, held_elsewhere
+from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
 from liftbridge.core.metadata.broker_operations import (
-    FenceBrokerOperation,
     RegisterBrokerOperation,
     UnfenceBrokerOperation,
 )
@@ -19,40 +18,15 @@ from liftbridge.log.manifest import Manifest, ManifestEntry, read_manifest
 STREAM, UNKNOWN, DELETED = uuid.UUID(int=1), uuid.UUID(int=2), uuid.UUID(int=3)
 
 
-def cluster(*, replicas: tuple[str, ...] = ("b",), nodes: dict[str, int] | None = None) -> ClusterState:
+def cluster(*, replicas: tuple[str, ...] = ("b",)) -> ClusterState:
     """Brokers `a` and `b` are alive, and there is a stream of one partition."""
     state = ClusterState()
     for number, broker in enumerate(("a", "b"), 1):
-        node = (nodes or {}).get(broker, number)
-        state.apply(2 * number, RegisterBrokerOperation(broker, uuid.UUID(int=number), node_id=node))
+        state.apply(2 * number, RegisterBrokerOperation(broker, uuid.UUID(int=number), node_id=number))
         state.apply(2 * number + 1, UnfenceBrokerOperation(broker, 2 * number))
     placement = ReplicaPlacement(replicas, replicas[0])
     state.apply(10, CreateStreamOperation("orders", "orders", "", STREAM, 1, StreamSettings(), (placement,)))
     return state
-
-
-def held(state: ClusterState, own: str = "a") -> bool:
-    return held_elsewhere(state.streams["orders"].partitions[0], state.brokers, own)
-
-
-def test_active_broker_counts_as_complete_replica():
-    assert held(cluster())
-    assert held(cluster(replicas=("a", "b")))
-
-
-def test_fenced_broker_does_not_count_as_replica():
-    state = cluster()
-    state.apply(11, FenceBrokerOperation("b", 4))
-    assert not held(state)
-
-
-def test_own_replica_does_not_count_as_another_copy():
-    assert not held(cluster(replicas=("a",)))
-    assert not held(cluster(replicas=("b",)), "b")
-
-
-def test_former_id_of_this_server_does_not_count_as_another_copy():
-    assert not held(cluster(nodes={"a": 7, "b": 7}))
 
 
 def test_only_deleted_streams_are_cleaned_up(tmp_path, caplog):

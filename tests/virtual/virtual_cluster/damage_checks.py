@@ -10,6 +10,7 @@ A finding begins with its kind:
     differ       two replicas serve different messages
     unhealthy    the cluster does not recover by itself, or a replica cannot lead
     unrepaired   a paused partition is not repaired
+    kept         the files of a former replica stay
     silent       the only copy of a message is gone, but a reader or the status does not say so
     promised     the status promises a copy that no server has
 
@@ -105,6 +106,16 @@ class DamageChecks:
         with trio.move_on_after(2), suppress(*FAILURES):
             await self._read(self._setup.victim, reading, readISRReplica=True)
         self._check_served(self._setup.victim, reading)
+
+    async def wait_departed(self) -> None:
+        """Wait until only the replicas have files of the partition."""
+        logs = [self._setup.log_of(name) for name in self._cluster.names if name not in self._setup.replicas]
+
+        async def are_gone() -> bool:
+            return not any(log.exists() for log in logs)
+
+        if not await self._eventually(are_gone):
+            self._find("kept", ", ".join(str(log) for log in logs if log.exists()))
 
     async def finish(self, *, paused: bool, detectable: bool) -> None:
         """Check the recovery, now that all servers are started, and fail if there is any finding.
@@ -252,7 +263,7 @@ class DamageChecks:
         return self._ledger.required - self._destroyed - self._excused()
 
     def _on_disks(self) -> set[Message]:
-        return set().union(*(intact_messages(self._setup.log_of(name)) for name in self._setup.replicas))
+        return set().union(*(intact_messages(self._setup.log_of(name)) for name in self._cluster.names))
 
     def _check_served(self, server: str, reading: Reading) -> None:
         ledger = self._ledger

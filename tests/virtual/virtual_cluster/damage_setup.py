@@ -51,11 +51,13 @@ class DamageSetup:
     def log_of(self, name: str) -> Path:
         return self.cluster.directories[name] / "streams" / self._stream_id / "0"
 
-    async def create(self, *, keyed: bool, needs_middle_segment: bool) -> None:
+    async def create(self, *, keyed: bool, needs_middle_segment: bool, min_isr: int = 0) -> None:
         """Form the cluster and fill the log. All replicas are then in sync, and the partner leads."""
         # A truncation begins a segment too, which gives a log of two segments that were never full.
         rolls = needs_middle_segment or self._past != "truncation"
-        min_isr = {"only-copy": 1, "last-in-sync": world.choices.choice((1, 2, 2))}.get(self._role, 2)
+        min_isr = min_isr or {"only-copy": 1, "last-in-sync": world.choices.choice((1, 2, 2))}.get(
+            self._role, 2
+        )
         settings = {
             "clustering.raft.snapshot.threshold": world.choices.choice((5, 8192)),
             "streams.cleaner.interval": f"{CLEANER_SECONDS}s",

@@ -20,6 +20,7 @@ from liftbridge.broker.api.server_health import MAX_LISTED, ClusterHealthCollect
 from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import metadata_problem
+from liftbridge.broker.partitions.removal import COPY_KEPT
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, first_release_with, replicates_paused
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
@@ -108,6 +109,10 @@ async def describe_cluster(
                 for each in health[broker.id].problems
                 if each.cause != "unreachable" or (each.peer or peer_in_text(each.reason)) not in silent
             )
+            if broker.removing and not entry.hindrance:
+                entry.hindrance = next(
+                    (each.reason for each in entry.problems if each.cause == COPY_KEPT), ""
+                )
             entry.stored_bytes = health[broker.id].stored_bytes
             entry.checked_bytes = health[broker.id].checked_bytes
             entry.notices.extend(health[broker.id].notices)

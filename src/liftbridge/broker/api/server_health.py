@@ -91,6 +91,8 @@ class ClusterHealthCollector:
         health.stored_bytes, health.checked_bytes = progress.stored, progress.checked
         for each in self._services.problems():
             health.problems.add(**asdict(each), broker=self._broker)
+        if kept := self._streams.remover.problem():
+            health.problems.add(**asdict(kept), broker=self._broker, stores=True, reads=True)
         if slow := self._flusher.slow_sync():
             health.problems.add(
                 cause="disk_slow",

@@ -251,7 +251,7 @@ class ClusterMember:
             nursery.start_soon(controller.consensus.run, self.timeouts.raft_tick)
             await self._discovery.ask()
             task_status.started()
-            reassigner = ReplicaReassigner(controller, self.internal_factors)
+            reassigner = ReplicaReassigner(controller, self.requests, self.internal_factors)
             raft = controller.consensus
             nursery.start_soon(
                 self._revision_exchange.run,

@@ -10,6 +10,8 @@ Invariants:
   another voter has to remove it from Raft.
 - A voter is unregistered only if the other running voters form a majority. An operator may stop it at once,
   and without a majority the others could not even remove it from Raft.
+- A running broker is unregistered only when the files of its former replicas are gone, because they may be
+  the last intact copy (`partitions/removal.py`).
 
 Tests: tests/system/clustering/test_reassignment.py, tests/virtual/test_virtual_broker_removal.py.
 """
@@ -25,11 +27,18 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
+from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.broker_operations import UnregisterBrokerOperation
 from liftbridge.core.metadata.moves import is_anything_wanted, next_moves
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
+from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
+
+DEPARTURES = PeerRequest(
+    "replicas.departures", internal_pb2.DeparturesQuestion, internal_pb2.DeparturesAnswer
+)
+DEPARTURES_TIMEOUT = 2.0
 
 # The minimum interval between two checks for replicas to move. A move takes longer than this anyway.
 MIN_CHECK_INTERVAL = 0.2
@@ -58,9 +67,13 @@ class ReplicaReassigner:
     `own` has the replication factor of each internal stream by name.
     """
 
-    def __init__(self, controller: MetadataController, own: Mapping[str, int]) -> None:
+    def __init__(
+        self, controller: MetadataController, requests: RequestRouter, own: Mapping[str, int]
+    ) -> None:
         self._controller = controller
+        self._requests = requests
         self._own = own
+        self._keeping: list[str] = []
         self._refusal = ""
 
     async def run(self) -> None:
@@ -73,6 +86,9 @@ class ReplicaReassigner:
                 await self._propose(operation)
                 continue
             await trio.sleep(MIN_CHECK_INTERVAL)
+            if self._keeping and self._controller.is_leader:
+                await trio.sleep(RETRY_DELAY)
+                continue  # the metadata does not change when their copies are gone
             try:
                 if self._controller.is_leader:
                     await consensus.wait_applied(seen + 1)
@@ -85,15 +101,27 @@ class ReplicaReassigner:
         state = self._controller.state
         factors = {name: each.wanted_replicas for name, each in state.streams.items() if each.wanted_replicas}
         factors.update(self._own)
+        self._keeping = []
         if not is_anything_wanted(state, factors):
             return None
         streams, brokers = list(state.streams.values()), list(state.brokers.values())
-        found = await trio.to_thread.run_sync(
-            partial(next_moves, streams, brokers, balancing=state.balancing, own=factors)
-        )
+        plan = partial(next_moves, streams, brokers, balancing=state.balancing, own=factors)
+        found = await trio.to_thread.run_sync(plan)
+        while isinstance(found, UnregisterBrokerOperation) and await self._keeps_copies(found.broker):
+            self._keeping.append(found.broker)
+            found = await trio.to_thread.run_sync(partial(plan, keeping=self._keeping))
         return (
             None if isinstance(found, UnregisterBrokerOperation) and self._is_needed(found.broker) else found
         )
+
+    async def _keeps_copies(self, broker: str) -> bool:
+        """Whether a running broker may have copies of former replicas. Releases before 0.7.0 decline."""
+        state = self._controller.state
+        if not state.registry.alive(broker):
+            return False
+        question = internal_pb2.DeparturesQuestion(applied=state.applied_index)
+        answer = await self._requests.ask(broker, DEPARTURES, question, DEPARTURES_TIMEOUT)
+        return not (answer.declined if isinstance(answer, NoResponse) else answer.finished)
 
     def _is_needed(self, broker: str) -> bool:
         """Whether a broker is the controller or is needed for the Raft majority."""

@@ -3,11 +3,10 @@
 A directory is named after the UUID of the stream and the id of the partition. A new stream with the name of a
 deleted one therefore never finds old files.
 
-Invariant: files are deleted only when a committed operation has deleted their stream, or when another active
-broker has a complete replica (`held_elsewhere`). Everything else is kept and reported, with its size and the
-command that restores it. The metadata may be older than the files, or belong to a cluster that was created
-again, and then the files are the only copy. Kept files are not a replica. Nothing opens them unless the
-metadata assigns the partition to this broker again. Each start checks whether they can be deleted.
+Invariant: files are deleted only when a committed operation has deleted their stream, or when the remaining
+replicas have read the same messages (`partitions/removal.py`). Everything else is kept and reported, with its
+size and the command that restores it. The metadata may be older than the files, or belong to a cluster that
+was created again, and then the files are the only copy. Each start checks whether they can be deleted.
 
 The calls block. Use them in worker threads.
 """
@@ -22,23 +21,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from liftbridge.broker.datadir.manifest import log_key
-from liftbridge.core.metadata.brokers import RegisteredBroker
-from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
+from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.log import delete_log
 from liftbridge.log.manifest import Manifest
 
 logger = logging.getLogger("liftbridge.streams")
-
-
-def held_elsewhere(partition: PartitionRecord, brokers: Mapping[str, RegisteredBroker], own: str) -> bool:
-    """Whether the metadata shows a complete replica of the partition on an active broker other than `own`.
-
-    Inactive brokers do not count: such a broker may have lost its disk, or be this server under an earlier
-    id. A broker with this server's Raft node id does not count either, because it is this server.
-    """
-    node = brokers[own].node_id if own in brokers else 0
-    others = [brokers[each] for each in partition.isr if each != own and each in brokers]
-    return any(broker.alive and broker.node_id != node for broker in others)
 
 
 class ReplicaDirectoryManager:

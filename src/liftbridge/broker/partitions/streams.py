@@ -61,18 +61,21 @@ from liftbridge.broker.partitions.replica.partition import LOST, PartitionReplic
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.routes import PublishRoutes
 from liftbridge.broker.periodic import next_check
+from liftbridge.broker.replication.range_verification import VERIFY_RANGE, verify
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, BurstLogger, in_slices
 from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
+from liftbridge.core.metadata.operation_format import decode_key
 from liftbridge.core.metadata.operations import DeleteStreamOperation, Operation
 from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.native._wire import ReceiveCounters
 from liftbridge.net.nats.connection import NatsUnavailableError
+from liftbridge.proto import internal_pb2
 
 # The fraction of the file descriptor limit that logs may use. The rest is for connections and for reads
 # of old segments.
@@ -158,7 +161,12 @@ class ReplicaManager:
         self._replicates_paused = False  # whether all servers support replicating paused partitions
         self._nursery: trio.Nursery | None = None  # None while no tasks may start
         storage.log_resources.open_files.capacity = _max_open_logs()
-        self.remover = ReplicaRemover(controller, self._files, self._local)
+        requests = replication.repairer.requests
+        self.remover = ReplicaRemover(
+            config, controller, requests, storage, self._files, self._local, self._spawn
+        )
+        self._controller = controller
+        requests.serve(VERIFY_RANGE, self._verify_range)
         self.routes = PublishRoutes(controller, publisher, self._local, self._leads)
         self._on_replica_changed = self.routes.on_replica_changed  # one bound method for all replicas
         self.counts = ReceiveCounters()
@@ -252,6 +260,7 @@ class ReplicaManager:
 
     async def stop(self) -> None:
         """Close all partitions. On return, their messages are durable."""
+        self.remover.stop()
         self._nursery = None
         async for partition in in_slices(self):
             partition.stop()
@@ -418,6 +427,7 @@ class ReplicaManager:
         local.resume_all = stream.resume_all
         pausing: list[PartitionReplica] = []
         for metadata in partitions:
+            self.remover.apply_metadata(stream, metadata)
             partition = local.partitions.get(metadata.id)
             if self._broker not in metadata.replicas:
                 if partition is not None:
@@ -527,7 +537,16 @@ class ReplicaManager:
         """Stop a replica that was moved to another broker, and remove its files in the background."""
         del local.partitions[metadata.id]
         partition.mark_moved(stream, metadata)
-        self._spawn(partial(self.remover.remove_replica, local, (stream.stream_id, metadata.id)))
+        self.remover.remove_replica(local, stream, metadata)
+
+    async def _verify_range(self, question: internal_pb2.VerifyRange) -> internal_pb2.VerifiedRange:
+        """Read a range for a former replica, even if the partition is paused."""
+        await self._controller.consensus.wait_applied(question.applied)
+        key = decode_key(question.range.partition)
+        async with contextlib.AsyncExitStack() as stack:
+            if (partition := self.replica(key)) is not None and partition.metadata.paused:
+                await stack.enter_async_context(self.reading_paused(partition))
+            return await verify(self.replica(key), question, self._services.repairer)
 
     def _spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         if self._nursery is not None:

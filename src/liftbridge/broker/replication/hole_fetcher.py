@@ -49,10 +49,17 @@ class HoleFetcher:
         """The offsets that were fetched."""
         return joined((each.first, each.next_offset) for each in self.copied)
 
-    async def fetch(self, damage: Sequence[DamagedLogRange], given_up: OffsetRanges) -> None:
-        """Fetch damaged ranges, except for the offsets that are given up."""
+    async def fetch(
+        self, damage: Sequence[DamagedLogRange], given_up: OffsetRanges, departing: Sequence[str]
+    ) -> None:
+        """Fetch damaged ranges, except for the offsets that are given up.
+
+        `departing` are the servers that have offered the copy of a former replica.
+        """
         metadata = self._replica.metadata
-        others = [each for each in metadata.replicas if each != self._requests.own]
+        others = [
+            each for each in dict.fromkeys((*metadata.replicas, *departing)) if each != self._requests.own
+        ]
         sources = sorted(others, key=lambda each: (each != metadata.leader, each not in metadata.isr))
         for each in damage:
             missing = [(each.first_offset, each.next_offset)]

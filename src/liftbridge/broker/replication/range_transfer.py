@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Generic, TypeVar
 
 import trio
 
-from liftbridge.broker.replication.replica import RepairableReplica, key_of
+from liftbridge.broker.replication.replica import RangeSource, RepairableReplica, key_of
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
@@ -25,15 +26,18 @@ from liftbridge.log.erasure import read_completed
 from liftbridge.proto import internal_pb2
 
 READ_RANGE = PeerRequest("replicas.read_range", internal_pb2.ReadRange, internal_pb2.RangeAnswer)
+READ_DEPARTING = PeerRequest("replicas.read_departing", internal_pb2.ReadRange, internal_pb2.RangeAnswer)
 REQUEST_TIMEOUT = 10.0
 RESPONSE_BYTES = 2 << 20
+
+_Source = TypeVar("_Source", bound=RangeSource)
 
 
 class RangeRequestRefusedError(Exception):
     """A replica refused a range request, or gave no usable response. The message gives the reason."""
 
 
-class LogRepairRequestHandler:
+class LogRepairRequestHandler(Generic[_Source]):
     """Serves ranges of the local logs to replicas that are repairing theirs.
 
     Arguments:
@@ -43,14 +47,14 @@ class LogRepairRequestHandler:
 
     def __init__(
         self,
-        find: Callable[[PartitionKey], RepairableReplica | None],
-        damaged: Callable[[RepairableReplica, int], None],
+        find: Callable[[PartitionKey], _Source | None],
+        damaged: Callable[[_Source, int], None],
     ) -> None:
         self._find = find
         self._damaged = damaged
 
     async def answer(self, question: internal_pb2.ReadRange) -> internal_pb2.RangeAnswer:
-        """Handle a `READ_RANGE` request."""
+        """Handle a `READ_RANGE` or `READ_DEPARTING` request."""
         replica = self._find(decode_key(question.partition))
         if replica is None:
             return internal_pb2.RangeAnswer(refusal="it has no replica of the partition")
@@ -62,7 +66,7 @@ class LogRepairRequestHandler:
                 return internal_pb2.RangeAnswer(
                     refusal="its log may have messages that were erased or deleted"
                 )
-            end, replacements = _suppliable_end(replica, question), log.replacements
+            end, replacements = suppliable_end_for(replica, question), log.replacements
             if end <= question.first < question.next or end < question.first:
                 return self._lacking(replica, question)
             read = partial(read_range, log, question.first, min(question.next, end), RESPONSE_BYTES)
@@ -78,9 +82,7 @@ class LogRepairRequestHandler:
         answer.log_start = log.start_offset
         return answer
 
-    def _lacking(
-        self, replica: RepairableReplica, question: internal_pb2.ReadRange
-    ) -> internal_pb2.RangeAnswer:
+    def _lacking(self, replica: RangeSource, question: internal_pb2.ReadRange) -> internal_pb2.RangeAnswer:
         """Answer a request of which this replica can supply nothing."""
         is_there = replica.matches_leader and question.first < replica.log.next_offset
         if is_there and not question.same_epochs_only:
@@ -90,7 +92,7 @@ class LogRepairRequestHandler:
         return _encode([RepairDataChunk(question.first, question.next, damaged=True)], 0)
 
 
-async def _may_have_erased_messages(replica: RepairableReplica) -> bool:
+async def _may_have_erased_messages(replica: RangeSource) -> bool:
     """Whether a log is an old copy that lacks erasures which the metadata no longer lists."""
     forgotten = replica.metadata.erasures.forgotten
     if forgotten <= replica.replica_log.erasures_before:
@@ -98,7 +100,8 @@ async def _may_have_erased_messages(replica: RepairableReplica) -> bool:
     return await trio.to_thread.run_sync(read_completed, replica.log.directory) < forgotten
 
 
-def _suppliable_end(replica: RepairableReplica, question: internal_pb2.ReadRange) -> int:
+def suppliable_end_for(replica: RangeSource, question: internal_pb2.ReadRange) -> int:
+    """Return the offset below which a log has the messages that a request means."""
     log, ends = replica.log, tuple((each.epoch, each.end) for each in question.epochs)
     unclean_epoch = max(question.unclean_epoch, replica.metadata.unclean_epoch)
     wanted = WantedMessages(ends, question.same_epochs_only, unclean_epoch)
@@ -138,10 +141,22 @@ async def ask_range(
         same_epochs_only=not (is_unrecorded and replica.matches_leader),
         unclean_epoch=replica.metadata.unclean_epoch,
     )
+    kind = READ_RANGE if broker in replica.metadata.replicas else READ_DEPARTING
+    return await request_range(requests, broker, kind, question)
+
+
+async def request_range(
+    requests: RequestRouter,
+    broker: str,
+    kind: PeerRequest[internal_pb2.ReadRange, internal_pb2.RangeAnswer],
+    question: internal_pb2.ReadRange,
+) -> tuple[list[RepairDataChunk], int]:
+    """Send a prepared request, with the results and errors of `ask_range`."""
+    first = question.first
     begun = b""
     while True:
         question.skip = len(begun)
-        answer = await requests.ask(broker, READ_RANGE, question, REQUEST_TIMEOUT)
+        answer = await requests.ask(broker, kind, question, REQUEST_TIMEOUT)
         if isinstance(answer, NoResponse):
             raise RangeRequestRefusedError(answer.reason)
         if answer.refusal:
@@ -149,7 +164,7 @@ async def ask_range(
         pieces = [
             RepairDataChunk(each.first, each.next, each.batches, each.damaged) for each in answer.pieces
         ]
-        _check(broker, pieces, first, next_offset)
+        _check(broker, pieces, first, question.next)
         if not answer.size:
             return pieces, answer.log_start
         begun += pieces[0].batches

@@ -32,9 +32,10 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.replication.hole_fetcher import HoleFetcher
 from liftbridge.broker.replication.replica import KEPT_ASIDE, RepairableReplica
 from liftbridge.broker.requests import RequestRouter
+from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import MANIFEST_LEVEL
 from liftbridge.core.metadata.stream_operations import GiveUpOffsetsOperation
-from liftbridge.core.offset_ranges import OffsetRanges, joined, overlap, without
+from liftbridge.core.offset_ranges import OffsetRanges, joined, named_ranges, overlap, without
 from liftbridge.core.replication.verdict import may_give_up
 from liftbridge.log import (
     DamagedLogRange,
@@ -53,8 +54,6 @@ MAX_CONCURRENT_REPAIRS = 2
 # The components that find damage: opening a partition, a reader, the leader reading for a follower, the
 # cleaner, the scrubber, and a range request from another replica.
 FINDERS = ("start", "reader", "follower", "cleaner", "scrub", "replica")
-# The maximum number of damaged ranges listed in a problem description.
-MAX_NAMED = 3
 
 _Result = TypeVar("_Result")
 
@@ -84,6 +83,7 @@ class _PartitionRepairState:
 
     Attributes:
         findings: the known damage of each segment, keyed by an offset in that segment.
+        departing: the servers that have offered the copy of a former replica, until they fail to answer.
         logged: the damaged ranges for which a log message was already written.
         changed: set and replaced after each repair attempt.
         reported: set when new damage is reported, or a reader begins to wait for a repair.
@@ -93,11 +93,17 @@ class _PartitionRepairState:
 
     partition: RepairableReplica
     findings: dict[int, _SegmentDamage] = field(default_factory=dict)
+    departing: set[str] = field(default_factory=set)
     logged: set[tuple[str, int, int]] = field(default_factory=set)
     changed: trio.Event = field(default_factory=trio.Event)
     reported: trio.Event = field(default_factory=trio.Event)
     changed_cluster: bool = False
     scope: trio.CancelScope | None = None
+
+    @property
+    def has_sources(self) -> bool:
+        """Whether another server may have the messages."""
+        return len(self.partition.metadata.replicas) > 1 or bool(self.departing)
 
     def at(self, offset: int) -> _SegmentDamage | None:
         """Return the known damage that covers `offset`, or None."""
@@ -144,7 +150,7 @@ class DamagedLogRepairer:
         self.repaired_ranges = 0
         self.repaired_offsets = 0
         self._broker = requests.own
-        self._requests = requests
+        self.requests = requests
         self._controller = controller
         self._cases: dict[RepairableReplica, _PartitionRepairState] = {}
         self._busy: dict[RepairableReplica, trio.Event] = {}  # set when the running thread has ended
@@ -179,12 +185,21 @@ class DamagedLogRepairer:
             case.reported.set()
         self._begin(case)
 
+    def add_source(self, partition: RepairableReplica, broker: str) -> None:
+        """Repair the damage that was just reported also from the copy of a former replica on `broker`."""
+        case = self._cases[partition]
+        if broker not in case.departing:
+            case.departing.add(broker)
+            for finding in case.findings.values():
+                finding.lost = False
+            self.retry(partition)
+
     async def repaired(self, partition: RepairableReplica, offset: int, finder: str) -> bool:
         """Report damage and wait for its repair. Returns whether it was repaired in time."""
         self.report(partition, offset, finder)
-        if len(partition.metadata.replicas) < 2:
-            return False
         case = self._cases[partition]
+        if not case.has_sources:
+            return False
         if (finding := case.at(offset)) is not None and not finding.lost:
             case.reported.set()  # the backoff can be longer than a reader waits
         with trio.move_on_after(READER_TIMEOUT):
@@ -255,7 +270,7 @@ class DamagedLogRepairer:
                         backoff.reset()
                         continue
                     delay = backoff.next_delay()
-                    with trio.move_on_after(delay if len(partition.metadata.replicas) > 1 else math.inf):
+                    with trio.move_on_after(delay if case.has_sources else math.inf):
                         await case.reported.wait()
         except Exception:  # a bug must affect only this partition
             logger.exception("%s: the repair of its log has failed", partition)
@@ -296,9 +311,13 @@ class DamagedLogRepairer:
         damage = await self._in_thread(partition, partial(log.reader.damage_at, offset))
         for each in damage:
             self._log(case, each, finder)
-        holes, fetched = _ranges(damage), HoleFetcher(self._requests, partition)
+        holes, fetched = _ranges(damage), HoleFetcher(self.requests, partition)
         given_up = overlap(holes, partition.metadata.erasures.given_up)
-        await fetched.fetch(damage, given_up)
+        departing = sorted(case.departing)
+        await fetched.fetch(damage, given_up, departing)
+        if fetched.unanswered.keys() & departing:
+            case.departing.difference_update(fetched.unanswered)
+            case.reported.set()
         if fetched.copied and log.options.compact and await self._discard_old_files(case, finder):
             return True
         if start := fetched.decided_start(holes):
@@ -309,11 +328,12 @@ class DamagedLogRepairer:
                 self._describe(case)
                 return True
         given_up += await self._give_up(partition, without(holes, given_up), fetched)
-        left = await self._fill(partition, offset, damage, fetched, given_up)
+        left = await self._fill(case, offset, damage, fetched, given_up)
         # The repair may have uncovered more damage. Other replicas have not been asked for those offsets yet,
         # so they do not count as lost.
         found_since = [each for each in left if not _overlap(each, damage)]
-        lost = not found_since and not fetched.unanswered and fetched.has_asked_for_all
+        all_answered = not fetched.unanswered and case.departing.issubset(departing)
+        lost = not found_since and all_answered and fetched.has_asked_for_all
         case.replace(offset, damage, left, fetched.unanswered, lost=lost)
         self._describe(case)
         return not left or bool(found_since) or _size(left) < _size(damage)
@@ -332,17 +352,18 @@ class DamagedLogRepairer:
 
     async def _fill(
         self,
-        partition: RepairableReplica,
+        case: _PartitionRepairState,
         offset: int,
         damage: list[DamagedLogRange],
         fetched: HoleFetcher,
         given_up: OffsetRanges,
     ) -> list[DamagedLogRange]:
         """Write what was fetched or given up into the segment with `offset`, and return the damage left."""
+        partition = case.partition
         log = partition.log
         copied = [*fetched.copied, *(given_up_range(*each, log.epochs) for each in given_up)]
         needs_no_message = any(each.first_offset == each.next_offset for each in damage)
-        if not copied and not (needs_no_message and len(partition.metadata.replicas) > 1):
+        if not copied and not (needs_no_message and case.has_sources):
             return damage
         copied.sort(key=lambda each: (each.first, each.next_offset))
         left = await self._in_thread(partition, partial(log.maintenance.fill, offset, copied))
@@ -374,7 +395,7 @@ class DamagedLogRepairer:
                     "%s: the offsets %s are given up on this server only, because the upgrade of the cluster "
                     "is not finished. A replica that returns with them keeps them",
                     partition,
-                    _named(accepted),
+                    named_ranges(accepted),
                 )
                 break
             try:
@@ -411,7 +432,9 @@ class DamagedLogRepairer:
     ) -> None:
         if given_up:
             logger.warning(
-                "%s: the lost offsets %s are given up, and readers skip them", partition, _named(given_up)
+                "%s: the lost offsets %s are given up, and readers skip them",
+                partition,
+                named_ranges(given_up),
             )
         repaired = [
             each for each in damage if not _overlap(each, left) and not overlap(given_up, _ranges([each]))
@@ -432,13 +455,15 @@ class DamagedLogRepairer:
         lost = _ranges(each for finding in findings if finding.lost for each in finding.damage or ())
         wanted = _ranges(each for finding in findings if not finding.lost for each in finding.damage or ())
         unanswered = {source: why for finding in findings for source, why in finding.unanswered.items()}
-        parts = [f"no replica has the offsets {_named(lost)} undamaged"] if lost else []
+        parts = [f"no replica has the offsets {named_ranges(lost)} undamaged"] if lost else []
         if wanted and unanswered:
             sources = ", ".join(f"{source} ({why})" for source, why in unanswered.items())
-            parts.append(f"the offsets {_named(wanted)} are damaged, and can only be copied from {sources}")
+            parts.append(
+                f"the offsets {named_ranges(wanted)} are damaged, and can only be copied from {sources}"
+            )
         elif wanted:
             parts.append(
-                f"the offsets {_named(wanted)} are damaged, and the other replicas are asked for them"
+                f"the offsets {named_ranges(wanted)} are damaged, and the other replicas are asked for them"
             )
         advice = ""
         if lost or unanswered:
@@ -447,6 +472,10 @@ class DamagedLogRepairer:
                 f"{'' if lost else 'if that lasts, '}stop {self._broker}, and either restore its files or "
                 f"give these messages up with `liftbridge log repair {directory} --accept-loss`"
             )
+        brokers = self._controller.state.brokers
+        down = [each for each in brokers.values() if each.state is BrokerState.FENCED]
+        if lost and (names := [each.id for each in down if each.id != self._broker]):
+            advice = f"start {' or '.join(names)} if it has had a replica; otherwise {advice}"
         partition.damage_changed("; ".join(parts), advice)
 
 
@@ -468,10 +497,3 @@ def _overlap(damage: DamagedLogRange, others: Iterable[DamagedLogRange]) -> bool
         or (each.first_offset < damage.next_offset and damage.first_offset < each.next_offset)
         for each in others
     )
-
-
-def _named(ranges: OffsetRanges) -> str:
-    """Format the first `MAX_NAMED` ranges for a message."""
-    names = [f"{first} to {next_offset - 1}" for first, next_offset in ranges[:MAX_NAMED]]
-    more = f" and {len(ranges) - MAX_NAMED} more ranges" if len(ranges) > MAX_NAMED else ""
-    return ", ".join(names) + more

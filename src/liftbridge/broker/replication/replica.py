@@ -105,6 +105,31 @@ class RepairableReplica(Protocol):
         """Set the description of the replica's known damage; empty if there is none."""
 
 
+class SourceHistory(Protocol):
+    """What a log knows of commits and removals."""
+
+    high_watermark: int
+    erasures_before: int
+
+    @property
+    def may_have_missed_deletions(self) -> bool: ...
+
+
+class RangeSource(Protocol):
+    """What supplies a repair: a replica, or a former one (`broker/partitions/departing_copy.py`)."""
+
+    metadata: PartitionRecord
+
+    @property
+    def log(self) -> Log: ...
+
+    @property
+    def replica_log(self) -> SourceHistory: ...
+
+    @property
+    def matches_leader(self) -> bool: ...
+
+
 def key_of(partition: ReplicatedLog | RepairableReplica) -> PartitionKey:
     return partition.stream.stream_id, partition.metadata.id
 

@@ -27,7 +27,6 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.datadir.replica_files import held_elsewhere
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.peers import LinkToFollower, LinkToLeader, PeerLinkManager
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
@@ -49,6 +48,7 @@ from liftbridge.core.replication.messages import (
     FetchPosition,
     ToFollower,
 )
+from liftbridge.core.replication.verdict import may_replace
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # The maximum number of bytes that a partition sends per round-robin turn. A larger batch is sent alone.
@@ -361,9 +361,8 @@ class PartitionReplicator:
     # -- for partitions
 
     def is_replaceable(self, metadata: PartitionRecord) -> bool:
-        """Whether a local log may be discarded: no election relies on it, and another one is complete."""
-        others = metadata.leader not in ("", self.broker) and not metadata.is_candidate(self.broker)
-        return others and held_elsewhere(metadata, self._controller.state.brokers, self.broker)
+        """Whether an unusable local log may be replaced with a copy of the leader's."""
+        return may_replace(metadata, self._controller.state.brokers, self.broker)
 
     def withdraw(self, partition: ReplicatedLog, *, lost: bool) -> None:
         """Ask the controller to take this unusable replica out of service, so that another one leads."""

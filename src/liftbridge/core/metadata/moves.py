@@ -15,7 +15,7 @@ controller calls it again after each change, and a new controller continues wher
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from types import MappingProxyType
@@ -176,6 +176,7 @@ def next_moves(
     *,
     balancing: bool,
     own: Mapping[str, int],
+    keeping: Collection[str] = (),
 ) -> Operation | None:
     """Return the next operation of a broker removal or rebalance, or None if there is nothing to do now.
 
@@ -183,7 +184,8 @@ def next_moves(
     internal streams get missing replicas, replicas leave the other brokers that are being removed, and
     those of the internal streams move apart. Finally, if an operator wants it, replicas are spread evenly.
 
-    `own` is the desired replica count of each internal stream, by name.
+    `own` is the desired replica count of each internal stream, by name. The brokers in `keeping` stay
+    registered, because they have copies of former replicas that may be needed for a repair.
     """
     going = [broker for broker in brokers if broker.removing and broker.state is not BrokerState.REMOVED]
     partitions = {
@@ -191,7 +193,7 @@ def next_moves(
     }
     held = {broker for partition in partitions.values() for broker in partition.replicas}
     for broker in going:
-        if broker.id not in held:
+        if broker.id not in held and broker.id not in keeping:
             return UnregisterBrokerOperation(broker.id, broker.epoch)
     layout = ReplicaPlanner(streams, brokers)
     internal = [each for each in streams if each.name in own]

@@ -1,4 +1,4 @@
-"""The verdict on a replica's log: whether it may lead, what it lacks, and whether it may be truncated.
+"""The verdict on a replica's log: whether it may lead, what it lacks, and whether it may be cut or deleted.
 
 The manifest (`log/manifest.py`) says what a log must contain, and whatever its files lack is a hole. A hole
 keeps its offsets and its leader epochs. A damaged log therefore takes part in elections and in replication
@@ -9,16 +9,18 @@ Invariants:
 - A candidate's position is below the last committed message only if it tells the election to wait for others.
 - A replica supplies only messages that the asking replica has had, or that are committed.
 - Only an unclean election makes a replica discard a message that it knows to be committed.
+- A former replica is deleted only after every in-sync replica has read the same messages from its own files.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
 from liftbridge.core.epochs import Epochs, agreed_end, epoch_before
+from liftbridge.core.metadata.brokers import RegisteredBroker
 from liftbridge.core.metadata.comparison import AwaitedReplicas, LogEndPosition
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.offset_ranges import OffsetRanges, overlap, without
@@ -189,3 +191,75 @@ def may_truncate(log: LogView, offset: int, committed: int, partition: Partition
     """
     at_stake = without([(max(offset, log.start_offset), committed)], log.holes)
     return not without(at_stake, partition.erasures.given_up) or is_abandoned(log, partition.unclean_epoch)
+
+
+# -- may its files go?
+
+Confirmations = dict[tuple[str, int], OffsetRanges]
+"""The offsets for which a replica does not need a departing copy, by its broker's id and epoch."""
+
+
+class ReadReport(NamedTuple):
+    """What a replica has found in its files for the offsets in [`first`, `next_offset`).
+
+    Offsets that retention, compaction or an erasure has removed count as intact.
+
+    Attributes:
+        shared_end: from this offset on, it has other messages than the departing copy, or none.
+    """
+
+    first: int
+    next_offset: int
+    damaged: OffsetRanges
+    shared_end: int
+    log_start: int
+
+
+def witnesses(
+    partition: PartitionRecord, brokers: Mapping[str, RegisteredBroker], own: str
+) -> list[RegisteredBroker]:
+    """Return the brokers that have to confirm the messages of `own`: the others that run and are in sync.
+
+    Replicas that are out of sync copy from those. A broker with the Raft node id of `own` does not count,
+    because it is the same server under an earlier id.
+    """
+    node = brokers[own].node_id if own in brokers else 0
+    others = [brokers[each] for each in partition.isr if each != own and each in brokers]
+    return [each for each in others if each.alive and each.node_id != node]
+
+
+def confirmed_by(report: ReadReport, committed: int) -> OffsetRanges:
+    """Return the offsets that a report settles for a copy which knows those below `committed` as committed.
+
+    Its later messages may be committed too, unless an in-sync replica has neither them nor a hole for them.
+    """
+    return without([(report.first, report.next_offset)], [*report.damaged, (report.shared_end, committed)])
+
+
+def unconfirmed(
+    held: OffsetRanges, partition: PartitionRecord, confirmations: Confirmations, witness: RegisteredBroker
+) -> OffsetRanges:
+    """Return the offsets of a departing copy that a witness has yet to read."""
+    confirmed = confirmations.get((witness.id, witness.epoch), ())
+    return without(held, [*confirmed, (0, partition.purged), *partition.erasures.given_up])
+
+
+def may_delete(
+    held: OffsetRanges,
+    partition: PartitionRecord,
+    confirmations: Confirmations,
+    brokers: Mapping[str, RegisteredBroker],
+    own: str,
+) -> bool:
+    """Whether the broker `own` may delete its copy, which has the offsets `held`."""
+    if own in partition.replicas:
+        return False
+    if not (others := witnesses(partition, brokers, own)):
+        return not held
+    return not any(unconfirmed(held, partition, confirmations, each) for each in others)
+
+
+def may_replace(partition: PartitionRecord, brokers: Mapping[str, RegisteredBroker], own: str) -> bool:
+    """Whether a replica may set an unusable log aside and copy the leader's, which reads every message."""
+    is_led_elsewhere = partition.leader not in ("", own)
+    return is_led_elsewhere and not partition.is_candidate(own) and bool(witnesses(partition, brokers, own))
