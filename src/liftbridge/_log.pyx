@@ -119,6 +119,9 @@ cdef extern from "native/shared/batch.h" nogil:
     int64_t batch_last_expiry(
         const uint8_t* records, const batch_info* info, const clock_errors* clock, int64_t bound, bint keys_stay)
 
+cdef extern from "native/shared/headers.h" nogil:
+    size_t canonical_copy(uint8_t* out, const uint8_t* fields, size_t length)
+
 cdef extern from "native/log/key_hashes.h" nogil:
     ctypedef struct erased_key:
         pass
@@ -291,6 +294,13 @@ def xxh64(const uint8_t[::1] data not None):
     cdef uint8_t nothing = 0
     cdef size_t length = data.shape[0]
     return c_xxh64(&data[0] if length else &nothing, length)
+
+
+def with_canonical_headers(bytes fields not None):
+    """Return encoded fields of a `Message` with header entries that every protobuf library decodes alike."""
+    cdef bytes result = PyBytes_FromStringAndSize(NULL, canonical_copy(NULL, fields, len(fields)))
+    canonical_copy(<uint8_t*> PyBytes_AS_STRING(result), fields, len(fields))
+    return result
 
 
 cdef class ClockSkewPeriodTable:

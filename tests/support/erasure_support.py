@@ -13,6 +13,13 @@ from liftbridge.log.encryption_keys import MasterKeyring, key_of
 from liftbridge.log.layout import BATCH_MAGIC, HEADER_BLOCK, parse_batch_header, parse_header_block
 
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef0123456789abcdef"}
+# Runs several commands in one process, which imports the libraries for tables only once.
+RUN_COMMANDS = """
+import json, sys
+from liftbridge.cli.main import main
+for sys.argv[1:] in json.loads(sys.argv[1]):
+    assert main() == 0, sys.argv
+"""
 
 
 def secret() -> bytes:

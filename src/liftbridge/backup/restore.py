@@ -29,6 +29,7 @@ from liftbridge.backup.selection import RestoreMessageFilter
 from liftbridge.broker.stream_state.kinds import PAGE_BYTES, kind_of
 from liftbridge.broker.stream_state.messages import (
     checksum_of,
+    current_form,
     offset_of,
     stored_form,
     whole_appends,
@@ -119,6 +120,7 @@ class RestoreDryRun:
                 await self._handle_gap(gap)
 
     async def _take_messages(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
+        messages = list(map(current_form, messages))
         if stream.plan.stops_being_keyed:
             messages = list(map(without_append, messages))
         partition, (selected, readable) = stream.partitions[number], stream.selection.of(number, messages)

@@ -1,8 +1,9 @@
 """A second implementation of the format of log files, for the tools that inspect logs.
 
 The server reads and writes this format with the C core (`native/shared/batch.h`, `native/log/segment.h`),
-`header.py` and `index.py`. This module shares no code with them except the checksums, so that a defect in one
-of the two shows as a difference. The fields are documented there, and this module has the constants.
+`header.py` and `index.py`. This module shares no code with them except the checksums and the conversion of
+headers that older releases stored, so that a defect in one of the two shows as a difference. The fields are
+documented there, and this module has the constants.
 
 Invariants: the input may be arbitrary bytes. No length is used before it was compared with the available
 data, and invalid bytes raise nothing but LogFormatError.
@@ -17,7 +18,7 @@ from dataclasses import dataclass
 
 from xxhash import xxh3_128_digest, xxh64_intdigest
 
-from liftbridge._log import crc32c
+from liftbridge._log import crc32c, with_canonical_headers
 
 HEADER_BLOCK = 4096
 FIRST_POSITION = HEADER_BLOCK
@@ -318,10 +319,12 @@ def _parse_record(data: memoryview, offset: int) -> ParsedLogRecord:
     reply = fields.bytes_of(_FIELD_REPLY)
     key = fields.bytes_of(_FIELD_KEY)
     value = fields.bytes_of(_FIELD_VALUE)
+    if fields.at < len(data):
+        fields = _ProtobufFieldReader(memoryview(with_canonical_headers(bytes(data[fields.at :]))), 0)
     headers = []
     while (entry := fields.bytes_of(_FIELD_HEADERS)) is not None:
         headers.append(_parse_entry(entry))
-    continued = data[fields.at :] == _FIELD_CONTINUED
+    continued = fields.data[fields.at :] == _FIELD_CONTINUED
     if not continued:
         fields.end()
     if (len(subject or b""), len(reply or b"")) != (subject_size, reply_size):

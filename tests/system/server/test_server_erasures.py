@@ -8,7 +8,7 @@ import grpc
 import pytest
 import trio
 from calls import create, fresh, nullable, publish, publish_many, read_all, refused, subscribe, take, until
-from erasure_support import KEY, command, files_with, secret
+from erasure_support import KEY, RUN_COMMANDS, command, files_with, secret
 from harness import Server, run_python
 from operating import Operator
 from servers import described
@@ -19,13 +19,6 @@ from liftbridge.proto import api_pb2
 
 INVALID = grpc.StatusCode.INVALID_ARGUMENT
 NOT_FOUND = grpc.StatusCode.NOT_FOUND
-# Runs several commands in one process, which imports the libraries for tables only once.
-RUN_COMMANDS = """
-import json, sys
-from liftbridge.cli.main import main
-for sys.argv[1:] in json.loads(sys.argv[1]):
-    assert main() == 0, sys.argv
-"""
 
 
 @pytest.fixture(scope="module")

@@ -42,7 +42,13 @@ from liftbridge.backup.objects.manifest import (
 )
 from liftbridge.backup.objects.store import ListedObject, ObjectStore
 from liftbridge.backup.reporting import BackupReporter
-from liftbridge.broker.stream_state.messages import checksum_of, expiry_of, offset_of, stored_form
+from liftbridge.broker.stream_state.messages import (
+    checksum_of,
+    decode_stored,
+    expiry_of,
+    offset_of,
+    stored_form,
+)
 from liftbridge.proto import api_pb2, backup_pb2
 
 OBJECT_BYTES = 16 << 20
@@ -296,7 +302,7 @@ class IncrementalBackup(StreamExporter):
         message = await self._message_at(name, number, last.last_offset)
         if message is None:
             return True
-        parsed = api_pb2.Message.FromString(message)
+        parsed = decode_stored(message)
         if parsed.offset == last.last_offset:
             return zlib.crc32(stored_form(message)) == last.last_checksum
         # The last backed-up message has expired, or was erased or compacted, so we got one with a lower

@@ -39,6 +39,7 @@ from liftbridge.broker.mirrors.sources import (
 )
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter, report
 from liftbridge.broker.partition_health import PartitionProblemCause
+from liftbridge.broker.stream_state.messages import decode_stored
 from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client.errors import DeadlineExceededError, RpcError, UnavailableError
 from liftbridge.core.metadata.model import MirrorDivergenceResult
@@ -312,7 +313,7 @@ class MirrorMessageCopier:
                 reading.gap_follows = True
                 continue
             encoded = list(items)
-            messages = list(map(api_pb2.Message.FromString, encoded))
+            messages = list(map(decode_stored, encoded))
             if reading.gap_follows:
                 reading.gap_follows = False
                 await self._skip_to(reading, messages.pop(0).offset, removed=True)

@@ -9,6 +9,7 @@ import re
 import zlib
 from collections.abc import Iterable, Sequence
 
+from liftbridge._log import with_canonical_headers
 from liftbridge.native._wire import ttl_of
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.names import ADDED_HEADERS
@@ -17,9 +18,17 @@ from liftbridge.protocol.names import ADDED_HEADERS
 _may_expire = re.compile(rb"-[Tt][Tt][Ll]").search
 
 
+def decode_stored(encoded: bytes) -> api_pb2.Message:
+    """Decode a message from a server or backup of any release. Raises DecodeError.
+
+    Releases up to 0.6.0 pass on headers as their publishers encoded them (native/shared/headers.h).
+    """
+    return api_pb2.Message.FromString(with_canonical_headers(encoded))
+
+
 def stored_form(received: bytes) -> bytes:
     """Convert a message to its backup form, without stream, partition and server-added headers."""
-    message = api_pb2.Message.FromString(received)
+    message = decode_stored(received)
     message.stream = ""
     message.partition = 0
     headers = message.headers
@@ -30,8 +39,13 @@ def stored_form(received: bytes) -> bytes:
     return message.SerializeToString(deterministic=True)
 
 
+def current_form(stored: bytes) -> bytes:
+    """Return a message from a backup of any release as `stored_form` encodes it today."""
+    return stored if with_canonical_headers(stored) == stored else stored_form(stored)
+
+
 def offset_of(message: bytes) -> int:
-    return api_pb2.Message.FromString(message).offset
+    return decode_stored(message).offset
 
 
 def whole_appends(messages: Sequence[bytes]) -> int:

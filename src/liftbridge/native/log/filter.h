@@ -49,11 +49,11 @@ static inline int key_passes(const filter_rules *filter, const uint8_t *record, 
 {
     const filter_list *keys = &filter->keys;
     const uint8_t *p = ref->payload, *end = p + ref->payload_len;
-    filter_field field;
+    stored_field field;
     if (!(load_u16(record + 8) & RECORD_HAS_KEY))
         return filter->keyless;
     const filter_text *text = list_find(keys, load_u64(record + RECORD_HEADER));
-    while (text != NULL && (p = filter_field_read(p, end, &field)) != NULL)
+    while (text != NULL && (p = stored_field_read(p, end, &field)) != NULL)
         if (field.tag == TAG_KEY)
             return list_has(keys, text, field.data, field.length);
     return 0;

@@ -1,5 +1,6 @@
 /*
- * Encodes checked records as the length-prefixed gRPC messages of a subscription. A payload is copied as it is stored.
+ * Encodes checked records as the length-prefixed gRPC messages of a subscription. A payload is copied as it is stored,
+ * unless an older release has stored a header in it that is not canonical (headers.h).
  *
  * For Subscribe, each record becomes a Message, with two more header entries: "subject" and "reply". In protobuf, the
  * last entry of a map counts, so these override a publisher's headers with the same names. For SubscribeBatches, a
@@ -10,7 +11,7 @@
 #ifndef LIFTBRIDGE_FRAMES_H
 #define LIFTBRIDGE_FRAMES_H
 
-#include "../shared/batch.h"
+#include "../shared/headers.h"
 
 #define TAG_OFFSET 0x08
 #define TAG_RECORDS 0x6A /* in a RecordBatch */
@@ -26,6 +27,10 @@ typedef struct {
 static inline size_t frame_measure(record_ref *ref, const frame_format *format)
 {
     size_t body = (ref->offset ? 1 + varint_size((uint64_t)ref->offset) : 0) + format->prefix_len + ref->payload_len;
+    if (__builtin_expect(!record_is_canonical(ref), 0)) {
+        ref->flags |= RECORD_NONCANONICAL;
+        body -= ref->payload_len - canonical_copy(NULL, ref->payload, ref->payload_len);
+    }
     if (ref->flags & RECORD_PLACEHOLDER)
         body += PLACEHOLDER_HEADER_LENGTH;
     if (!format->batch_bytes)
@@ -89,8 +94,12 @@ static inline uint8_t *record_encode(uint8_t *out, const record_ref *ref, const 
     if (format->prefix_len) /* an empty prefix may be NULL, which memcpy does not allow */
         memcpy(out, format->prefix, format->prefix_len);
     out += format->prefix_len;
-    memcpy(out, ref->payload, ref->payload_len);
-    out += ref->payload_len;
+    if (ref->flags & RECORD_NONCANONICAL) {
+        out += canonical_copy(out, ref->payload, ref->payload_len);
+    } else {
+        memcpy(out, ref->payload, ref->payload_len);
+        out += ref->payload_len;
+    }
     if (ref->flags & RECORD_PLACEHOLDER) {
         memcpy(out, PLACEHOLDER_HEADER, PLACEHOLDER_HEADER_LENGTH);
         out += PLACEHOLDER_HEADER_LENGTH;

@@ -37,20 +37,14 @@ typedef struct {
 static message_id id_find(const uint8_t *p, const uint8_t *end)
 {
     message_id found = {0};
-    filter_field entry, field;
-    while (p < end && (p = filter_field_read(p, end, &entry)) != NULL) {
+    stored_field entry;
+    header_entry header;
+    while (p < end && (p = stored_field_read(p, end, &entry)) != NULL) {
         if (entry.tag != TAG_HEADERS || entry.length <= ID_HEADER_LENGTH)
             continue;
-        const uint8_t *inner = entry.data, *stop = entry.data + entry.length;
-        filter_field name = {0}, value = {0};
-        while (inner < stop && (inner = filter_field_read(inner, stop, &field)) != NULL) {
-            if (field.tag == 0x0A)
-                name = field;
-            else if (field.tag == 0x12)
-                value = field;
-        }
-        if (name.length == ID_HEADER_LENGTH && memcmp(name.data, ID_HEADER, ID_HEADER_LENGTH) == 0)
-            found = (message_id){value.data, value.length, 0};
+        if (header_read(entry.data, entry.length, &header) && header.name.length == ID_HEADER_LENGTH &&
+            memcmp(header.name.data, ID_HEADER, ID_HEADER_LENGTH) == 0)
+            found = (message_id){header.value.data, header.value.length, 0};
     }
     return found;
 }

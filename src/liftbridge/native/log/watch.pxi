@@ -13,12 +13,12 @@ cdef extern from "native/shared/filter_rules.h" nogil:
         TAG_SUBJECT
         TAG_TIMESTAMP
 
-    ctypedef struct filter_field:
+    ctypedef struct stored_field:
         uint64_t tag
         const uint8_t* data
         size_t length
 
-    const uint8_t* filter_field_read(const uint8_t* p, const uint8_t* end, filter_field* field)
+    const uint8_t* stored_field_read(const uint8_t* p, const uint8_t* end, stored_field* field)
     const uint8_t* read_varint "varint_read"(const uint8_t* p, const uint8_t* end, uint64_t* value)
 
 cdef enum:
@@ -109,23 +109,23 @@ cdef class FilterIndex:
         """Return the owners of the filters that may pass a record of one length-prefixed `RecordBatch`, if any."""
         cdef const uint8_t* p = frame
         cdef const uint8_t* end = p + len(frame)
-        cdef filter_field record
+        cdef stored_field record
         self.found = set()
         memset(self.recent, 0, sizeof(self.recent))
         p += min(len(frame), <Py_ssize_t> GRPC_PREFIX)
         while p < end:
-            p = filter_field_read(p, end, &record)
+            p = stored_field_read(p, end, &record)
             if p == NULL or record.data == NULL:
                 raise ValueError("this is not a single RecordBatch")
             self._search_record(record.data, p)
         return set().union(*[self.owners.get(term, ()) for term in self.found])
 
     cdef int _search_record(self, const uint8_t* p, const uint8_t* end) except -1:
-        cdef filter_field field, key = filter_field(0, p, 0), subject = key
+        cdef stored_field field, key = stored_field(0, p, 0), subject = key
         while p < end:
             if p[0] == TAG_TIMESTAMP:
                 read_varint(p + 1, end, <uint64_t*> &self.timestamp)
-            p = filter_field_read(p, end, &field)
+            p = stored_field_read(p, end, &field)
             if p == NULL:
                 break
             if field.tag == TAG_SUBJECT:

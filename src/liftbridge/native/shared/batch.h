@@ -103,6 +103,7 @@
 #define RECORD_FLAGS (RECORD_HAS_KEY | RECORD_HAS_VALUE | RECORD_EXPIRES | RECORD_NUMBERED | RECORD_LINKED)
 
 #define RECORD_PLACEHOLDER 0x8000 /* only in a record_ref: an expired record, cut off after its key (filter.h) */
+#define RECORD_NONCANONICAL 0x4000 /* only in a record_ref: its headers have to be encoded again (frames.h) */
 
 #define LINK_TOMBSTONE 1
 #define LINK_UNKNOWN UINT64_MAX

@@ -13,7 +13,7 @@
 #ifndef LIFTBRIDGE_FILTER_RULES_H
 #define LIFTBRIDGE_FILTER_RULES_H
 
-#include "batch.h"
+#include "headers.h"
 
 typedef struct {
     uint64_t hash;
@@ -68,39 +68,6 @@ static inline int list_has(const filter_list *list, const filter_text *text, con
     return 0;
 }
 
-/* A protobuf field. `data` is NULL unless the field has a length. */
-typedef struct {
-    uint64_t tag;
-    const uint8_t *data;
-    size_t length;
-} filter_field;
-
-/* Returns the end of the field at p, or NULL if there is none before `end`. */
-static inline const uint8_t *filter_field_read(const uint8_t *p, const uint8_t *end, filter_field *field)
-{
-    uint64_t length;
-    if ((p = varint_read(p, end, &field->tag)) == NULL)
-        return NULL;
-    field->data = NULL;
-    field->length = 0;
-    switch (field->tag & 7) {
-    case 0:
-        return varint_read(p, end, &length);
-    case 1:
-        return end - p < 8 ? NULL : p + 8;
-    case 5:
-        return end - p < 4 ? NULL : p + 4;
-    case 2:
-        if ((p = varint_read(p, end, &length)) == NULL || length > (uint64_t)(end - p))
-            return NULL;
-        field->data = p;
-        field->length = (size_t)length;
-        return p + length;
-    default:
-        return NULL;
-    }
-}
-
 /* As in NATS: the token "*" stands for any token, and ">" at the end for one or more. */
 static inline int pattern_matches(const filter_text *pattern, const uint8_t *s, size_t length)
 {
@@ -144,14 +111,15 @@ static inline int subject_passes(const filter_rules *filter, const uint8_t *subj
 /* The locations of a message's headers. */
 typedef struct {
     const uint8_t *fields, *end; /* encoded protobuf fields, including the header entries */
-    filter_field subject, reply;
+    stored_field subject, reply;
 } filter_headers;
 
 /* Returns whether a message has a header, and sets *value. */
-static inline int header_find(const filter_headers *headers, const filter_text *name, filter_field *value)
+static inline int header_find(const filter_headers *headers, const filter_text *name, stored_field *value)
 {
     const uint8_t *p = headers->fields, *end = headers->end;
-    filter_field entry, field;
+    stored_field entry;
+    header_entry header;
     int found = 0;
     if (text_is(name, (const uint8_t *)"subject", 7)) {
         *value = headers->subject;
@@ -161,20 +129,10 @@ static inline int header_find(const filter_headers *headers, const filter_text *
         *value = headers->reply;
         return 1;
     }
-    while ((p = filter_field_read(p, end, &entry)) != NULL) {
-        if (entry.tag != TAG_HEADERS)
-            continue;
-        /* A header is stored as its publisher encoded it, so name and value may be in either order, or
-         * omitted if empty. */
-        filter_field its_name = {0, p, 0}, its_value = {0, p, 0};
-        for (const uint8_t *q = entry.data; (q = filter_field_read(q, p, &field)) != NULL;) {
-            if (field.tag == 0x0A)
-                its_name = field;
-            else if (field.tag == 0x12)
-                its_value = field;
-        }
-        if (text_is(name, its_name.data, its_name.length)) {
-            *value = its_value;
+    while ((p = stored_field_read(p, end, &entry)) != NULL) {
+        if (entry.tag == TAG_HEADERS && header_read(entry.data, entry.length, &header) &&
+            text_is(name, header.name.data, header.name.length)) {
+            *value = header.value;
             found = 1;
         }
     }
@@ -185,7 +143,7 @@ static inline int headers_pass(const filter_rules *filter, const filter_headers 
 {
     for (size_t i = 0; i < filter->names.count; i++) {
         const filter_text *wanted = &filter->values.texts[i];
-        filter_field value = {0, NULL, 0};
+        stored_field value = {0, NULL, 0};
         if (!header_find(headers, &filter->names.texts[i], &value) ||
             (wanted->data != NULL && !text_is(wanted, value.data, value.length)))
             return 0;

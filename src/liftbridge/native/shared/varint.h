@@ -41,4 +41,11 @@ static inline const uint8_t *varint_read(const uint8_t *p, const uint8_t *end, u
     return NULL;
 }
 
+/* varint_read for a tag or a length, which protobuf limits to five bytes. */
+static inline const uint8_t *varint_read_short(const uint8_t *p, const uint8_t *end, uint64_t *value)
+{
+    const uint8_t *next = varint_read(p, end, value);
+    return next != NULL && next - p <= 5 ? next : NULL;
+}
+
 #endif

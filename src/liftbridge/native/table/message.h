@@ -156,22 +156,17 @@ static int header_order(const void *left, const void *right)
  * backup lack them. */
 static inline bool message_headers(const message *m, buffer *list)
 {
-    proto_field field, part;
+    proto_field field;
+    header_entry entry;
     list->size = 0;
     for (slice rest = m->headers; rest.size;) {
         if (!proto_next(&rest, &field))
             return false;
         if (field.tag != FIELD_TAG(9, WIRE_BYTES))
             continue;
-        header found = {{field.bytes.at, 0}, {field.bytes.at, 0}};
-        for (slice entry = field.bytes; entry.size;) {
-            if (!proto_next(&entry, &part))
-                return false;
-            if (part.tag == FIELD_TAG(1, WIRE_BYTES))
-                found.name = part.bytes;
-            else if (part.tag == FIELD_TAG(2, WIRE_BYTES))
-                found.value = part.bytes;
-        }
+        if (!header_read(field.bytes.at, field.bytes.size, &entry))
+            return false;
+        header found = {{entry.name.data, entry.name.length}, {entry.value.data, entry.value.length}};
         if (!slice_is(found.name, "subject") && !slice_is(found.name, "reply"))
             buffer_add(list, &found, sizeof found);
     }

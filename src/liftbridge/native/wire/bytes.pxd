@@ -2,6 +2,7 @@ cdef extern from "native/shared/varint.h" nogil:
     size_t varint_size(uint64_t value)
     uint8_t* varint_write(uint8_t* out, uint64_t value)
     const uint8_t* varint_read(const uint8_t* p, const uint8_t* end, uint64_t* value)
+    const uint8_t* varint_read_short(const uint8_t* p, const uint8_t* end, uint64_t* value)
 
 cdef enum:
     # An empty buffer above this capacity is freed, because thousands of partitions and calls may be idle.

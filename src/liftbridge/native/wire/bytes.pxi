@@ -112,7 +112,7 @@ cdef const uint8_t* skip_group(const uint8_t* p, const uint8_t* end, uint64_t nu
 
 cdef inline const uint8_t* get_scalar(const uint8_t* p, const uint8_t* end, ProtoField* field) noexcept nogil:
     cdef uint64_t tag = 0, length = 0
-    p = varint_read(p, end, &tag)
+    p = varint_read_short(p, end, &tag)
     if p == NULL or tag >> 3 == 0 or tag >> 3 > 0x1FFFFFFF:
         return NULL
     field.number = tag >> 3
@@ -122,7 +122,7 @@ cdef inline const uint8_t* get_scalar(const uint8_t* p, const uint8_t* end, Prot
     if field.wire == 0:
         return varint_read(p, end, &field.value)
     if field.wire == 2:
-        p = varint_read(p, end, &length)
+        p = varint_read_short(p, end, &length)
         if p == NULL or length > <uint64_t> (end - p):
             return NULL
         field.data = p

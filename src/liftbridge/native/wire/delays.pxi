@@ -28,7 +28,7 @@ cdef int timing_header(const ProtoField* entry, ProtoField* value) noexcept nogi
             elif is_ttl_header(field.data, field.length):
                 kind = EXPIRY_HEADER
             else:
-                return 0
+                kind = 0
         elif field.wire == 2 and field.number == 2:
             value[0] = field
     return kind

@@ -5,55 +5,66 @@
 #
 # Uses: bytes, ttl, appends
 
+cdef extern from "native/shared/headers.h" nogil:
+    enum:
+        TAG_HEADER_NAME
+        TAG_HEADER_VALUE
+
+    ctypedef struct stored_field:
+        uint64_t tag
+        const uint8_t* data
+        size_t length
+
+    ctypedef struct header_entry:
+        stored_field name
+        stored_field value
+
+    uint8_t* header_write(uint8_t* out, const header_entry* header)
+
 MAGIC[:] = [0xB9, 0x0E, 0x43, 0xB4]
 
 
-cdef int is_header_entry(const uint8_t* data, size_t length) noexcept nogil:
-    cdef const uint8_t* p = data
-    cdef const uint8_t* end = data + length
+cdef inline bint parse_header_entry(const uint8_t* p, size_t length, header_entry* header) noexcept nogil:
+    """Find the name and the value in an entry of a headers map. Returns whether protobuf can decode it."""
+    cdef const uint8_t* end = p + length
     cdef ProtoField field
-    while p < end:
-        p = get_field(p, end, &field)
-        if p == NULL or (field.number == 1 and field.wire == 2 and not is_utf8(field.data, field.length)):
-            return 0
-    return 1
-
-
-cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil:
-    """Check an entry of the headers map, and copy it to `headers` as field 9. The server sets `subject` and `reply`
-    itself, so these are skipped. Returns -1 if it is invalid, -2 if out of memory."""
-    cdef const uint8_t* p = data
-    cdef const uint8_t* end = data + length
-    cdef const uint8_t* name = data
-    cdef size_t name_length = 0
-    cdef const uint8_t* value = data
-    cdef size_t value_length = 0
-    cdef ProtoField field
+    header.name = header.value = stored_field(0, p, 0)
     while p < end:
         p = get_field(p, end, &field)
         if p == NULL:
-            return -1
-        if field.number == 2 and field.wire == 2:
-            value = field.data
-            value_length = field.length
+            return False
         if field.number == 1 and field.wire == 2:
             if not is_utf8(field.data, field.length):
-                return -1
-            name = field.data
-            name_length = field.length
+                return False
+            header.name = stored_field(TAG_HEADER_NAME, field.data, field.length)
+        elif field.number == 2 and field.wire == 2:
+            header.value = stored_field(TAG_HEADER_VALUE, field.data, field.length)
+    return True
+
+
+cdef int is_header_entry(const uint8_t* data, size_t length) noexcept nogil:
+    cdef header_entry header
+    return parse_header_entry(data, length, &header)
+
+
+cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil:
+    """Check an entry of the headers map, and add its canonical form to `headers`. The server sets `subject` and `reply`
+    itself, so these are skipped. Returns -1 if it is invalid, -2 if out of memory."""
+    cdef header_entry header
+    cdef const stored_field* name = &header.name
+    if not parse_header_entry(data, length, &header):
+        return -1
     envelope.headers += 1
-    if name_length > MAX_HEADER_NAME or envelope.headers > MAX_HEADERS:
+    if name.length > MAX_HEADER_NAME or envelope.headers > MAX_HEADERS:
         envelope.headers_refused = 1
         return 0
-    if is_ttl_header(name, name_length):
-        envelope.ttl = parse_ttl(value, value_length)
-    if bytes_equal(name, name_length, b"subject", 7) or bytes_equal(name, name_length, b"reply", 5):
+    if is_ttl_header(name.data, name.length):
+        envelope.ttl = parse_ttl(header.value.data, header.value.length)
+    if bytes_equal(name.data, name.length, b"subject", 7) or bytes_equal(name.data, name.length, b"reply", 5):
         return 0
     if bytes_reserve(headers, 1 + 10 + length) < 0:
         return -2
-    put_byte(headers, (9 << 3) | 2)
-    put_varint(headers, length)
-    put(headers, data, length)
+    headers.length = header_write(headers.data + headers.length, &header) - headers.data
     return 0
 
 
@@ -126,7 +137,7 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
             get_append_field(&field, &envelope.append)
         elif field.wire == 2:
             if field.number == 3:
-                envelope.value = field.data
+                envelope.value = field.data if field.length else NULL  # in protobuf, empty equals missing
                 envelope.value_length = field.length
             elif field.number == 2:
                 # An empty key is treated as a missing key.
@@ -161,7 +172,7 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
             if field.number == 1:
                 envelope.expected_offset = <int64_t> field.value
             elif field.number == 12:
-                envelope.policy = <int64_t> field.value
+                envelope.policy = <int> <uint32_t> field.value  # protobuf uses the low 32 bits of an enum
         elif field.number >= PRODUCER_FIELD:
             get_numbered(&field, &envelope.numbered)
     return decode_events(envelope, headers) if envelope.append.events else 0

@@ -16,6 +16,7 @@ NAMES = (
     "ingest",
     "publish",
     "batches",
+    "roundtrip",
     "acks",
     "http2",
     "headers",

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from fuzz_targets.publish import answers_of, frame, upstream
 from fuzz_targets.script import Script, written
+from fuzz_targets.strict_protobuf import parse
 from liftbridge.native._wire import AckRouter, NatsParser, RouteTable, StreamRoute
 from liftbridge.proto import api_pb2
 
@@ -119,7 +120,7 @@ def ack_of(payload: bytes) -> bytes | None:
     if not 8 <= payload[5] <= len(payload):
         return None
     try:
-        api_pb2.Ack.FromString(payload[payload[5] :])
+        parse(api_pb2.Ack, payload[payload[5] :])
     except DecodeError:
         return None
     return payload[payload[5] :]

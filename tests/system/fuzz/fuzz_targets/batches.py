@@ -15,6 +15,7 @@ from google.protobuf.wrappers_pb2 import BytesValue
 
 from fuzz_targets import publish
 from fuzz_targets.script import Script, written
+from fuzz_targets.strict_protobuf import parse
 from liftbridge.native._wire import AckRouter, PermittedRoutes
 from liftbridge.proto import api_pb2
 
@@ -57,7 +58,7 @@ def run(data: bytes) -> None:
         is_malformed = publish.feed(batched, publish.frame(raw), cuts)
         sent, answer = outcome(batched)
         try:
-            request = api_pb2.PublishBatchRequest.FromString(raw)
+            request = parse(api_pb2.PublishBatchRequest, raw)
         except DecodeError:
             assert is_malformed and not sent and not answer
             return

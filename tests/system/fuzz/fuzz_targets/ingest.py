@@ -19,6 +19,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from fuzz_targets.memory import scratch
 from fuzz_targets.script import Script, pieces, written
+from fuzz_targets.strict_protobuf import parse
 from liftbridge._log import BatchBuilder, crc32c
 from liftbridge.log import Log, LogOptions
 from liftbridge.native._wire import NatsParser, PartitionSink, decode_ack_envelope, message_prefix
@@ -150,7 +151,7 @@ def envelope_of(payload: bytes) -> api_pb2.Message | None:
     ):  # fmt: skip
         return None
     try:
-        return api_pb2.Message.FromString(payload[header:])
+        return parse(api_pb2.Message, payload[header:])
     except DecodeError:
         return None
 

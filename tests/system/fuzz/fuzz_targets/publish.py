@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from google.protobuf.message import DecodeError
 
 from fuzz_targets.script import Script, pieces, written
+from fuzz_targets.strict_protobuf import parse
 from liftbridge.client._publish.partitioners import partition_of_key
 from liftbridge.native._wire import (
     AckRouter,
@@ -172,7 +173,7 @@ def check(wire: bytes, options: int, refused: bool, sent: list, answers: list, o
             break
         else:
             try:
-                request = api_pb2.PublishRequest.FromString(wire[at + 5 : at + 5 + length])
+                request = parse(api_pb2.PublishRequest, wire[at + 5 : at + 5 + length])
             except DecodeError:
                 bad = True
                 break

@@ -1,0 +1,291 @@
+"""Unusual encodings on each way into a log, compared with what the protobuf library makes of them.
+
+Our parsers accept nothing that the library refuses. The library reads each stored message back with the
+content that it finds in the input, and the parser of the `log` commands agrees.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import struct
+import time
+from collections.abc import Iterator
+from functools import partial
+from types import SimpleNamespace
+
+from google.protobuf import descriptor_pb2, message_factory
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from fuzz_targets import ingest, publish
+from fuzz_targets.encodings import NOT_UTF8, Encoder, field
+from fuzz_targets.memory import scratch
+from fuzz_targets.script import Script
+from fuzz_targets.strict_protobuf import parse
+from liftbridge._log import BatchBuilder, GoServerLogParser, LogSegment, crc32c
+from liftbridge.broker.partitions.appended_copies import _add as add_copy
+from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.stream_state.messages import decode_stored
+from liftbridge.log import layout
+from liftbridge.native import _wire as wire
+from liftbridge.proto import api_pb2, queue_pb2
+from liftbridge.protocol.names import ADDED_HEADERS
+
+INSTRUMENTED = ("fuzz_targets.encodings",)
+MAX_LENGTH = 512
+WORDS = (
+    *NOT_UTF8,
+    b"\x8a\x80\x80\x80\x80\0",
+    b"\x0b\x0c",
+    b"\x4a\6\n\1h\x12\1v",
+    b"Nats-TTL",
+    b"Nats-Msg-Id",
+)
+
+LIMIT = 1 << 20
+DESTINATION = field(3, b"s") + b"\x20\0"  # overrides the stream and the partition of a request
+Content = tuple[bytes, bytes, dict[str, bytes]]  # key, value, headers
+
+
+def _without_maps() -> dict[str, type]:
+    """Return the API's types with lists of entries for maps. In a map, this library drops an entry that has
+    an unknown field, whereas the server and other libraries drop only the field."""
+    file = descriptor_pb2.FileDescriptorProto.FromString(api_pb2.DESCRIPTOR.serialized_pb)
+    for message in file.message_type:
+        for nested in message.nested_type:
+            nested.ClearField("options")
+    return message_factory.GetMessages([file])
+
+
+TYPES = _without_maps()
+
+
+def decoded(kind: str, data: bytes):
+    try:
+        return parse(TYPES[f"proto.{kind}"], data)
+    except DecodeError:
+        return None
+
+
+def user_headers(pairs) -> dict[str, bytes]:
+    return {name: value for name, value in pairs if name not in ADDED_HEADERS}
+
+
+def content_of(key: bytes, message) -> Content:
+    return key, message.value, user_headers((entry.key, entry.value) for entry in message.headers)
+
+
+def contents_of(request) -> list[Content]:
+    if hasattr(request, "messages"):
+        return [content_of(each.key, each) for each in request.messages]
+    if getattr(request, "events", None) or not hasattr(request, "value"):
+        return [content_of(request.key, each) for each in request.events]
+    return [content_of(request.key, request)]
+
+
+def read_back(builder: BatchBuilder) -> list[Content]:
+    """Write a batch to a file, and return what all its readers find."""
+    if not builder.count:
+        return []
+    path = scratch() / "roundtrip"
+    segment = LogSegment(os.open(path, os.O_RDWR | os.O_CREAT), path, 0)
+    segment.append(builder, 0)
+    frames, _ = segment.read_frames(0, builder.count, b"", now=1)
+    batch, _ = segment.read_frames(0, builder.count, LIMIT, now=1)
+    reverse, _ = segment.read_frames_reverse(builder.count, 0, b"", now=1)
+    stored = segment.read(layout.FIRST_POSITION, builder.size)
+    records = list(layout.parse_records(layout.parse_batch_header(stored), stored[80:]))
+    contents = [(each.key or b"", each.value or b"", user_headers(each.headers)) for each in records]
+    assert all((each.value is None) == bool(each.key and not each.value) for each in records), "tombstones"
+    for messages in (
+        list(messages_in(frames)),
+        list(messages_in(reverse))[::-1],
+        api_pb2.RecordBatch.FromString(batch[5:]).records,
+        queue_pb2.WorkResponse.FromString(wire.jobs_in(frames)[0]).jobs,
+    ):
+        assert [(each.key, each.value, user_headers(each.headers.items())) for each in messages] == contents
+    assert not any(len(UnknownFieldSet(each)) for each in messages_in(frames))
+    return contents
+
+
+class Copies(wire.NatsRepublishBuffer):
+    def wake(self) -> None:
+        pass
+
+
+class Leader:
+    """The partition of a keyed stream and a publish call, connected as if by NATS."""
+
+    def __init__(self, *, direct: bool = False) -> None:
+        owner = SimpleNamespace(admits=lambda: True, on_messages=lambda: None, answered=lambda: None)
+        self.upstream = publish.upstream(LIMIT)
+        self.upstream.limit = LIMIT
+        copies = Copies(wire.ReadCycle(), self.upstream)
+        copies.enabled = True
+        self.sink = wire.PartitionSink(
+            owner, stream=b"s", base_subject=b"s", builder=BatchBuilder(), next_offset=0, last_timestamp=0,
+            max_message_bytes=LIMIT, batch_max_messages=LIMIT, check_offsets=False,
+            mark=wire.copy_mark(bytes(16), 0),
+        )  # fmt: skip
+        self.sink.set_keyed(
+            None, partition=0, partitions=1, keyed=True, subjects=[], key_tokens=0, tombstones=True
+        )
+        routes = wire.RouteTable(copies)
+        route = wire.StreamRoute(b"s", b"s", 1, False, keyed=True)
+        routes.put(route)
+        self.call = wire.AckRouter(b"ack").open(owner, routes, self.upstream)
+        if direct:
+            self.sink.path = wire.DirectPublishState(copies, 7)
+            route.sinks[0] = self.sink
+            # The path opens for messages up to the size of one that has come back from NATS.
+            self.call.offer(field(3, b"s") + field(2, bytes(8192)))
+            self.relay()
+            self.sink.appended(1)
+
+    def deliver(self, payload: bytes, subjects: bytes = b"s 1", headers: bytes = b"") -> None:
+        parser = wire.NatsParser(chunk=4096)
+        parser.attach(1, self.sink)
+        line = b"HMSG %b %d" % (subjects, len(headers)) if headers else b"MSG " + subjects
+        parser.feed(b"%b %d\r\n%b\r\n" % (line, len(headers + payload), headers + payload))
+        assert parser.dispatch_messages(time.time_ns()) is None  # the direct path needs a recent delivery
+
+    def relay(self) -> None:
+        sent = self.upstream.take()
+        while sent:
+            line, _, rest = sent.partition(b"\r\n")
+            size = int(line.split()[-1])
+            assert ingest.envelope_of(rest[:size]) is not None
+            self.deliver(rest[:size])
+            sent = rest[size + 2 :]
+
+
+def by_envelope(script: Script) -> list[Content]:
+    data = field(10, b"inbox") + Encoder(script).message(api_pb2.Message.DESCRIPTOR)
+    payload = wire.encode_publish_envelope(data)
+    leader = Leader()
+    leader.deliver(payload)
+    stored = read_back(leader.sink.builder)
+    message = decoded("Message", data)
+    if message is None:
+        assert stored == [(b"", payload, {})]
+    elif not leader.sink.counts.messages_refused:
+        assert stored == contents_of(message)
+        if message.ackInbox == "inbox":
+            assert leader.sink.acks_wait == (message.ackPolicy in ingest.POLICIES)
+    return stored
+
+
+def by_plain_message(script: Script) -> list[Content]:
+    encoder = Encoder(script)
+    subject, reply, name, header = (ingest.token(encoder.text()).replace(b":", b"") or b"s" for _ in range(4))
+    value = b"plain" + encoder.text()
+    leader = Leader()
+    leader.sink.json_name = b'"s"' * (script.number() % 2)
+    leader.deliver(value, subject + b" 1 " + reply, b"NATS/1.0\r\n%b: %b\r\n\r\n" % (name, header))
+    stored = read_back(leader.sink.builder)
+    text = name.decode(errors="replace")
+    if not leader.sink.counts.messages_refused and not name.lower().startswith(b"nats-"):
+        assert stored == [(b"", value, user_headers([(text, header)] if text.encode() == name else []))]
+    return stored
+
+
+def by_request(kind: str, script: Script, *, direct: bool, unary: bool = False) -> list[Content]:
+    data = field(1, b"k") + Encoder(script).message(getattr(api_pb2, kind).DESCRIPTOR) + DESTINATION
+    leader = Leader(direct=direct)
+    leader.call.batches = kind == "PublishBatchRequest"
+    leader.call.appends = kind == "AppendRequest"
+    is_accepted = (
+        leader.call.offer(data) if unary else not publish.feed(leader.call, publish.frame(data), b"")
+    )
+    request = decoded(kind, data)
+    assert is_accepted == (request is not None)
+    if not direct:
+        leader.relay()
+    stored = read_back(leader.sink.builder)
+    # Valid protobuf may still be refused. The targets `publish` and `batches` check that.
+    expected = iter(contents_of(request) if is_accepted else ())
+    assert all(each in expected for each in stored)
+    return stored
+
+
+def by_copy(script: Script) -> list[Content]:
+    """As restores and mirrors store messages."""
+    data = Encoder(script).message(api_pb2.Message.DESCRIPTOR)
+    expected = decoded("Message", data)
+    try:
+        message = decode_stored(data)
+    except DecodeError:
+        assert expected is None
+        return []
+    message.timestamp = ingest.NOW
+    builder = BatchBuilder()
+    add_copy(builder, message)
+    stored = read_back(builder)
+    assert expected is None or stored == [content_of(expected.key, expected)]
+    return stored
+
+
+def by_import(script: Script) -> list[Content]:
+    encoder = Encoder(script)
+    headers = [(encoder.text(), encoder.text()) for _ in range(script.number() % 4)]
+    body = struct.pack(">BBii1sH", 1, 0, -1, 1, b"v", len(headers))
+    for name, value in headers:
+        body += struct.pack(">H", len(name)) + name + struct.pack(">I", len(value)) + value
+    builder = BatchBuilder()
+    start = struct.pack(">qqQII", 0, ingest.NOW, 0, 4 + len(body), crc32c(body))
+    GoServerLogParser().take(builder, start + body, 0, 0, LIMIT)
+    stored = read_back(builder)
+    expected = user_headers((name.decode(errors="replace"), value) for name, value in headers)
+    assert stored == [(b"", b"v", expected)]
+    return stored
+
+
+def by_older_release(script: Script) -> list[Content]:
+    """Releases up to 0.6.0 stored an entry unchanged if it was valid apart from the padding of varints."""
+    kind = api_pb2.Message.HeadersEntry.DESCRIPTOR
+    subject, reply, key = (b"x" * (0, 1, 200)[script.number() % 3] for _ in range(3))
+    rest = script.rest()
+    encoders = [Encoder(Script(rest), padding=padding, noise=False) for padding in (True, False)]
+    padded, shortest = (b"".join(field(9, each.message(kind, 1)) for _ in range(2)) for each in encoders)
+    expected = decoded("Message", field(3, b"v") + shortest)
+    if expected is None:
+        return []
+    builder = BatchBuilder()
+    for headers in (b"", padded, b""):
+        builder.add_record(
+            key=key or None, value=b"v", timestamp=1, subject=subject, reply=reply, headers=headers
+        )
+    stored = read_back(builder)
+    assert stored == [(key, b"v", {}), content_of(key, expected), (key, b"v", {})]
+    return stored
+
+
+WAYS = {
+    "envelope": by_envelope,
+    "plain": by_plain_message,
+    "copy": by_copy,
+    "import": by_import,
+    "older-release": by_older_release,
+} | {
+    f"{method}-{path}": partial(by_request, kind, direct=path == "direct", unary=method == "Publish")
+    for method, kind in (
+        ("Publish", "PublishRequest"),
+        ("PublishAsync", "PublishRequest"),
+        ("PublishBatches", "PublishBatchRequest"),
+        ("Append", "AppendRequest"),
+    )
+    for path in ("direct", "nats")
+}
+
+
+def seeds() -> Iterator[bytes]:
+    rng = random.Random(0)
+    for way in range(len(WAYS)):
+        for _ in range(5):
+            yield bytes([way]) + rng.randbytes(200)
+
+
+def run(data: bytes) -> None:
+    script = Script(data)
+    list(WAYS.values())[script.number() % len(WAYS)](script)

@@ -1,0 +1,161 @@
+"""Headers from a faulty encoder: they cannot be published, and stay readable where 0.6.0 has stored them."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+import uuid
+
+import grpc
+import pytest
+import released
+from calls import NatsClient, create, publish, read, read_all, refused
+from erasure_support import RUN_COMMANDS, command, files_with
+from harness import Server, run_command, run_python
+from mirroring import wait_copied, write_sources
+from queue_calls import Worker
+from record_batches import as_messages, read_both_ways
+from waiting import TIMEOUT
+
+from liftbridge.client import sync
+from liftbridge.log import BatchBuilder, Log, LogOptions
+from liftbridge.native._wire import encode_publish_envelope
+from liftbridge.proto import api_pb2
+from liftbridge.protocol.names import ADDED_HEADERS
+
+# Encodings of the header `a: 1`.
+CANONICAL = b"\x0a\x01a\x12\x011"
+OVERLONG_TAG = b"\x8a\x80\x80\x80\x80\x00\x01a\x12\x011"
+OVERLONG_LENGTH = b"\x0a\x01a\x12\x81\x80\x80\x80\x80\x001"
+VALID = [b"\x12\x011\x0a\x01a", CANONICAL + b"\x18\x01", b"\x0a\x01a\x1b\x0a\x01b\x1c\x12\x011"]
+ENTRIES = [CANONICAL, OVERLONG_TAG, OVERLONG_LENGTH, *VALID, CANONICAL]
+
+
+def field(number, content):
+    return bytes([number << 3 | 2, len(content)]) + content
+
+
+def key_of(entry):
+    return b"neighbour" if entry == CANONICAL else b"faulty-encoder"
+
+
+def publish_entries(api, stream, entries):
+    messages = [field(10, field(1, key_of(each)) + field(2, b"v") + field(5, each)) for each in entries]
+    request = field(3, stream.encode()) + b"".join(messages)
+    list(api.channel.stream_stream("/proto.API/PublishBatches")(iter([request]), timeout=TIMEOUT))
+
+
+def assert_contains(messages, entries=ENTRIES):
+    assert [(each.key, each.value) for each in messages] == [(key_of(each), b"v") for each in entries]
+    for each in messages:
+        assert {name: each.headers[name] for name in each.headers if name not in ADDED_HEADERS} == {"a": b"1"}
+
+
+def write_entries(server):
+    """Append the records that 0.6.0 makes of the entries to the only log of a stopped server."""
+    (directory,) = server.data_dir.glob("streams/*/0")
+    stream_id = uuid.UUID(directory.parent.name)
+    log = Log.open(directory, stream_id=stream_id, partition=0, options=LogOptions(keyed=True))
+    builder = BatchBuilder()
+    builder.linked = True
+    for entry in ENTRIES:
+        builder.add_record(
+            key=key_of(entry), value=b"v", timestamp=time.time_ns(), subject=b"old", headers=field(9, entry)
+        )
+    log.writer.append(builder)
+    log.close()
+
+
+@pytest.fixture(scope="module", params=["written", pytest.param("0.6.0", marks=pytest.mark.long)])
+def server(request, tmp_path_factory):
+    """A server whose keyed stream `old` has all entries in one batch."""
+    is_released = request.param == "0.6.0"
+    environment = released.environment("47171e5") if is_released else {}
+    with Server(tmp_path_factory.mktemp("server"), environment=environment) as running:
+        command(running, "stream", "create", "old", "--subject", "old", "--keyed")
+        if is_released:
+            publish_entries(running.api(), "old", ENTRIES)
+        running.stop()
+        if not is_released:
+            write_entries(running)
+        assert files_with(running, OVERLONG_TAG)
+        running.environment = {}
+        running.config["cursors.stream.partitions"] = 1
+        yield running.start()
+        assert "Traceback" not in running.log
+
+
+def test_malformed_header_ends_only_its_call(server):
+    api = server.api()
+    name = create(api)
+    for entry in (OVERLONG_TAG, OVERLONG_LENGTH):
+        with refused(grpc.StatusCode.INTERNAL):
+            publish_entries(api, name, [entry])
+    request = field(3, name.encode()) + field(5, OVERLONG_TAG)
+    with refused(grpc.StatusCode.INTERNAL):
+        api.channel.unary_unary("/proto.API/Publish")(request, timeout=TIMEOUT)
+    publish(api, name, b"good")
+    payload = encode_publish_envelope(field(9, OVERLONG_TAG))
+    with NatsClient(server.nats_url) as nats:
+        nats.publish(name, payload)
+    with Worker(api, name) as worker:
+        assert [job.value for job in worker.jobs(2)] == [b"good", payload]
+
+
+def test_stored_messages_are_readable_and_erasable(server, tmp_path):
+    api = server.api()
+    assert_contains(read(api, "old", len(ENTRIES)))
+    _, batches = read_both_ways(api, "old", startPosition=api_pb2.EARLIEST, stopPosition=api_pb2.STOP_LATEST)
+    assert_contains(as_messages(batches[1:], "old"))
+    with Worker(api, "old") as worker:
+        assert_contains(worker.jobs(len(ENTRIES)))
+    command(server, "log", "verify", server.data_dir)
+    assert_copies(server, tmp_path)
+    assert_tables(server, tmp_path)
+    with sync.connect(server.address) as client:
+        assert_contains(list(client.history("old", b"faulty-encoder")), ENTRIES[1:-1])
+        assert client.latest("old", key=b"faulty-encoder", headers={"a": b"1"}).offset == len(ENTRIES) - 2
+        assert client.cluster.delete_message("old", 2).complete
+    command(server, "stream", "erase-key", "old", "faulty-encoder", "--yes")
+    assert_contains(read_all(api, "old"), [CANONICAL] * 2)
+    assert not files_with(server, b"faulty-encoder")
+
+
+def assert_copies(source, folder):
+    """A mirror and a restored backup of the stream `old` have all its messages."""
+    command(source, "backup", "old", "-o", folder / "backup")
+    config = write_sources(folder / "sources.yaml", eu={"servers": [source.address]})
+    with Server(folder / "target", config | {"cursors.stream.partitions": 1}) as target:
+        command(target, "restore", folder / "backup")
+        command(target, "mirror", "create", "mirror", "--from", "eu", "--stream", "old")
+        wait_copied(target, "mirror", len(ENTRIES))
+        for name in ("old", "mirror"):
+            assert_contains(read_all(target.api(), name))
+
+
+def assert_tables(server, folder):
+    sources = [("--server", server.address), ("--source", "backup"), ("--source", str(server.data_dir))]
+    tables = [
+        ["table", "old", *source, "--header", "a=1", "--to", f"{number}.csv"]
+        for number, source in enumerate(sources)
+    ]
+    done = run_python("-c", RUN_COMMANDS, json.dumps(tables), folder=folder, seconds=90)
+    assert done.status == 0, done.err
+    for *_, file in tables:
+        assert len((folder / file).read_text().splitlines()) == 1 + len(ENTRIES)
+
+
+@pytest.mark.long
+def test_messages_are_copied_from_a_server_and_a_backup_of_the_older_release(tmp_path):
+    environment = released.environment("47171e5")
+    backup = str(tmp_path / "older-backup")
+    with Server(tmp_path / "source", environment=environment) as source:
+        api = source.api()
+        publish_entries(api, create(api, "old"), ENTRIES)
+        assert_copies(source, tmp_path)
+        publish_entries(api, create(api, "valid"), VALID)
+        words = "backup", "valid", "-o", backup, "--server", source.address
+        assert run_command(*words, environment=os.environ | environment).status == 0
+        command(source, "restore", backup, "--as", "restored", "--subject", "restored")
+        assert_contains(read_all(api, "restored"), VALID)
