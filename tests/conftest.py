@@ -16,6 +16,8 @@ from hypothesis import settings
 from rounds import soak
 from scheduling import prefer_throughput
 
+from liftbridge.util.containment import FAILURES
+
 # Hypothesis takes seconds to compute its tables of characters and constants, so all checkouts share them.
 os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(cached("hypothesis", lambda directory: None)))
 
@@ -114,6 +116,20 @@ def pytest_runtest_setup():
     if "trio_asyncio" in sys.modules:
         asyncio.set_event_loop_policy(asyncio.DefaultEventLoopPolicy())
         asyncio.new_event_loop = asyncio.events.new_event_loop = asyncio.SelectorEventLoop  # in other threads
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item):
+    """Fail a test during which this process or a server has contained an exception, which is always a bug."""
+    try:
+        yield
+    finally:
+        registry = FAILURES.get()
+        found = [*map(str, registry.current() or registry.totals), *Server.contained_failures]
+        registry.clear()
+        Server.contained_failures.clear()
+    if found and not item.get_closest_marker("contains_failures"):
+        pytest.fail("exceptions were contained:\n" + "\n".join(found), pytrace=False)
 
 
 def pytest_collection_modifyitems(config, items):

@@ -19,6 +19,13 @@ groups:
           summary: "{{ $labels.instance }} does not serve clients"
           description: "http://{{ $labels.instance }}/readyz has the reasons."
 
+      - alert: LiftbridgeTaskFails
+        expr: liftbridge_tasks_failing > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has tasks that fail unexpectedly"
+          description: This is a bug. `liftbridge cluster status` names the tasks, and the server's log has the tracebacks.
+
       - alert: LiftbridgeNobodyLeads
         expr: max by (job, trouble) (liftbridge_cluster_partitions{trouble=~"offline|under_min_isr"}) > 0
         for: 30s

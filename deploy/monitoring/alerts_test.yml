@@ -28,6 +28,20 @@ tests:
       - {eval_time: 50m, alertname: LiftbridgeGroupLags}
       - {eval_time: 50m, alertname: LiftbridgeCertificateExpires}
 
+  - name: a task that fails for a while
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_tasks_failing{job="liftbridge", instance="a:9300"}', values: "0 1 1 0"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: LiftbridgeTaskFails
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, instance: "a:9300"}
+            exp_annotations:
+              summary: a:9300 has tasks that fail unexpectedly
+              description: This is a bug. `liftbridge cluster status` names the tasks, and the server's log has the tracebacks.
+      - {eval_time: 3m, alertname: LiftbridgeTaskFails}
+
   - name: a server that has died, and partitions without a leader
     interval: 1m
     input_series:

@@ -297,14 +297,26 @@ async def test_request_before_the_flusher_runs_waits_for_it(nursery, log):
     assert waiter.synced == [1]
 
 
-async def test_exception_of_a_callback_ends_the_flusher(log):
+async def test_exception_of_a_callback_goes_to_its_own_failure_callback(log):
+    flusher = GroupCommitFlusher()
+    errors = []
+    synced = []
+    log.writer.append(numbered(0, 1))
+    flusher.request(log.writer, lambda _: 1 / 0, errors.append)
+    flusher.request(log.writer, synced.append, pytest.fail)
+    await flusher.drain()
+    assert [type(each) for each in errors] == [ZeroDivisionError]
+    assert synced == [1]
+
+
+async def test_exception_of_a_failure_callback_ends_the_flusher(log):
     flusher = GroupCommitFlusher()
 
-    def done(offset):
+    def fail(_):
         raise KeyError("a defect")
 
     log.writer.append(numbered(0, 1))
-    flusher.request(log.writer, done, pytest.fail)
+    flusher.request(log.writer, fail, fail)
     with pytest.RaisesGroup(pytest.RaisesExc(KeyError, match="a defect"), flatten_subgroups=True):
         async with trio.open_nursery() as nursery:
             await nursery.start(flusher.run)

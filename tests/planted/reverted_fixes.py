@@ -41,14 +41,14 @@ REVERTED_FIXES = (
         [
             Edit(
                 _CLEANER,
-                "is not None:\n                await self._wait_current()",
-                "is not None:\n                pass",
+                "is not None:\n            await self._wait_current()",
+                "is not None:\n            pass",
             )
         ],
     ),
     Bug(
         "compaction-with-stale-setting",
-        [Edit(_CLEANER, "try:\n                await self._wait_current()", "try:")],
+        [Edit(_CLEANER, "try:\n            await self._wait_current()", "try:")],
     ),
     Bug(
         "erasure-with-stale-metadata",

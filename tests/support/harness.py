@@ -31,6 +31,7 @@ from waiting import TIMEOUT, until
 
 from liftbridge.net.nats.embedded import find_nats_server
 from liftbridge.proto import api_pb2
+from liftbridge.util.containment import FAILURE_TEXT
 from liftbridge.util.processes import OWN_GROUP
 
 START_SECONDS = 90.0
@@ -233,6 +234,8 @@ class Server:
     """
 
     under_pytest: ClassVar[bool] = False
+    # The log lines of all servers about contained exceptions. `conftest.py` fails the test that caused them.
+    contained_failures: ClassVar[list[str]] = []
 
     def __init__(
         self,
@@ -390,6 +393,8 @@ class Server:
         assert process.stdout is not None
         for line in process.stdout:
             self.lines.append(line)
+            if FAILURE_TEXT in line:
+                self.contained_failures.append(line)
             if found := SERVING.search(line):
                 self.grpc_port, self.server_id = int(found[2]), found[3]
                 up.set()

@@ -22,6 +22,7 @@ PATHS = {
         "support/test_suites.py",
         "system/packaging/test_documented_names.py",
         "system/packaging/test_import_cycles.py",
+        "system/packaging/test_tasks_are_contained.py",
         "system/packaging/test_tests_mirror_source.py",
     ),
     "extended": (
@@ -111,6 +112,7 @@ PATHS = {
         "system/server/test_server_tls.py",
         "system/server/test_server_tokens.py",
         "tables/test_tables_files.py",
+        "virtual/test_virtual_containment.py",
         "virtual/test_virtual_broker_removal.py::test_rebalance_to_new_servers_causes_no_client_errors",
         "virtual/test_virtual_broker_removal.py::test_removal_of_a_dead_server_removes_its_vote",
         "virtual/test_virtual_damage_with_features.py",

@@ -46,6 +46,7 @@ from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.services import Observe, ServiceRegistry, background
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
+from liftbridge.util.containment import retrying
 
 SERVICES = (
     ConnectionService,
@@ -179,7 +180,7 @@ class LiftbridgeServer:
                     listen = self._config.http.listen
                     assert listen is not None, "the monitoring task opens a port only if http.listen is set"
                     raise cannot_listen(error, listen.host, listen.port, "the key http.listen") from error
-            tasks.start_soon(services.log_waits)
+            tasks.start_soon(retrying, "monitoring", services.log_waits)
             yield services
 
     @asynccontextmanager

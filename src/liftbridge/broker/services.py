@@ -20,10 +20,14 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.net.sockets import ReadCycle
+from liftbridge.util.containment import FAILURES, contained
 from liftbridge.util.prometheus import MetricFamilies
 
 # A reason for waiting is logged only if two consecutive checks see it, so a normal startup logs none.
 WAIT_CHECK_INTERVAL = 1.0
+# One bug may affect thousands of partitions. The status lists the latest failures, and the log has all.
+MAX_LISTED_FAILURES = 10
+FAILURE_ADVICE = "the server keeps running; report this bug with the traceback from its log"
 
 logger = logging.getLogger("liftbridge")
 
@@ -66,7 +70,8 @@ class BaseServerService:
     """The base class of a server's services. The constructor finds its dependencies in the registry.
 
     Attributes:
-        tasks: the service's nursery, which is cancelled when it stops.
+        tasks: the service's nursery, which is cancelled when it stops. An exception that reaches it ends the
+            server, so tasks start through `retrying` (`util/containment.py`).
         logs_waits: whether the service itself logs what it is waiting for.
     """
 
@@ -110,6 +115,7 @@ class ServiceRegistry:
 
     Attributes:
         read_cycle: the read cycle shared by the readers of all connections.
+        failures: the unexpected exceptions that were contained.
         serving: whether the server accepts requests of clients.
     """
 
@@ -117,6 +123,7 @@ class ServiceRegistry:
         self.config = config
         self.data = data
         self.read_cycle = ReadCycle()
+        self.failures = FAILURES.get()
         self.serving = self.stopping = False
         self._started = {type(service): service for service in started}
 
@@ -153,7 +160,16 @@ class ServiceRegistry:
 
     def problems(self) -> list[ServerProblem]:
         """Return the problems of the whole server. A server with problems may still serve clients."""
-        return [problem for service in self for problem in (*service.unfitness(), *service.problems())]
+        return [problem for service in self for problem in service.unfitness()] + self.lesser_problems()
+
+    def lesser_problems(self) -> list[ServerProblem]:
+        """Return the problems that do not make the server unready."""
+        found: list[ServerProblem] = []
+        for service in self:
+            with contained("monitoring", type(service).__name__):
+                found.extend(service.problems())
+        failures = self.failures.current()[:MAX_LISTED_FAILURES]
+        return found + [ServerProblem("task_failed", str(each), FAILURE_ADVICE) for each in failures]
 
     def _waiting(self) -> BaseServerService | None:
         """Return the first service that is waiting for something."""

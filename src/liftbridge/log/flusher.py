@@ -37,7 +37,6 @@ from typing import TYPE_CHECKING
 import trio
 
 from liftbridge._log import SyncThread
-from liftbridge.log.errors import LogError
 from liftbridge.net.poller import SocketPoller, current_poller
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.sync_progress import SyncProgress
@@ -51,7 +50,7 @@ DoneCallback = Callable[[int], None]
 FailureCallback = Callable[[Exception], None]
 _Callbacks = dict[tuple[DoneCallback, FailureCallback], None]
 _Requests = dict["LogWriter", _Callbacks]
-_Results = list[int | LogError]
+_Results = list[int | Exception]
 
 MAX_LOGS = 256  # per flush; applies separately to delayed and immediate requests
 PARALLEL_SYNCS = 4  # the file system merges concurrent fdatasync calls into few commits of its journal
@@ -95,7 +94,8 @@ class GroupCommitFlusher:
         """Request a sync of a log within `delay` seconds, or sooner if an earlier request is due first.
 
         After the sync, one callback is called in this thread: `done` with the new synced offset, or `failed`
-        with the error, after which the log accepts no more changes.
+        with the error, after which the log accepts no more changes. `failed` also gets any unexpected
+        exception of the sync or of `done`. An exception of `failed` ends the flusher.
         """
         self._requests.setdefault(log, {})[done, failed] = None
         due = trio.current_time() + delay if delay > 0 else -inf
@@ -187,6 +187,8 @@ class GroupCommitFlusher:
                 self._begin(self._due_now())
         except RuntimeError:  # no thread could be started; `run` retries and raises the error
             self._wake.set()
+        except Exception as error:  # the read cycle would contain it, and these logs would never be synced
+            self._record_unexpected_error(error)
         if self._due and not self._running:
             self._wake.set()  # `run` sleeps until the next request is due
 
@@ -239,7 +241,7 @@ class GroupCommitFlusher:
         for log, error in zip(taken, self._thread.end(), strict=True):
             try:
                 results.append(log.end_sync(error))
-            except LogError as failure:  # noqa: PERF203
+            except Exception as failure:  # noqa: PERF203
                 results.append(failure)
         self._end_share(taken, lambda: results)
         return True
@@ -263,7 +265,10 @@ class GroupCommitFlusher:
             for callbacks, result in zip(taken.values(), results(), strict=True):
                 for done, failed in callbacks:
                     if isinstance(result, int):
-                        done(result)
+                        try:
+                            done(result)
+                        except Exception as error:
+                            failed(error)
                     else:
                         failed(result)
         except BaseException as error:
@@ -283,6 +288,6 @@ def _sync_all(logs: list[LogWriter], progress: SyncProgress) -> _Results:
         try:
             with progress.counting():
                 results.append(log.sync())
-        except LogError as error:  # noqa: PERF203
+        except Exception as error:  # noqa: PERF203
             results.append(error)
     return results

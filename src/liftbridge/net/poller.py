@@ -28,6 +28,7 @@ import trio
 
 from liftbridge.native._wire import POLLER_POSSIBLE, EpollLoop, ReadCycle
 from liftbridge.util.cgroups import usable_processors
+from liftbridge.util.containment import run_contained
 
 # The environment variable lets tests cover the fallback without epoll on Linux.
 POSSIBLE = POLLER_POSSIBLE and not os.environ.get("LIFTBRIDGE_NO_POLLER")
@@ -132,5 +133,5 @@ def when_writable(fd: int, on_writable: Callable[[], None]) -> Callable[[], obje
             if not scope.cancel_called:
                 on_writable()
 
-    trio.lowlevel.spawn_system_task(wait)
+    trio.lowlevel.spawn_system_task(run_contained, "callback", wait)
     return scope.cancel

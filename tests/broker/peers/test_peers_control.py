@@ -121,6 +121,7 @@ async def test_response_goes_to_its_request():
         assert answers == {number: b"kind" + bytes((number,)) for number in range(10)}
 
 
+@pytest.mark.contains_failures
 async def test_failed_handler_is_reported_to_the_caller(caplog):
     async with net() as made:
         one, other = await two(made)
@@ -138,7 +139,7 @@ async def test_failed_handler_is_reported_to_the_caller(caplog):
         with pytest.raises(ResponseLostError, match="KeyError") as caught:
             await one.peers.ask(2, "kind", b"")
         assert "a secret of the server" not in str(caught.value)
-    assert "a request from server s1 of kind kind failed" in caplog.text
+    assert "the task 'request' of kind kind has failed" in caplog.text
 
 
 async def test_request_without_link_is_not_sent(autojump_clock):

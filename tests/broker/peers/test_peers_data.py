@@ -103,6 +103,7 @@ async def test_small_messages_are_handled_without_waking_the_task(nursery):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.contains_failures
 async def test_exception_while_reading_ends_only_its_link(caplog):
     async with pair() as (follow, lead, ends, _):
 
@@ -112,7 +113,7 @@ async def test_exception_while_reading_ends_only_its_link(caplog):
         with lead.read_cycle:
             lead.read_cycle.before_end(lead.guarded(fail))
         assert lead.lost == "this server has failed to send"
-        assert "the link with server s1 has failed" in caplog.text
+        assert "the task 'link' of server s1 has failed" in caplog.text
         again, _ = await ends.next()
         assert again is not follow
 

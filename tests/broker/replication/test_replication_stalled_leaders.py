@@ -13,6 +13,7 @@ class Followed:
     """The part of a follower that is watched. `again` has the times at which it fetched again."""
 
     def __init__(self) -> None:
+        self.partition = None  # used only after an exception
         self.key = STREAM, 0
         self.machine = follower(log_of((5, 3)))
         self.asked = trio.current_time()

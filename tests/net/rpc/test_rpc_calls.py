@@ -169,6 +169,7 @@ async def test_handler_error_inside_a_nursery_reaches_the_client(client):
     assert (error.code(), error.details()) == (grpc.StatusCode.NOT_FOUND, "in a nursery")
 
 
+@pytest.mark.contains_failures
 async def test_unexpected_error_of_a_handler_is_logged_but_not_sent(client, caplog):
     with caplog.at_level(logging.ERROR, "liftbridge.rpc"):
         error = await client.publish("defect")

@@ -320,7 +320,9 @@ async def play(name: str, plain: bool) -> None:
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-async def test_defect_of_purerpc_does_not_occur(name):
+async def test_defect_of_purerpc_does_not_occur(name, request):
+    if name == "defect_of_a_handler_tells_no_secret":
+        request.applymarker(pytest.mark.contains_failures)
     await play(name, plain=False)
 
 

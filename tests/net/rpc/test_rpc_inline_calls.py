@@ -133,7 +133,13 @@ async def test_request_with_wrong_number_of_messages_is_refused(api, client, mes
     assert api.state == (0, 0, 0)
 
 
-@pytest.mark.parametrize("stream, code, text", [("refuse", "5", "not here"), ("defect", "13", "KeyError")])
+@pytest.mark.parametrize(
+    "stream, code, text",
+    [
+        ("refuse", "5", "not here"),
+        pytest.param("defect", "13", "KeyError", marks=pytest.mark.contains_failures),
+    ],
+)
 async def test_call_can_fail_at_once(api, client, caplog, stream, code, text):
     trailers = await client.trailers(await call(client, stream))
     assert trailers["grpc-status"] == code

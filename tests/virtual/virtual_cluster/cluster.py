@@ -24,6 +24,7 @@ from liftbridge.broker.obs.endpoint import MonitoringEndpoint
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client import Client, Options, connect
 from liftbridge.proto.health_pb2 import HealthCheckResponse
+from liftbridge.util.containment import FAILURES, FailureRegistry
 from virtual_cluster import raw_rpc
 from virtual_cluster.disk import Disk
 from virtual_cluster.nats import Nats
@@ -128,6 +129,7 @@ class Cluster:
 
     async def _serve(self, life: _Life) -> None:
         CURRENT.set(process := life.process)
+        FAILURES.set(FailureRegistry())
         await trio.lowlevel.checkpoint()  # it may have been paused or killed already
         try:
             await life.server.serve(SimpleNamespace(started=lambda _: life.serving.set()))

@@ -97,6 +97,7 @@ class World(trio.abc.Clock):
         entropy: replaces the randomness of the operating system.
         choices: is for scenarios, whose draws thus do not depend on the traffic.
         faults: what the servers did that must fail the run, even if the scenario passes.
+        planted_error: the class of an exception that the scenario raises in a server on purpose.
     """
 
     network: Network
@@ -107,6 +108,7 @@ class World(trio.abc.Clock):
         self.log_listeners: list[Callable[[str], None]] = []
         self.traffic = hashlib.sha256()
         self.faults: list[str] = []
+        self.planted_error: type[Exception] | None = None
         self._now = 0.0
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._timer_numbers = itertools.count()
@@ -161,11 +163,18 @@ world = World()
 
 
 class WorldLogHandler(logging.Handler):
-    """Records each log line with its process."""
+    """Records each log line with its process. A contained exception fails the run, as a crash does."""
 
     def emit(self, record: logging.LogRecord) -> None:
         process = CURRENT.get()
         world.log(f"{record.levelname:7} {self.format(record)}", process.name if process else "?")
+        if record.name == "liftbridge.failures" and not _is_planted(record.exc_info[1]):
+            world.faults.append(self.format(record))
+
+
+def _is_planted(error: BaseException) -> bool:
+    inner = getattr(error, "exceptions", ())
+    return all(map(_is_planted, inner)) if inner else type(error) is world.planted_error
 
 
 def describe(error: BaseException) -> str:

@@ -32,6 +32,7 @@ from liftbridge.log import LogClosedError, LogError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.containment import contained
 
 CHECK_KEYS = PeerRequest("streams.check_keys", internal_pb2.KeyCheckQuestion, internal_pb2.KeyCheckAnswer)
 # A leader begins no further segment after this many seconds, and answers with how far it has come.
@@ -102,7 +103,8 @@ class StreamKeying:
             streams = self._controller.state.streams.values() if self._controller.is_leader else ()
             fenced = {each.key_fence: each for each in streams if each.key_fence}
             for fence in sorted(seen & fenced.keys()):
-                await self._lift(fenced[fence])
+                with contained("key_fences", fenced[fence].name):
+                    await self._lift(fenced[fence])
             seen = set(fenced)
 
     async def _lift(self, stream: StreamRecord) -> None:

@@ -54,6 +54,7 @@ from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
 from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
+from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
 # Timeouts during shutdown: for notifying health watchers, and for open calls to finish.
@@ -110,8 +111,8 @@ class ApiService(BaseServerService):
         )
         await self.tasks.start(self._groups.run)
         self._add_services(publisher)
-        self.tasks.start_soon(self._stream_admin.keying.lift_abandoned_fences)
-        self.tasks.start_soon(self._connections.warn_if_open)
+        self.tasks.start_soon(retrying, "key_fences", self._stream_admin.keying.lift_abandoned_fences)
+        self.tasks.start_soon(retrying, "monitoring", self._connections.warn_if_open)
         self.tasks.start_soon(
             self._services[AccessControlService].run, self._connections.rpc.use_tls, self._use_peer_tls
         )
@@ -130,7 +131,7 @@ class ApiService(BaseServerService):
         data, requests = self._services.data, self._cluster_service.cluster.requests
         internal = InternalPartitionAccessor(state, streams, partitions.pausing.ready)
         cursors = CursorStore(controller, internal, publisher, config.cursors.index_max_bytes, data.path)
-        self.tasks.start_soon(cursors.warm)
+        self.tasks.start_soon(retrying, "cursors", cursors.warm)
         listing = ClusterCursorLister(state, cursors, requests)
         offsets = PartitionOffsetLookup(
             controller, streams, partitions.pausing, self._health.describe, requests
@@ -140,11 +141,11 @@ class ApiService(BaseServerService):
         controller.subscribe(group_starts.note, group_starts.forget_empty)
         if config.http.listen is not None:
             self._group_lags = GroupLagMonitor(broker, state, listing, offsets)
-            self.tasks.start_soon(self._group_lags.run)
+            self.tasks.start_soon(retrying, "group_lag", self._group_lags.run)
         if config.activity.stream_enabled:
             activity = ActivityPublisher(config.activity, data.path, controller, internal, publisher)
             controller.subscribe(activity.note, activity.on_snapshot)
-            self.tasks.start_soon(activity.run)
+            self.tasks.start_soon(retrying, "activity", activity.run)
         authorizer = self._services[AccessControlService].authorizer
         responses = MetadataResponseBuilder(broker, self._connections.addresses, state, streams, config)
         forwarder = self._forwarder = RpcForwarder(

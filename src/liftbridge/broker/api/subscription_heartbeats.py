@@ -9,6 +9,8 @@ Tests: tests/client/connections/test_client_silence.py.
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 
 from liftbridge.broker.forwarding.callers import metadata_value
@@ -17,6 +19,7 @@ from liftbridge.net.rpc import Metadata, RpcRequest, rpc_error
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER, heartbeat_header, heartbeat_interval
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.containment import run_contained
 
 _FRAME = message_frame(HEARTBEAT)
 
@@ -47,7 +50,9 @@ class SubscriptionHeartbeats:
     def __enter__(self) -> None:
         if self._interval is not None:
             self._scope = trio.CancelScope()
-            self._tasks.start_soon(self._send, self._scope, self._interval)
+            self._tasks.start_soon(
+                run_contained, "heartbeats", partial(self._send, self._scope, self._interval)
+            )
 
     def __exit__(self, *_: object) -> None:
         if self._scope is not None:

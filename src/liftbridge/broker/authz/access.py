@@ -24,6 +24,7 @@ from liftbridge.broker.config.certificates import CertificateMonitor
 from liftbridge.broker.config.tls import peer_ssl_context, server_ssl_context
 from liftbridge.broker.services import BaseServerService, ServerProblem
 from liftbridge.protocol.token_file import TokenFileError
+from liftbridge.util.containment import retrying
 from liftbridge.util.file_watch import FileChangeWatcher
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -86,7 +87,7 @@ class AccessControlService(BaseServerService):
         """
         async with trio.open_nursery() as nursery:
             if self.authorizer is not None:
-                nursery.start_soon(self.authorizer.audit.run)
+                nursery.start_soon(retrying, "audit", self.authorizer.audit.run)
                 nursery.start_soon(self.authorizer.end_expired)
             nursery.start_soon(self._ask_at_changes, self._certificate_files)
             nursery.start_soon(self._ask_at_changes, self._access_files)

@@ -31,6 +31,7 @@ from liftbridge.net.nats.gaps import DeliveryGapTracker
 from liftbridge.net.nats.transport import NatsCredentials, without_secrets
 from liftbridge.net.poller import allow_spinning
 from liftbridge.net.rpc import HealthServicer, RpcServer
+from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
 MAX_LISTED_GAPS = 5
@@ -120,10 +121,10 @@ class ConnectionService(BaseServerService):
         """Accept connections on the port, and connect to NATS. Raises ServerStartError."""
         if self._config.busy_polling:
             allow_spinning()
-        self.tasks.start_soon(self._access.certificates.run)
+        self.tasks.start_soon(retrying, "monitoring", self._access.certificates.run)
         for connection in self._to_nats:
             self.tasks.start_soon(connection.run)
-        self.tasks.start_soon(self.publishes.watch_max_payload)
+        self.tasks.start_soon(retrying, "nats", self.publishes.watch_max_payload)
         listeners, host = await listen(self._config)
         self.bound = listeners[0].socket.getsockname()[:2]
         await self.tasks.start(self.rpc.serve, listeners)

@@ -40,6 +40,7 @@ from liftbridge.client.options import Options
 from liftbridge.net.rpc import CallContext
 from liftbridge.protocol.names import API_SERVICE
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.containment import run_contained
 
 # Servers at this feature level or later accept the identity of a forwarded client. Earlier ones see a
 # forwarded call as a call from this server with the client's token.
@@ -172,7 +173,7 @@ class UpstreamConnectionPool:
 
     async def _dial(self, server: str, address: str) -> _UpstreamConnection:
         connection = await open_connection(address, self._tls, self._options)
-        self._tasks.start_soon(connection.run)
+        self._tasks.start_soon(run_contained, "forwarding", connection.run, f"server {server}")
         try:
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
                 await self._verify(server, connection)

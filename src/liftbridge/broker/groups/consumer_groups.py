@@ -57,6 +57,7 @@ from liftbridge.proto import internal_pb2
 from liftbridge.proto.internal_pb2 import MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.containment import contained, retrying
 
 REPORT = PeerRequest("group.report", internal_pb2.CoordinatorReport, MetadataAnswer)
 # The maximum number of queued joins, leaves and coordinator changes.
@@ -274,6 +275,9 @@ class ConsumerGroupManager:
         self._watch_all()
         self._controller.subscribe(self._on_operation, self._watch_all)
         task_status.started()
+        await retrying("group", self._remove_silent)
+
+    async def _remove_silent(self) -> None:
         while True:
             first = self._liveness.first()
             if first is None:
@@ -289,7 +293,10 @@ class ConsumerGroupManager:
                     logger.warning(text, late)
                     self._liveness.renew_all(trio.current_time())
             else:
-                await self._remove(key)
+                with contained("group", f"group {key[0]!r}") as attempt:
+                    await self._remove(key)
+                if attempt.failed:  # retry after another timeout, so that the other members get their turn
+                    self._liveness.renew(key, trio.current_time())
 
     async def _remove(self, key: MemberKey) -> None:
         """Remove an expired member. If that fails, the member gets another full timeout."""

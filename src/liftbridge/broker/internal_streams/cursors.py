@@ -56,6 +56,7 @@ from liftbridge.log import LogClosedError, LogError
 from liftbridge.net.rpc import Metadata, RpcFailedError, rpc_error
 from liftbridge.protocol.names import GROUP_CURSORS, STREAM_CREATED_HEADER
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.containment import report_failure
 
 # The timeout of a call without a deadline.
 DEFAULT_TIMEOUT = 5.0
@@ -280,6 +281,8 @@ class CursorStore:
             except (LogError, OSError) as error:
                 # The first fetch retries and returns the error to its client.
                 _logger.warning("cursors in partition %d could not be read: %s", metadata.id, error)
+            except Exception as error:
+                report_failure("cursors", f"{CURSORS_STREAM}/{metadata.id}", error)
 
     def _find(self, key: bytes) -> tuple[StreamRecord, int]:
         """Return the stream `__cursors` and the partition that stores a key."""

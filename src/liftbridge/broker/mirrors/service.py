@@ -13,11 +13,11 @@ Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 import uuid
 from collections.abc import Iterable
+from functools import partial
 
 import trio
 
@@ -40,14 +40,13 @@ from liftbridge.broker.stream_state.kinds import ConsumerStateStoreSet
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
+from liftbridge.util.containment import retrying, run_contained
 from liftbridge.util.prometheus import MetricFamilies
 
 # How often the sources file is checked for changes while there are mirrors.
 SOURCES_POLL_INTERVAL = 2.0
 # How often to check whether a mirror partition that is not copying can start to copy.
 PARTITION_POLL_INTERVAL = 0.2
-
-_logger = logging.getLogger("liftbridge.mirrors")
 
 
 class MirrorService(BaseServerService):
@@ -85,7 +84,7 @@ class MirrorService(BaseServerService):
             raise ServerStartError(f"{KEY}: {error}") from error
         self._controller.subscribe(self._on_operation, self._on_restored)
         self._on_restored()
-        self.tasks.start_soon(self._run)
+        self.tasks.start_soon(retrying, "mirror", self._run)
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         if isinstance(outcome, StreamRecord) and outcome.mirror is not None:
@@ -125,37 +124,38 @@ class MirrorService(BaseServerService):
             self._tasks[key].cancel()
         for key in led - self._tasks.keys():
             self._tasks[key] = trio.CancelScope()
-            self.tasks.start_soon(self._lead, key)
+            self.tasks.start_soon(run_contained, "mirror", partial(self._lead, key))
 
     async def _lead(self, key: PartitionKey) -> None:
-        """Run a copier whenever the partition may copy, and otherwise report why it may not."""
-        stopped_since = math.inf
         with self._tasks[key]:
-            while True:
-                partition = self._leading(key)
-                if partition is not None and (mirror := partition.stream.mirror) is not None:
-                    if divergence := mirror.check_of(key[1]).divergence:
-                        reason = f"the mirror has stopped, because source {mirror.source} {divergence}"
-                        report(
-                            partition,
-                            MirrorError(
-                                PartitionProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE
-                            ).problem,
-                        )
-                    elif not mirror.stopped:
-                        await self._copy(key, partition)
-                    elif trio.current_time() >= stopped_since + PROBLEM_DELAY:
-                        advice = f"run `liftbridge mirror promote {partition.stream.name}` again"
-                        reason = "the mirror has stopped for a promotion, which has not ended"
-                        report(
-                            partition,
-                            MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason, advice).problem,
-                        )
-                    else:
-                        stopped_since = min(stopped_since, trio.current_time())
-                await trio.sleep(PARTITION_POLL_INTERVAL)
+            await retrying("mirror", partial(self._copy_when_possible, key), self._streams.replica(key))
         del self._tasks[key]
         self._changed.set()  # this server may have become the leader again meanwhile
+
+    async def _copy_when_possible(self, key: PartitionKey) -> None:
+        """Run a copier whenever the partition may copy, and otherwise report why it may not."""
+        stopped_since = math.inf
+        while True:
+            partition = self._leading(key)
+            if partition is not None and (mirror := partition.stream.mirror) is not None:
+                if divergence := mirror.check_of(key[1]).divergence:
+                    reason = f"the mirror has stopped, because source {mirror.source} {divergence}"
+                    report(
+                        partition,
+                        MirrorError(PartitionProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE).problem,
+                    )
+                elif not mirror.stopped:
+                    await self._copy(key, partition)
+                elif trio.current_time() >= stopped_since + PROBLEM_DELAY:
+                    advice = f"run `liftbridge mirror promote {partition.stream.name}` again"
+                    reason = "the mirror has stopped for a promotion, which has not ended"
+                    report(
+                        partition,
+                        MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason, advice).problem,
+                    )
+                else:
+                    stopped_since = min(stopped_since, trio.current_time())
+            await trio.sleep(PARTITION_POLL_INTERVAL)
 
     def _leading(self, key: PartitionKey) -> PartitionReplica | None:
         """Return a partition if this server currently leads it as a mirror."""
@@ -174,22 +174,14 @@ class MirrorService(BaseServerService):
                         nursery.start_soon(self._state_copiers[key].run)
                     await MirrorMessageCopier(target, self._sources, self.creation).run()
                     nursery.cancel_scope.cancel()
-        except Exception as error:
-            # Catch everything: a bad response from the source cluster must not crash this server.
-            _logger.exception("mirror %s has failed", partition)
+        except Exception:
             if self._leading(key) is partition:
-                report(
-                    partition,
-                    MirrorError(
-                        PartitionProblemCause.MIRROR_STOPPED, f"the mirror has failed: {error!r}"
-                    ).problem,
-                )
-        else:
-            return
+                reason = "the mirror has failed, and is restarted; see the log of its leader"
+                report(partition, MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason).problem)
+            raise
         finally:
             del self._copiers[key]
             self._state_copiers.pop(key, None)
-        await trio.sleep(PROBLEM_DELAY)
 
     def _note_missed(self, offsets: int) -> None:
         self._missed += offsets

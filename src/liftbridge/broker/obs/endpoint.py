@@ -21,6 +21,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.net.listening import open_listeners
 from liftbridge.net.sockets import BROKEN
+from liftbridge.util.containment import contained, run_contained
 from liftbridge.util.prometheus import CONTENT_TYPE, exposition
 
 MAX_CONNECTIONS = 32
@@ -71,8 +72,8 @@ class MonitoringEndpoint:
                 logger.info("metrics and health at %s://%s:%d", self._access.scheme, *self.address)
                 if self._url_file:
                     await self._write_url(trio.Path(self._url_file))
-                nursery.start_soon(trio.serve_listeners, self._serve, listeners)
-                nursery.start_soon(self._loop.run)
+                nursery.start_soon(trio.serve_listeners, self._serve_contained, listeners)
+                nursery.start_soon(run_contained, "monitoring", self._loop.run)
             task_status.started()
             await trio.sleep_forever()
 
@@ -84,6 +85,10 @@ class MonitoringEndpoint:
             await file.write_text(f"{self._access.scheme}://{address}/readyz\n")
         except OSError as error:
             logger.warning("health checks will fail, because %s cannot be written: %s", file, error.strerror)
+
+    async def _serve_contained(self, stream: trio.SocketStream) -> None:
+        with contained("monitoring"):
+            await self._serve(stream)
 
     async def _serve(self, stream: trio.SocketStream) -> None:
         """Serve the requests of one connection. A protocol error closes it."""
@@ -150,7 +155,7 @@ class MonitoringEndpoint:
         return 503 if unready else 200, "application/json", json.dumps(status).encode() + b"\n"
 
     def _problems(self) -> list[str]:
-        problems = [str(problem) for service in self._services for problem in service.problems()]
+        problems = [str(problem) for problem in self._services.lesser_problems()]
         partitions = self._services[PartitionService].streams if PartitionService in self._services else ()
         sick = [(each, problem) for each in partitions if (problem := each.worst_problem) is not None]
         problems += [f"{partition}: {problem}" for partition, problem in sick[:MAX_NAMED]]

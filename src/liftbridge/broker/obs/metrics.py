@@ -20,6 +20,7 @@ import trio
 from liftbridge import __version__
 from liftbridge.broker.obs import stalls
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.util.containment import contained
 from liftbridge.util.prometheus import MetricFamilies, MetricFamily
 
 _STARTED = time.time()
@@ -36,7 +37,13 @@ def collect(services: ServiceRegistry, loop: stalls.LoopStallMonitor) -> list[Me
     delays.add_histogram(stalls.BOUNDS, loop.counts, loop.total)
     found.gauge("loop_delay_max_seconds", "The longest event loop delay since the start.", loop.longest)
     for service in services:
-        service.add_metrics(found)
+        with contained("monitoring", type(service).__name__):
+            service.add_metrics(found)
+    text = "Tasks that have failed with an unexpected exception in the last minute."
+    found.gauge("tasks_failing", text, len(services.failures.current()))
+    totals = found.counter("task_failures_total", "Unexpected exceptions that were contained, by task.")
+    for task, count in services.failures.totals.items():
+        totals.add(count, task=task)
     return [*found, *_of_process()]
 
 

@@ -22,6 +22,7 @@ import trio
 
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.containment import contained
 
 # The delay after a pause attempt, and the minimum check interval while subscribers or a reassignment prevent
 # a pause.
@@ -78,9 +79,10 @@ class IdlePartitionPauser:
             self._wakeup = trio.Event()
             for stream_id in list(self._requests):
                 partitions, done = self._requests.pop(stream_id)
-                try:
-                    await pause(list(dict.fromkeys(partitions)))
-                except MetadataError as error:
-                    text = "%d idle partitions of stream %s were not paused: %s"
-                    logger.warning(text, len(partitions), partitions[0].stream.name, error)
+                with contained("auto_pause", partitions[0].stream.name):
+                    try:
+                        await pause(list(dict.fromkeys(partitions)))
+                    except MetadataError as error:
+                        text = "%d idle partitions of stream %s were not paused: %s"
+                        logger.warning(text, len(partitions), partitions[0].stream.name, error)
                 done.set()

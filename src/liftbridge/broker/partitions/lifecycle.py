@@ -45,12 +45,13 @@ from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.partitions.replica.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.partitions.retry_scheduler import ReplicaRetryScheduler
-from liftbridge.broker.replication.replica import KEPT_ASIDE, key_of
+from liftbridge.broker.replication.replica import KEPT_ASIDE, isolated, key_of
 from liftbridge.broker.time_slices import TaskPacer
 from liftbridge.core.replication.verdict import Duty
 from liftbridge.log import MasterKeyring, discard_log
 from liftbridge.log.encryption_keys import MasterKeyError
 from liftbridge.log.manifest import ManifestEntry
+from liftbridge.util.containment import contained
 
 # How long a leader that closes waits for messages that NATS has already sent to it.
 DRAIN_TIMEOUT = 1.0
@@ -105,7 +106,8 @@ class ReplicaLifecycle:
         try:
             async with self._opening:
                 if not partition.closing:
-                    await self._open(partition)
+                    with isolated(partition.replica_log, "replica"):
+                        await self._open(partition)
             while not partition.closing:
                 await self._pacer.wait()
                 try:
@@ -121,9 +123,8 @@ class ReplicaLifecycle:
                                 await self._lead(partition, role)
                             else:
                                 await self._follow(partition, role)
-                except Exception as error:  # a bug must not affect other partitions
-                    logger.exception("%s has failed", partition)
-                    partition.replica_log.fail(f"its task has failed: {error!r}")
+                except Exception as error:
+                    partition.replica_log.contain("replica", error)
         finally:
             partition.stop()
             with trio.CancelScope(shield=True):
@@ -336,13 +337,14 @@ class ReplicaLifecycle:
         self._cleaner.discard(partition)
         self._repairer.discard(partition)
         self._retries.discard(partition)
-        if partition.leader_role is not None and partition.serves_as_leader:
-            with trio.move_on_after(DRAIN_TIMEOUT):
-                await partition.leader_role.finish()
-        if partition.leader_role is not None:
-            partition.leader_role.close()
-        else:
-            partition.replica_log.role.end()
+        with isolated(partition.replica_log, "replica"):
+            if partition.leader_role is not None and partition.serves_as_leader:
+                with trio.move_on_after(DRAIN_TIMEOUT):
+                    await partition.leader_role.finish()
+            if partition.leader_role is not None:
+                partition.leader_role.close()
+            else:
+                partition.replica_log.role.end()
         try:
             await partition.replica_log.close_log()
         except Exception as error:
@@ -351,9 +353,10 @@ class ReplicaLifecycle:
                 partition.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
             elif partition.offline_role is None:  # an offline replica has already logged its failure
                 logger.warning("%s: the log could not be closed: %s", partition, error)
-        if partition.leader_role is not None:
-            partition.leader_role.on_closed(paused=partition.state is ReplicaState.PAUSED)
-        partition.record_commit()
+        with contained("replica", partition):
+            if partition.leader_role is not None:
+                partition.leader_role.on_closed(paused=partition.state is ReplicaState.PAUSED)
+            partition.record_commit()
         partition.transition(ReplicaEvent.CLOSED, ReplicaRole())
         if partition.state is ReplicaState.PAUSED:
             partition.replica_log.release()

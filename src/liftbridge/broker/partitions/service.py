@@ -12,6 +12,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import partial
 from operator import attrgetter
 
 import trio
@@ -47,6 +48,7 @@ from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.log import DiskBandwidthThrottle
 from liftbridge.log.flusher import LATENCY_BOUNDS
+from liftbridge.util.containment import contained, retrying, run_contained
 from liftbridge.util.prometheus import Kind, MetricFamilies
 
 # How long a shutdown waits for NATS to receive the last acks and republished messages.
@@ -167,18 +169,18 @@ class PartitionService(BaseServerService):
 
     async def start(self) -> None:
         """Open the partitions."""
-        self.tasks.start_soon(self.publisher.copies.run)
+        self.tasks.start_soon(retrying, "nats_copies", self.publisher.copies.run)
         with self._sync_progress.counting():  # a flush waits while these sync the same log
             await self.tasks.start(self._cleaner.run)
-            self.tasks.start_soon(self.eraser.run)
+            self.tasks.start_soon(retrying, "erasure", self.eraser.run)
         await self.tasks.start(self.streams.run)
-        self.tasks.start_soon(self._standbys.run)
-        self.tasks.start_soon(self._recorder.run)
-        self.tasks.start_soon(self._expirer.run)
-        self.tasks.start_soon(self._compare_clocks_early)
-        self.tasks.start_soon(self._progress.run)
-        self.tasks.start_soon(self._mark_cut_off)
-        self.tasks.start_soon(self._autopause.run, self.pausing.pause_idle)
+        self.tasks.start_soon(retrying, "standby", self._standbys.run)
+        self.tasks.start_soon(retrying, "manifest", self._recorder.run)
+        self.tasks.start_soon(retrying, "expiry", self._expirer.run)
+        self.tasks.start_soon(retrying, "clocks", self._compare_clocks_early)
+        self.tasks.start_soon(retrying, "monitoring", self._progress.run)
+        self.tasks.start_soon(retrying, "cut_off", self._mark_cut_off)
+        self.tasks.start_soon(retrying, "auto_pause", partial(self._autopause.run, self.pausing.pause_idle))
 
     async def _wait_current(self) -> None:
         """Wait until the metadata is current, and this server's clock has been compared with the others."""
@@ -189,7 +191,7 @@ class PartitionService(BaseServerService):
     async def _compare_clocks_early(self) -> None:
         """Compare the clocks as soon as there is a link, because keys do not expire before that."""
         while not self._clocks.slowest_other():
-            self.tasks.start_soon(self._clocks.wait_checked)
+            self.tasks.start_soon(retrying, "clocks", self._clocks.wait_checked)
             await self._cluster.peers.wait_links_changed()
 
     def _is_only_server(self) -> bool:
@@ -214,18 +216,21 @@ class PartitionService(BaseServerService):
                 continue
             has_marked, now = problem is not None or bool(unlinked), trio.current_time()
             async for partition in in_slices(self.streams):
-                leader, reason = partition.metadata.leader, ""
-                if problem is not None and not partition.has_contact_since(now - timeouts.lease):
-                    reason = f"may have another leader: {problem}"
-                elif leader in unlinked and partition.stalled_for(now) >= timeouts.cut_off + timeouts.lease:
-                    reason = f"is led by {leader}, to which this server has no connection"
-                if reason != partition.cut_off:
-                    partition.cut_off = reason
-                    partition.waiters.wake()
+                with contained("cut_off", partition):
+                    leader, reason = partition.metadata.leader, ""
+                    if problem is not None and not partition.has_contact_since(now - timeouts.lease):
+                        reason = f"may have another leader: {problem}"
+                    elif (
+                        leader in unlinked and partition.stalled_for(now) >= timeouts.cut_off + timeouts.lease
+                    ):
+                        reason = f"is led by {leader}, to which this server has no connection"
+                    if reason != partition.cut_off:
+                        partition.cut_off = reason
+                        partition.waiters.wake()
 
     def start_scrubbing(self) -> None:
         """Start verifying stored messages in the background."""
-        self.tasks.start_soon(self.scrubber.run)
+        self.tasks.start_soon(run_contained, "scrub", self.scrubber.run)
 
     async def stop(self) -> None:
         self._cleaner.stop()
@@ -370,11 +375,12 @@ class CatchUpProgress:
     async def _update(self) -> None:
         replicas = messages = missing = 0
         async for partition in in_slices(self._partitions):
-            progress = partition.fill_progress
-            if progress is not None:
-                replicas += 1
-                messages += progress[0]
-                missing += progress[1]
+            with contained("monitoring", partition):
+                progress = partition.fill_progress
+                if progress is not None:
+                    replicas += 1
+                    messages += progress[0]
+                    missing += progress[1]
         if self.reason and self.replicas and not replicas:
             logger.info("all replicas of this server are in sync again")
             self.reason = ""

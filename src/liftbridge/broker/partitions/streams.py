@@ -76,6 +76,7 @@ from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.native._wire import ReceiveCounters
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import internal_pb2
+from liftbridge.util.containment import retrying
 
 # The fraction of the file descriptor limit that logs may use. The rest is for connections and for reads
 # of old segments.
@@ -233,7 +234,7 @@ class ReplicaManager:
                 for stream in list(self._state.streams.values()):
                     await self.wait_ready(stream)
                 task_status.started()
-                await self._limit_open_files()
+                await retrying("open_files", self._limit_open_files)
             finally:
                 self._nursery = None
 
@@ -550,7 +551,7 @@ class ReplicaManager:
 
     def _spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         if self._nursery is not None:
-            self._nursery.start_soon(task)
+            self._nursery.start_soon(retrying, "replicas", task)
 
     # -- paused partitions -------------------------------------------------------------------------------
 

@@ -7,7 +7,6 @@ other server.
 
 from __future__ import annotations
 
-import logging
 import struct
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
@@ -24,14 +23,13 @@ from liftbridge.core.raft import (
     encode_message,
 )
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE
+from liftbridge.util.containment import report_failure
 
 from . import link_limits
 from .call_pipe import HandshakeChannel
 from .link import PeerLink
 from .model import LinkError, ServerIdentity
 from .priority_queues import MessagePriority, MessageReassembler, PrioritySendQueues
-
-logger = logging.getLogger("liftbridge.peers")
 
 RequestHandler: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
 
@@ -224,7 +222,7 @@ class PeerControlLink(PeerLink):
         except RequestDeclinedError as error:
             failure = bytes((_NOT_HANDLED,)) + str(error).encode()[:1024]
         except Exception as error:
-            logger.exception("a request from server %s of kind %s failed", self.other.server_id, kind)
+            report_failure("request", f"kind {kind}", error)
             failure = bytes((_UNKNOWN_OUTCOME,)) + type(error).__name__.encode()
         if answered is not None and len(answered) + _ID.size > link_limits.MAX_REQUEST_BYTES:
             answered, failure = None, bytes((_UNKNOWN_OUTCOME,)) + _TOO_LONG.encode()

@@ -11,7 +11,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
@@ -19,13 +18,12 @@ import trio
 
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE
 from liftbridge.net.sockets import ReadCycle
+from liftbridge.util.containment import report_failure
 
 from . import link_limits
 from .call_pipe import HandshakeChannel
 from .link import PeerLink
 from .model import LinkError, ServerIdentity
-
-logger = logging.getLogger("liftbridge.peers")
 
 Received = TypeVar("Received")
 
@@ -67,8 +65,8 @@ class ReplicationLink(PeerLink, Generic[Received]):
         def guard() -> None:
             try:
                 call()
-            except Exception:
-                logger.exception("the link with server %s has failed", self.other.server_id)
+            except Exception as error:
+                report_failure("link", f"server {self.other.server_id}", error)
                 self.lose("this server has failed to send")
 
         return guard

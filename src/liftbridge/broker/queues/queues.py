@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import trio
@@ -29,7 +29,7 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import QUEUES_LEVEL
-from liftbridge.core.metadata.model import is_unfinished
+from liftbridge.core.metadata.model import PartitionRecord, is_unfinished
 from liftbridge.core.metadata.operations import DeleteStreamOperation
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
 from liftbridge.core.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESERVED_NAMES, shown
@@ -45,6 +45,7 @@ from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.containment import contained, remaining_backoff, retrying, run_contained
 from liftbridge.util.prometheus import MetricFamilies
 
 REFRESH_INTERVAL = 10.0
@@ -77,7 +78,7 @@ class QueueManager:
         self._described: dict[QueueKey, queue_pb2.QueuePartition] = {}
         self._stopping = False
         self.leaders.controller.subscribe(self._note, self._note_snapshot)
-        tasks.start_soon(self._refresh_regularly)
+        tasks.start_soon(retrying, "queue", self._refresh_regularly)
 
     def check_usable(self) -> None:
         """Raise FAILED_PRECONDITION if cursors are disabled or a server is too old to store queue state."""
@@ -99,6 +100,8 @@ class QueueManager:
         return queue
 
     async def _load(self, key: QueueKey, *, create: bool, new_only: bool) -> None:
+        if delay := remaining_backoff("queue", _subject(key)):
+            await trio.sleep(delay)
         self.check_usable()
         if self._stopping:
             raise _stopping()
@@ -151,7 +154,7 @@ class QueueManager:
             text = "%s has lost messages that queue %s had read; the queue continues at offset %d"
             logger.warning(text, partition, shown(key[2]), state.next)
         queue = self._running[key] = RunningQueue(partition, leader_role, fence, core, self._services)
-        self._tasks.start_soon(self._run, key, queue)
+        self._tasks.start_soon(run_contained, "queue", partial(self._run, key, queue), _subject(key))
         await queue.stored()
 
     async def _may_load(self, partition: PartitionReplica, fence: pb.Fence, *, create: bool) -> bool:
@@ -185,9 +188,11 @@ class QueueManager:
         return busy
 
     async def _run(self, key: QueueKey, queue: RunningQueue) -> None:
-        await queue.run()
-        if self._running.get(key) is queue:
-            del self._running[key]
+        try:
+            await queue.run()
+        finally:
+            if self._running.get(key) is queue:
+                del self._running[key]
 
     async def stop(self) -> None:
         """Persist the job results received so far and the pending dead letters, then end all worker calls."""
@@ -211,18 +216,20 @@ class QueueManager:
         if self._stopping or CURSORS_STREAM not in self.leaders.state.streams:
             return
         if isinstance(operation, DeleteStreamOperation):
-            self._tasks.start_soon(self._remove_deleted, operation.name)
+            self._tasks.start_soon(retrying, "queue", partial(self._remove_deleted, operation.name))
         elif isinstance(operation, EraseMessagesOperation) and operation.name != CURSORS_STREAM:
             number = self.store.partition_of(operation.name)
             if self.store.cursors().partitions[number].leader == self.leaders.controller.broker:
-                self._tasks.start_soon(self.store.erase_old_reasons, number)
+                self._tasks.start_soon(retrying, "erasure", partial(self.store.erase_old_reasons, number))
 
     def _note_snapshot(self) -> None:
         """Catch up on erasures. The next listing removes the queues of deleted streams."""
         cursors = self.leaders.state.streams.get(CURSORS_STREAM)
         for metadata in () if cursors is None or self._stopping else cursors.partitions:
             if metadata.leader == self.leaders.controller.broker:
-                self._tasks.start_soon(self.store.erase_old_reasons, metadata.id)
+                self._tasks.start_soon(
+                    retrying, "erasure", partial(self.store.erase_old_reasons, metadata.id)
+                )
 
     async def _remove_deleted(self, stream: str) -> None:
         """Remove the stored state of a deleted stream's queues.
@@ -240,15 +247,13 @@ class QueueManager:
 
     async def _refresh_regularly(self) -> None:
         while True:
-            try:
+            with _refreshing(None):
                 self.check_usable()
                 await self._load_all()
-            except (RpcFailedError, MetadataError) as error:
-                logger.debug("the health report and the metrics may lack queues without workers: %s", error)
             described = {}
             for queue in self.loaded():
                 key = queue.name.stream, queue.name.partition, queue.name.group
-                with suppress(RpcFailedError, MetadataError):  # the next refresh retries
+                with _refreshing(_subject(key)):
                     if self._config.http.listen is not None:
                         described[key] = await describe(queue.core.state, queue.partition, queue.limit)
                     await extend_retention(self._config, self.leaders.controller, key[0], edited=False)
@@ -257,25 +262,49 @@ class QueueManager:
 
     async def _load_all(self) -> None:
         for metadata in self.store.cursors().partitions:
-            if not metadata.paused:
-                self._names[metadata.id] = await self.store.names(metadata.id, seconds=1.0)
-            elif metadata.id not in self._names:
-                continue
-            for name in self._names[metadata.id]:
-                partition = self.leaders.streams.partition(name.stream, name.partition)
-                if partition is not None and partition.state is ReplicaState.LEADING:
-                    await self.get((name.stream, name.partition, name.group), create=False)
+            with _refreshing(f"{CURSORS_STREAM}/{metadata.id}"):
+                await self._load_stored_in(metadata)
+
+    async def _load_stored_in(self, metadata: PartitionRecord) -> None:
+        if not metadata.paused:
+            self._names[metadata.id] = await self.store.names(metadata.id, seconds=1.0)
+        for name in self._names.get(metadata.id, ()):
+            key = name.stream, name.partition, name.group
+            partition = self.leaders.streams.partition(name.stream, name.partition)
+            leads = partition is not None and partition.state is ReplicaState.LEADING
+            if leads and not remaining_backoff("queue", _subject(key)):
+                with _refreshing(_subject(key)):
+                    await self.get(key, create=False)
 
     def loaded(self) -> Iterator[RunningQueue]:
         """Yield the running queues, after processing any of their timers that have expired."""
-        for queue in list(self._running.values()):
-            if queue.runs:
+        for key, queue in list(self._running.items()):
+            if not queue.runs:
+                continue
+            with contained("queue", _subject(key)) as attempt:
                 queue.tick()
+            if attempt.failed:
+                queue.end(rpc_error(Reason.UNAVAILABLE, f"{queue} has stopped here; call again"))
+            else:
                 yield queue
 
     def add_metrics(self, found: MetricFamilies) -> None:
         """Add the queue metrics from the last refresh."""
         add_metrics(found, self._described, self._max_metrics)
+
+
+def _subject(key: QueueKey) -> str:
+    return f"{key[0]}/{key[1]}, group {shown(key[2])}"
+
+
+@contextmanager
+def _refreshing(subject: str | None) -> Iterator[None]:
+    """Guard one step of a refresh. If it fails, the other steps still run, and the next refresh retries."""
+    with contained("queue", subject):
+        try:
+            yield
+        except (RpcFailedError, MetadataError) as error:
+            logger.debug("the health report and the metrics may lack queues without workers: %s", error)
 
 
 def fence_of(partition: PartitionReplica, group: str) -> pb.Fence:

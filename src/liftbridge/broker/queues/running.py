@@ -175,8 +175,6 @@ class RunningQueue:
                         self._tick,
                     ):
                         nursery.start_soon(self._until_failure, task)
-        except Exception:  # a bug in one queue must not stop the server
-            logger.exception("%s has failed", self)
         finally:
             self.end(rpc_error(Reason.UNAVAILABLE, f"{self} has stopped here; call again"))
 

@@ -41,6 +41,7 @@ from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.containment import retrying
 
 STORE = PeerRequest("queues.store", Request, or_status(Answer))
 
@@ -146,4 +147,6 @@ class QueueStateStore:
         self._tables[partition.metadata.id] = leader_role, table
         self._old_reasons[partition.metadata.id] = reasons
         if reasons.of_erased_jobs(self._leaders.state, table):
-            self._tasks.start_soon(self.erase_old_reasons, partition.metadata.id)
+            self._tasks.start_soon(
+                retrying, "erasure", partial(self.erase_old_reasons, partition.metadata.id)
+            )

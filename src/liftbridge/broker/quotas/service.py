@@ -31,6 +31,7 @@ from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.net.rpc import CallContext, RpcRequest, client_address
 from liftbridge.proto import cluster_pb2
+from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
 POLL_INTERVAL = 2.0
@@ -58,7 +59,7 @@ class QuotaService(BaseServerService):
 
     async def start(self) -> None:
         if self._all:
-            self.tasks.start_soon(self._watch)
+            self.tasks.start_soon(retrying, "quotas", self._watch)
 
     def _client_of(self, context: CallContext) -> str:
         login = identity_of(context) if self._authorizer is None else self._authorizer.client_of(context)

@@ -22,10 +22,10 @@ from itertools import takewhile
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.peers import LinkToFollower
+from liftbridge.broker.peers import LinkError, LinkToFollower
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.fill_rate import CatchUpWindow
-from liftbridge.broker.replication.replica import ReplicatedLog, contain, isolated, key_of
+from liftbridge.broker.replication.replica import ReplicatedLog, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
@@ -47,6 +47,7 @@ from liftbridge.core.replication.messages import (
 from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogError, ReceivedBatches
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.containment import report_failure
 
 # The maximum number of ISR changes in one operation, which brokers apply without yielding to other tasks.
 MAX_ISR_CHANGES = 128
@@ -218,7 +219,8 @@ class LedPartitionRegistry:
             with self.read_cycle:
                 for followers in due[first : first + PARTITIONS_PER_SLICE]:
                     if self.unsent_watermarks.pop(followers, None) is not None:
-                        followers.offer()
+                        with isolated(followers.partition):
+                            followers.offer()
 
     def await_lease(self, followers: PartitionFollowerTracker) -> None:
         """Register a partition whose acks may be blocked by the expired leader lease, to retry them later."""
@@ -277,6 +279,9 @@ class LedPartitionRegistry:
         except MetadataError as error:
             logger.info("the ISR was not changed yet: %s", error.text)
             results = None
+        except Exception as error:  # the proposals must still be resolved, or no further ones are made
+            report_failure("replication", None, error)
+            results = None
         else:
             assert isinstance(outcome, ClusterOperationResult), outcome
             results = outcome.results
@@ -330,8 +335,10 @@ class PartitionFollowerTracker:
             return
         try:
             self._send_last_batch()
+        except LinkError:
+            pass  # the follower fetches the batch over its next link
         except Exception as error:
-            contain(self.partition, error)
+            self.partition.contain("replication", error)
 
     def _send_last_batch(self) -> None:
         machine = self.machine

@@ -45,6 +45,7 @@ from liftbridge.log import (
 )
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.backoff import ExponentialBackoff
+from liftbridge.util.containment import retrying, run_contained
 
 # How long a reader waits for a repair. This is long enough for the other servers to finish starting.
 READER_TIMEOUT = 30.0
@@ -225,7 +226,7 @@ class DamagedLogRepairer:
     def _begin(self, case: _PartitionRepairState) -> None:
         if self._nursery is not None and case.scope is None:
             case.scope = trio.CancelScope()
-            self._nursery.start_soon(self._work, case)
+            self._nursery.start_soon(run_contained, "repair", partial(self._work, case), case.partition)
 
     def discard(self, partition: RepairableReplica) -> None:
         """Stop repairing a partition, because its log is about to be closed."""
@@ -257,28 +258,31 @@ class DamagedLogRepairer:
     async def _work(self, case: _PartitionRepairState) -> None:
         """Repair a partition's log, retrying with backoff until no known damage remains."""
         assert case.scope is not None, "`_begin` has created it"
-        partition, backoff = case.partition, ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
+        partition = case.partition
         try:
             with case.scope:
-                while case.findings:
-                    await partition.ready.wait()
-                    case.reported = trio.Event()
-                    if case.changed_cluster:
-                        case.changed_cluster = False
-                        backoff.reset()
-                    if await self._repair_all(case):
-                        backoff.reset()
-                        continue
-                    delay = backoff.next_delay()
-                    with trio.move_on_after(delay if case.has_sources else math.inf):
-                        await case.reported.wait()
-        except Exception:  # a bug must affect only this partition
-            logger.exception("%s: the repair of its log has failed", partition)
+                await retrying("repair", partial(self._repair_until_intact, case), partition)
         finally:
             case.scope = None
             case.changed.set()
             if self._cases.get(partition) is case:
                 del self._cases[partition]
+
+    async def _repair_until_intact(self, case: _PartitionRepairState) -> None:
+        partition = case.partition
+        backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
+        while case.findings:
+            await partition.ready.wait()
+            case.reported = trio.Event()
+            if case.changed_cluster:
+                case.changed_cluster = False
+                backoff.reset()
+            if await self._repair_all(case):
+                backoff.reset()
+                continue
+            delay = backoff.next_delay()
+            with trio.move_on_after(delay if case.has_sources else math.inf):
+                await case.reported.wait()
 
     async def _repair_all(self, case: _PartitionRepairState) -> bool:
         """Try once to repair each damaged segment. Returns whether any progress was made."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
@@ -15,8 +14,6 @@ from liftbridge.log import KEPT_DAYS, Log, ReceivedBatches
 
 # A log line with the partition, what was removed from its log, and the directory.
 KEPT_ASIDE = f"%s: %s are kept for up to {KEPT_DAYS} days in %s, which `liftbridge log restore` can read"
-
-logger = logging.getLogger("liftbridge.replication")
 
 
 class ReplicaRoleCallbacks(Protocol):
@@ -71,6 +68,9 @@ class ReplicatedLog(Protocol):
 
         Its arguments are the damaged offset and the name of the component that found it.
         """
+
+    def contain(self, task: str, error: Exception) -> None:
+        """Report an unexpected exception, and take the replica offline until its log is open again."""
 
     def fail(self, reason: str, cause: PartitionProblemCause = PartitionProblemCause.WRITE_FAILED) -> None:
         """Take the partition offline, because its log is unusable."""
@@ -135,27 +135,22 @@ def key_of(partition: ReplicatedLog | RepairableReplica) -> PartitionKey:
 
 
 class isolated:  # noqa: N801 (used like a function; a generator takes four times as long)
-    """A context manager that takes one partition offline on an unexpected exception, not the whole server."""
+    """A context manager that takes one partition offline on an unexpected exception, not the whole server.
 
-    __slots__ = ("_partition",)
+    A LinkError is not the partition's fault, and propagates.
+    """
 
-    def __init__(self, partition: ReplicatedLog) -> None:
+    __slots__ = ("_partition", "_task")
+
+    def __init__(self, partition: ReplicatedLog, task: str = "replication") -> None:
         self._partition = partition
+        self._task = task
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> bool:
-        return isinstance(error, Exception) and contain(self._partition, error)
-
-
-def contain(partition: ReplicatedLog, error: Exception) -> bool:
-    """Take a partition offline after an unexpected error, and return True.
-
-    A LinkError is not the partition's fault, so in that case do nothing and return False.
-    """
-    if isinstance(error, LinkError):
-        return False
-    logger.error("%s has failed", partition, exc_info=error)
-    partition.fail(f"replication has failed: {type(error).__name__}: {error}")
-    return True
+        if not isinstance(error, Exception) or isinstance(error, LinkError):
+            return False
+        self._partition.contain(self._task, error)
+        return True

@@ -36,7 +36,7 @@ from liftbridge.broker.replication.followers import (
     LedPartitionRegistry,
     PartitionFollowerTracker,
 )
-from liftbridge.broker.replication.replica import ReplicatedLog, contain, isolated, key_of
+from liftbridge.broker.replication.replica import ReplicatedLog, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
@@ -50,6 +50,7 @@ from liftbridge.core.replication.messages import (
 )
 from liftbridge.core.replication.verdict import may_replace
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.containment import retrying
 
 # The maximum number of bytes that a partition sends per round-robin turn. A larger batch is sent alone.
 READ_BYTES = 256 * 1024
@@ -175,7 +176,7 @@ class PartitionReplicator:
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start a task in the replicator's nursery, unless the replicator has stopped."""
         if self._nursery is not None:
-            self._nursery.start_soon(task)
+            self._nursery.start_soon(retrying, "replication", task)
 
     # -- tasks
 
@@ -184,9 +185,9 @@ class PartitionReplicator:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             self._peers.lead(self._accept)
-            nursery.start_soon(self._led.maintain_isr)
-            nursery.start_soon(self._send_positions)
-            nursery.start_soon(self._led.send_delayed_watermarks)
+            self.spawn(self._led.maintain_isr)
+            self.spawn(self._send_positions)
+            self.spawn(self._led.send_delayed_watermarks)
             task_status.started()
             try:
                 await trio.sleep_forever()
@@ -197,7 +198,8 @@ class PartitionReplicator:
     async def _follow(self, leader: str, upstream: _PerLeaderFetcherGroup) -> None:
         """Maintain a link to the broker `leader` for as long as this broker follows one of its partitions."""
         with upstream.scope:
-            await self._peers.follow(leader, partial(self._run_follow_link, upstream))
+            follow = partial(self._peers.follow, leader, partial(self._run_follow_link, upstream))
+            await retrying("link", follow, f"server {leader}")
 
     async def _run_follow_link(self, upstream: _PerLeaderFetcherGroup, link: LinkToLeader) -> None:
         upstream.link = link
@@ -274,11 +276,8 @@ class PartitionReplicator:
     def _handle_fetch(self, follower: FollowerLink, key: PartitionKey, fetch: FetchPosition) -> None:
         followers = self._led.partitions.get(key)
         if followers is not None and fetch.leader_epoch <= followers.machine.epoch:
-            try:
+            with isolated(followers.partition):
                 followers.handle_fetch(key, fetch, follower)
-            except Exception as error:
-                if not contain(followers.partition, error):
-                    raise
             return
         stream = self._controller.state.stream_by_id(key[0])
         epoch = 0
@@ -321,7 +320,10 @@ class PartitionReplicator:
                 link.turns.remove(key)
                 follower.held_back[key] = None
                 continue
-            sent, more = await followers.send(follower, min(size, READ_BYTES))
+            sent = 0
+            more = False
+            with isolated(followers.partition):
+                sent, more = await followers.send(follower, min(size, READ_BYTES))
             link.turns.sent(key, sent, more=more and not catching_up)
             if catching_up:
                 if more:
@@ -346,7 +348,9 @@ class PartitionReplicator:
                 continue
             # Out-of-sync replicas are throttled, which may mean waiting, so leave them to the link's task.
             catching_up = link.broker not in followers.machine.isr.committed
-            sent = None if catching_up else followers.send_at_once(follower, min(size, READ_BYTES))
+            sent = None
+            with isolated(followers.partition):
+                sent = None if catching_up else followers.send_at_once(follower, min(size, READ_BYTES))
             if sent is None:
                 break
             link.turns.sent(key, sent[0], more=sent[1])

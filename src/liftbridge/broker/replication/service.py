@@ -24,6 +24,7 @@ from liftbridge.core.metadata.broker_operations import BrokerOperation
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
+from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
 
@@ -72,8 +73,8 @@ class ReplicationService(BaseServerService):
     async def start(self) -> None:
         await self.tasks.start(self.repairer.run)
         await self.tasks.start(self.replicator.run)
-        self.tasks.start_soon(self.held_messages.run)
-        self.tasks.start_soon(self.stalled_leaders.run)
+        self.tasks.start_soon(retrying, "handover", self.held_messages.run)
+        self.tasks.start_soon(retrying, "replication", self.stalled_leaders.run)
 
     def _eligible(self) -> set[PartitionKey] | None:
         cluster, controller = self._cluster_service.cluster, self._cluster_service.controller

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Mapping
 import trio
 
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
+from liftbridge.broker.replication.replica import isolated
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.stalled import LeaderStall
@@ -62,9 +63,10 @@ class StalledLeaderDetector:
             stalled = {}
             async for fetcher in in_slices(self._fetchers()):
                 now = trio.current_time()
-                if fetcher.stalled_for(now) >= self._leader_timeout:
-                    was_in_sync = self._unchecked is not None and fetcher.key not in self._unchecked
-                    stalled[fetcher.key] = LeaderStall(fetcher.machine.epoch, was_in_sync)
-                if not fetcher.machine.answered and now - fetcher.asked >= self._fetch_timeout:
-                    fetcher.begin()
+                with isolated(fetcher.partition):
+                    if fetcher.stalled_for(now) >= self._leader_timeout:
+                        was_in_sync = self._unchecked is not None and fetcher.key not in self._unchecked
+                        stalled[fetcher.key] = LeaderStall(fetcher.machine.epoch, was_in_sync)
+                    if not fetcher.machine.answered and now - fetcher.asked >= self._fetch_timeout:
+                        fetcher.begin()
             self.stalled = stalled

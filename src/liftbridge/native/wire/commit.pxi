@@ -84,13 +84,16 @@ cdef class BatchCommitter:
         """Append the messages in the sink, unless the batch waits for more. This is called after each read."""
         cdef double delay
         self.replica.active_at = time.monotonic()
-        delay = self.replica.batch_seconds or self.gatherer.delay(self.sink.builder.count, self.replica.active_at)
-        if not delay or self.sink.is_full():
-            self.append()
-        elif not self.batch_waits:
-            self.batch_waits = True
-            self.role.delay_batch(delay)
-        self.send_refusals()
+        try:
+            delay = self.replica.batch_seconds or self.gatherer.delay(self.sink.builder.count, self.replica.active_at)
+            if not delay or self.sink.is_full():
+                self.append()
+            elif not self.batch_waits:
+                self.batch_waits = True
+                self.role.delay_batch(delay)
+            self.send_refusals()
+        except Exception as error:  # the caller reads for many partitions
+            (<object> self.replica).contain("append", error)
         bytes_clear(&self.sink.headers)
 
     def complete_batch(self) -> None:

@@ -343,8 +343,14 @@ cdef class NatsParser:
         """
         while True:
             step = self.parse(now)
+            failure = None
             for owner in self.take_touched():
-                owner.on_messages()
+                try:
+                    owner.on_messages()
+                except Exception as error:  # the other owners get no second call for these messages
+                    failure = error
+            if failure is not None:
+                raise failure
             if step is not True:
                 return step
 

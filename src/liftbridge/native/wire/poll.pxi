@@ -203,7 +203,7 @@ cdef class EpollLoop:
                 fd = <object> events[i].fd
                 if events[i].ready & POLL_WRITE and (writer := self.writers.get(fd)) is not None:
                     self.set_writer(fd, None)
-                    writer()
+                    call_contained(writer)
                 reader = self.readers.get(fd)
                 if reader is None or not events[i].ready & POLL_READ:
                     continue

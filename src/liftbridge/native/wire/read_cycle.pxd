@@ -55,3 +55,6 @@ cdef class SharedBufferBudget:
 
     cpdef bint exceeds_share(self, int64_t held) noexcept
     cpdef int64_t write_room(self, int64_t unsent) noexcept
+
+
+cdef int call_contained(call) except -1

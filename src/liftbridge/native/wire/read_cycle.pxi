@@ -4,13 +4,31 @@
 # in a read cycle (`ReadCycle`). The `SendBuffer` of each socket collects what is written during the cycle, and is
 # flushed with one system call when the cycle ends.
 #
-# Invariant: a read cycle contains no Trio checkpoint.
+# Invariants:
+# - A read cycle contains no Trio checkpoint.
+# - An exception at the end of a cycle is reported, and the remaining callbacks and flushes still run.
 #
 # Uses: bytes, socket
 
 cdef enum:
     MIN_SHARE_BYTES = 65536  # the bytes that a connection may always hold; see `SharedBufferBudget`
     SHARE_FACTOR = 16
+
+
+cdef int call_contained(call) except -1:
+    try:
+        call()
+    except Exception as error:
+        report_callback_failure(error)
+    return 0
+
+
+cdef int report_callback_failure(error) except -1:
+    # That module imports Trio, which not every user of this extension needs.
+    from liftbridge.util.containment import report_failure
+
+    report_failure("callback", None, error)
+    return 0
 
 
 cdef class ReadCycle:
@@ -42,17 +60,20 @@ cdef class ReadCycle:
         while self.last:
             last, self.last = self.last, {}
             for call in last:
-                call()
+                call_contained(call)
         self.is_open = self.stored = False
         if self.outgoing:
             outgoing, self.outgoing = self.outgoing, []
             for each in outgoing:
                 each.due = False
-                each.flush()
+                try:
+                    each.flush()
+                except Exception as error:
+                    report_callback_failure(error)
         if self.calls:
             calls, self.calls = self.calls, {}
             for call in calls:
-                call()
+                call_contained(call)
         return 0
 
     def before_end(self, call) -> bool:

@@ -30,6 +30,7 @@ from liftbridge.native._wire import NatsParser, ProtocolError
 from liftbridge.net.nats.subscriptions import NatsSubscription, PendingPing, SubscriptionTable
 from liftbridge.net.nats.transport import EstablishedConnection
 from liftbridge.net.sockets import SendBuffer
+from liftbridge.util.containment import report_failure
 
 FLUSH_TIMEOUT = 10.0  # seconds without any data from the NATS server
 # How many unanswered PINGs trigger a migration, and how many close the link.
@@ -181,6 +182,9 @@ class NatsLink:
         except ProtocolError as error:
             self.error = str(error)
             self._log.error("%s", error)
+        except Exception as error:
+            self.error = f"an unexpected {type(error).__name__}"
+            report_failure("nats", None, error)
         scope.cancel()
 
     async def _read(self) -> None:

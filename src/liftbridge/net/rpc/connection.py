@@ -28,6 +28,7 @@ from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.containment import report_failure
 
 from . import headers
 from .budget import BufferBudget
@@ -232,7 +233,7 @@ class GrpcServerConnection:
                 log_broken(self.peer, error)
                 self._broken = True
                 return
-            logger.exception("closing the connection of %s after a defect of the server", self.peer)
+            report_failure("connection", None, error)
             self.flow.write(http2.goaway(self._highest_stream, Http2ErrorCode.INTERNAL_ERROR))
 
     def _on_received(self, data: memoryview) -> bool:

@@ -9,6 +9,8 @@ from typing import Protocol
 
 import trio
 
+from liftbridge.util.containment import contained
+
 
 class Expiring(Protocol):
     """Something with a deadline. `expire` may be called even if it has ended."""
@@ -53,4 +55,5 @@ class DeadlineScheduler:
                 await trio.sleep_forever()
             now = trio.current_time()
             while self._queue and self._queue[0][0] <= now:
-                heapq.heappop(self._queue)[2].expire()
+                with contained("deadlines"):
+                    heapq.heappop(self._queue)[2].expire()

@@ -20,6 +20,7 @@ from typing import Any
 import trio
 
 from liftbridge.net.sockets import ReadCycle, SocketConnection
+from liftbridge.util.containment import report_failure, retrying
 
 from .budget import BufferBudget
 from .call import Guard, RpcMethodTable
@@ -130,7 +131,7 @@ class RpcServer:
         self._all_closed = trio.Event()
         try:
             async with trio.open_nursery() as deadlines:
-                deadlines.start_soon(self._deadlines.run)
+                deadlines.start_soon(retrying, "deadlines", self._deadlines.run)
                 async with trio.open_nursery() as connections:
                     self._connections_scope = connections.cancel_scope
                     async with trio.open_nursery() as acceptors:
@@ -188,8 +189,8 @@ class RpcServer:
                 await self._serve_stream(transport, peer, slot, over_limit)
         except OSError as error:
             log_broken(peer, error)
-        except Exception:
-            logger.exception("the connection of %s failed", peer)
+        except Exception as error:
+            report_failure("connection", None, error)
         finally:
             slot.leave()
             transport.close()

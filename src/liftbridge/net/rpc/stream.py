@@ -9,7 +9,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import math
 import zlib
 from collections.abc import Awaitable, Callable
@@ -24,6 +23,7 @@ from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.http2 import Http2ErrorCode, Http2StreamFailure
 from liftbridge.protocol.names import PYTHON_CLIENT
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.containment import report_failure
 
 from . import headers
 from .budget import SMALL_MESSAGE, BufferBudget, WaitingResponse
@@ -31,8 +31,6 @@ from .context import CallContext, Metadata
 from .errors import ErrorStatus, RpcFailedError, Status, StatusCode, failure_in, rpc_error, status_of
 from .limits import RpcLimits
 from .messages import EncodedGrpcMessages
-
-logger = logging.getLogger("liftbridge.rpc")
 
 _OK = Status(StatusCode.OK)
 # Before 0.4.0, the Python client sent no version, and did not close calls that the server had ended. Unless
@@ -393,7 +391,7 @@ class Http2ServerStream(GrpcCallStream):
         """Return the status for an exception from the handler, and log the exception if it is unexpected."""
         if (status := status_of(error)) is not None:
             return status
-        logger.error("%s failed for %s", self.head.path, self.connection.peer, exc_info=error)
+        report_failure("call", self.head.path, error)
         return ErrorStatus(Reason.INTERNAL, f"{self.head.path} failed: {type(error).__name__}")
 
     def deadline_status(self, reason: str = "") -> Status:

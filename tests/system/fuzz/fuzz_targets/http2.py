@@ -30,6 +30,7 @@ from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.protocol import http2
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.containment import FAILURES
 
 INSTRUMENTED = ("liftbridge.net.rpc", "liftbridge.protocol.http2")
 MAX_LENGTH = 1024
@@ -189,7 +190,8 @@ class Defects(logging.Handler):
 
 
 def run(data: bytes) -> None:
-    logger, defects = logging.getLogger("liftbridge.net.rpc"), Defects()
+    logger, defects = logging.getLogger("liftbridge"), Defects()
+    FAILURES.get().clear()  # a repeated failure would not be logged
     level, propagates = logger.level, logger.propagate
     logger.setLevel(logging.ERROR)
     logger.propagate = False

@@ -46,6 +46,7 @@ from liftbridge.native._wire import StandbyMemory, SubscriptionSink
 from liftbridge.net.nats.anchors import SubjectAnchors
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import standby_pb2
+from liftbridge.util.containment import contained, retrying, run_contained
 
 INVITE = PeerRequest("standby.invite", standby_pb2.Partitions, NOTHING)
 CHECKPOINT = PeerRequest("standby.checkpoint", standby_pb2.Partitions, standby_pb2.Partitions)
@@ -182,7 +183,7 @@ class StandbyCoordinator:
     async def run(self) -> None:
         """Attend to all standbys regularly, until cancelled."""
         async with trio.open_nursery() as tasks:
-            tasks.start_soon(self._anchors.run)
+            tasks.start_soon(retrying, "standby", self._anchors.run)
             while True:
                 self._wakeup = trio.Event()
                 if not self._quick_rounds:
@@ -197,14 +198,15 @@ class StandbyCoordinator:
     async def _update_standbys(self) -> None:
         subjects: set[str] = set()
         async for partition in in_slices(self._standbys):
-            if partition.closed and partition in self._standbys:
-                self._deactivate(partition)
-            elif partition.standby is not None:
-                _report_refusals(partition, partition.standby)
-                if partition.standby.subscriptions is None:
-                    partition.update_standby()
-                if partition.standby.is_wanted:
-                    subjects.update(partition.stream.partition_subjects(partition.metadata.id))
+            with contained("standby", partition):
+                if partition.closed and partition in self._standbys:
+                    self._deactivate(partition)
+                elif partition.standby is not None:
+                    _report_refusals(partition, partition.standby)
+                    if partition.standby.subscriptions is None:
+                        partition.update_standby()
+                    if partition.standby.is_wanted:
+                        subjects.update(partition.stream.partition_subjects(partition.metadata.id))
         self._anchors.set_subjects(subjects)
 
     async def _run_round(self, tasks: trio.Nursery) -> None:
@@ -221,23 +223,28 @@ class StandbyCoordinator:
         questions: defaultdict[str, list[PartitionReplica]] = defaultdict(list)
         invitations: defaultdict[str, list[Standby]] = defaultdict(list)
         async for partition, standby, state in in_slices(states):
-            standby.buffer.shrink()
-            if standby.state is not state:
-                continue  # it has started over since the flush began
-            if (role := partition.leader_role) is not None and partition.state is ReplicaState.LEADING:
-                for broker in self._attend_leader(partition, role, standby, began):
-                    invitations[broker].append(standby)
-            elif standby.subscriptions is not None:
-                state.sample(began, trio.current_time())
-                standby.forget_duplicates()
-                questions[partition.metadata.leader].append(partition)
+            with contained("standby", partition):
+                standby.buffer.shrink()
+                if standby.state is not state:
+                    continue  # it has started over since the flush began
+                if (role := partition.leader_role) is not None and partition.state is ReplicaState.LEADING:
+                    for broker in self._attend_leader(partition, role, standby, began):
+                        invitations[broker].append(standby)
+                elif standby.subscriptions is not None:
+                    state.sample(began, trio.current_time())
+                    standby.forget_duplicates()
+                    questions[partition.metadata.leader].append(partition)
         for broker in self._requests.linked():
             if asked := questions.get(broker):
-                tasks.start_soon(
-                    self._run_once, (CHECKPOINT, broker), partial(self._ask_checkpoints, broker, asked)
+                self._start_request(
+                    tasks, (CHECKPOINT, broker), partial(self._ask_checkpoints, broker, asked)
                 )
             if invited := invitations.get(broker):
-                tasks.start_soon(self._run_once, (INVITE, broker), partial(self._invite, broker, invited))
+                self._start_request(tasks, (INVITE, broker), partial(self._invite, broker, invited))
+
+    def _start_request(self, tasks: trio.Nursery, name: Hashable, ask: Callable[[], Awaitable[None]]) -> None:
+        """Send a request in the background. If it fails, the next round repeats it."""
+        tasks.start_soon(run_contained, "standby", partial(self._run_once, name, ask))
 
     async def _run_once(self, name: Hashable, task: Callable[[], Awaitable[None]]) -> None:
         """Run a task unless one of this name is running."""
@@ -273,15 +280,16 @@ class StandbyCoordinator:
             partition = self._named(named)
             if partition is None or partition.standby is None or not _follows(partition, named):
                 continue
-            if named.unneeded:
-                self._deactivate(partition)
-                continue
-            partition.standby.check_absence()
-            state = partition.standby.state
-            state.checkpoint(asked, heard, named.end, same_nats=same_nats, repetitions=named.repetitions)
-            partition.standby.committed()
-            if state.is_aligning:
-                self.hasten()
+            with contained("standby", partition):
+                if named.unneeded:
+                    self._deactivate(partition)
+                    continue
+                partition.standby.check_absence()
+                state = partition.standby.state
+                state.checkpoint(asked, heard, named.end, same_nats=same_nats, repetitions=named.repetitions)
+                partition.standby.committed()
+                if state.is_aligning:
+                    self.hasten()
 
     async def _answer_fetch(self, question: standby_pb2.Fetch) -> standby_pb2.Held:
         named = question.partition

@@ -53,6 +53,7 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica, Rep
 from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, LogClosedError, LogError
 from liftbridge.log.compaction import CompactionResult, DeletionRemoval
 from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
+from liftbridge.util.containment import contained, retrying
 
 _CLEANED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 STEPS_PER_INTERVAL = 100
@@ -198,9 +199,9 @@ class LogCleaner:
         with self._scope:
             async with trio.open_nursery() as nursery:
                 for _ in range(int(self._removers.total_tokens)):
-                    nursery.start_soon(self._remove_due)
+                    nursery.start_soon(retrying, "retention", self._remove_due)
                 for _ in range(int(self._compactors.total_tokens)):
-                    nursery.start_soon(self._compact_queued, nursery)
+                    nursery.start_soon(retrying, "compaction", partial(self._compact_queued, nursery))
                 task_status.started()
                 try:
                     await trio.sleep_forever()
@@ -247,6 +248,15 @@ class LogCleaner:
             if entry.discarded:
                 self._forget(entry)
 
+    async def _attempt(
+        self, task: str, entry: _PartitionCleaningState, job: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Run a job, which schedules its successor. If it fails, schedule a retry and free the worker."""
+        with contained(task, entry.partition) as attempt:
+            await job()
+        if attempt.failed:
+            self._push(entry, trio.current_time() + attempt.retry_delay)
+
     # -- removal -----------------------------------------------------------------------------------------
 
     async def _remove_due(self) -> None:
@@ -254,23 +264,26 @@ class LogCleaner:
             # Let other tasks run: thousands of partitions may be due at once, and most checks never block.
             await trio.lowlevel.checkpoint()
             entry = await self._next_due()
-            partition = entry.partition
-            if removes := self._removal(partition) is not None:
-                await self._wait_current()
-            if entry.discarded:
-                continue
-            with self._running_job(entry):
-                if removes:
-                    await self._retain(entry)
-                await self._index_keys(partition)
-                partition.replica_log.shrink_buffers()
-            if entry.discarded:
-                continue
-            if partition.settings.log.compact and partition.state in _CLEANED:
-                self._queue.append(entry)
-                self._change_queue()
-            else:
-                self._schedule(entry, _interval(partition))
+            await self._attempt("retention", entry, partial(self._remove, entry))
+
+    async def _remove(self, entry: _PartitionCleaningState) -> None:
+        partition = entry.partition
+        if removes := self._removal(partition) is not None:
+            await self._wait_current()
+        if entry.discarded:
+            return
+        with self._running_job(entry):
+            if removes:
+                await self._retain(entry)
+            await self._index_keys(partition)
+            partition.replica_log.shrink_buffers()
+        if entry.discarded:
+            return
+        if partition.settings.log.compact and partition.state in _CLEANED:
+            self._queue.append(entry)
+            self._change_queue()
+        else:
+            self._schedule(entry, _interval(partition))
 
     async def _next_due(self) -> _PartitionCleaningState:
         """Wait until a partition is due, and return it."""
@@ -344,25 +357,27 @@ class LogCleaner:
     async def _compact_queued(self, nursery: trio.Nursery) -> None:
         while True:
             entry = await self._next_queued()
-            partition = entry.partition
-            stream, done = partition.stream.stream_id, None
-            self._compacting[stream] += 1
-            try:
-                await self._wait_current()
-                if not entry.discarded:
-                    with self._running_job(entry):
-                        done = await self._compact(entry)
-                        entry.unfinished = done is not None and done.unfinished
-                        await self._index_keys(partition)
-            finally:
-                self._compacting[stream] -= 1
-                self._change_queue()
-            if done is not None and self._compacted and partition.state is ReplicaState.LEADING:
-                nursery.start_soon(
-                    self._report, entry, partial(self._compacted, partition, done.deletions_end)
-                )
-            else:
-                self._schedule_next(entry)
+            await self._attempt("compaction", entry, partial(self._run_compaction, entry, nursery))
+
+    async def _run_compaction(self, entry: _PartitionCleaningState, nursery: trio.Nursery) -> None:
+        partition = entry.partition
+        stream, done = partition.stream.stream_id, None
+        self._compacting[stream] += 1
+        try:
+            await self._wait_current()
+            if not entry.discarded:
+                with self._running_job(entry):
+                    done = await self._compact(entry)
+                    entry.unfinished = done is not None and done.unfinished
+                    await self._index_keys(partition)
+        finally:
+            self._compacting[stream] -= 1
+            self._change_queue()
+        if done is not None and self._compacted and partition.state is ReplicaState.LEADING:
+            report = partial(self._report, entry, partial(self._compacted, partition, done.deletions_end))
+            nursery.start_soon(self._attempt, "compaction", entry, report)
+        else:
+            self._schedule_next(entry)
 
     async def _report(self, entry: _PartitionCleaningState, report: Callable[[], Awaitable[None]]) -> None:
         """Report a compaction. That may wait for other servers, so it does not occupy a worker."""

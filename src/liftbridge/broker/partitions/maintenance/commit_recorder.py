@@ -16,6 +16,7 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.log.manifest import Manifest
+from liftbridge.util.containment import contained
 
 RECORD_INTERVAL = 1.0
 
@@ -39,7 +40,8 @@ class CommitRecorder:
                 if each.replica_log.high_watermark != each.replica_log.recorded
             ]
             async for replica in in_slices(changed):
-                replica.record_commit()
+                with contained("manifest", replica):
+                    replica.record_commit()
             await self.flush()
 
     async def flush(self) -> None:

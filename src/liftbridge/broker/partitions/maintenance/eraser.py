@@ -47,6 +47,7 @@ from liftbridge.log import (
 )
 from liftbridge.log.erasure import note_completed, read_completed
 from liftbridge.util.backoff import ExponentialBackoff
+from liftbridge.util.containment import contained, report_failure
 
 # How often to check for new erasure work: a log was reopened or repaired, or has replicated an erased offset.
 POLL_INTERVAL = 0.25
@@ -166,11 +167,12 @@ class LogEraser:
         async for partition in in_slices(self._partitions):
             if partition in self._busy:
                 continue
-            progress = self._progress(partition)
-            if partition.closing:
-                del self._partitions[partition]
-            elif progress is not None and _is_due(partition, progress):
-                due[partition] = progress
+            with contained("erasure", partition):
+                progress = self._progress(partition)
+                if partition.closing:
+                    del self._partitions[partition]
+                elif progress is not None and _is_due(partition, progress):
+                    due[partition] = progress
         return due
 
     def _progress(self, partition: PartitionReplica) -> _ErasureProgress | None:
@@ -190,7 +192,9 @@ class LogEraser:
         return progress
 
     async def _attempt(self, partition: PartitionReplica, progress: _ErasureProgress) -> None:
-        erasures, hindrance = partition.metadata.erasures, ""
+        erasures = partition.metadata.erasures
+        hindrance = ""
+        delay = progress.backoff.next_delay()
         try:
             async with self._threads:
                 if self._progress(partition) is progress:
@@ -203,14 +207,14 @@ class LogEraser:
                 partition.replica_log.fail(f"the log failed: {error}")
             elif hindrance != progress.hindrance:
                 logger.error("%s: erasing messages failed and will be repeated: %s", partition, error)  # noqa: TRY400
-        except Exception as error:  # a bug must not affect other partitions
-            hindrance = f"{type(error).__name__}: {error}"
-            logger.exception("%s: erasing messages has failed", partition)
+        except Exception as error:
+            hindrance = f"an unexpected {type(error).__name__}"
+            delay = report_failure("erasure", partition, error)
         finally:
             self._busy.pop(partition).set()
         progress.hindrance, progress.attempted = hindrance, erasures
         if hindrance:
-            progress.not_before = trio.current_time() + progress.backoff.next_delay()
+            progress.not_before = trio.current_time() + delay
         else:
             progress.backoff.reset()
         self._attempt_ended.set()

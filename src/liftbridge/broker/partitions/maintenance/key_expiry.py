@@ -38,6 +38,7 @@ from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.names import EXPIRED_HEADER
+from liftbridge.util.containment import contained, report_failure
 from liftbridge.util.quantities import INT64_MAX, SECOND
 
 POLL_INTERVAL = 0.5
@@ -101,17 +102,18 @@ class KeyExpirer:
                     await self._clocks.wait_checked()
                 now = self.confirmed_time()
                 async for partition in in_slices(self._partitions):
-                    if (table := _table_of(partition)) is None:
-                        del self._partitions[partition]
-                        continue
-                    self._set_margin(partition, table)
-                    if table.lacks_expiries:
-                        self._update_index(partition)
-                    leader = partition.leader_role
-                    is_due = table.next_expiry <= now and partition not in self._busy
-                    if is_due and leader is not None and _may_append(partition, leader, table):
-                        self._busy.add(partition)
-                        nursery.start_soon(self._expire, partition, leader, table)
+                    with contained("expiry", partition):
+                        if (table := _table_of(partition)) is None:
+                            del self._partitions[partition]
+                            continue
+                        self._set_margin(partition, table)
+                        if table.lacks_expiries:
+                            self._update_index(partition)
+                        leader = partition.leader_role
+                        is_due = table.next_expiry <= now and partition not in self._busy
+                        if is_due and leader is not None and _may_append(partition, leader, table):
+                            self._busy.add(partition)
+                            nursery.start_soon(self._expire, partition, leader, table)
                 await trio.sleep_until(next_check(POLL_INTERVAL))
 
     def _set_margin(self, partition: PartitionReplica, table: KeyTable) -> None:
@@ -138,9 +140,8 @@ class KeyExpirer:
             if _table_of(partition) is table:
                 logger.warning("%s: expired keys cannot be deleted yet: %s", partition, error)
                 await trio.sleep(RETRY_DELAY)
-        except Exception:  # a bug must not affect other partitions
-            logger.exception("%s: deleting expired keys has failed", partition)
-            await trio.sleep(RETRY_DELAY)
+        except Exception as error:
+            await trio.sleep(report_failure("expiry", partition, error))
         finally:
             self._busy.remove(partition)
 

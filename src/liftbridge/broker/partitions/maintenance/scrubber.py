@@ -32,6 +32,7 @@ from liftbridge.broker.replication.value_comparison import CurrentValueComparato
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.log import CleaningStoppedError, CorruptBatchError, DiskBandwidthThrottle, LogError
 from liftbridge.log.segments import SealedSegment
+from liftbridge.util.containment import contained, retrying
 
 # The scrubber looks for due segments this many times per scrub interval, but at most once per second.
 POLLS_PER_INTERVAL = 100
@@ -113,15 +114,22 @@ class LogScrubber:
         if not self._interval:
             return
         try:
-            while True:
-                async for partition in in_slices(self._partitions):
+            await retrying("scrub", self._check_regularly)
+        finally:
+            self._throttle.stop()
+
+    async def _check_regularly(self) -> None:
+        while True:
+            pause = max(1.0, self._interval / POLLS_PER_INTERVAL)
+            async for partition in in_slices(self._partitions):
+                with contained("scrub", partition) as attempt:
                     if _has_open_log(partition) and partition.log.segments.sealed:
                         await self._check(partition)
                         await self._compare_values(partition)
-                self._forget_closed()
-                await trio.sleep(max(1.0, self._interval / POLLS_PER_INTERVAL))
-        finally:
-            self._throttle.stop()
+                if attempt.failed:
+                    pause = min(pause, attempt.retry_delay)
+            self._forget_closed()
+            await trio.sleep(pause)
 
     def _forget_closed(self) -> None:
         present = set(self._partitions)
@@ -150,10 +158,10 @@ class LogScrubber:
                 return
             except (OSError, LogError) as error:
                 logger.warning("%s: %s could not be checked: %s", partition, segment.path, error)
+            self._checked[segment] = self._clock()
             progress.checked += segment.size
 
     async def _check_one(self, partition: PartitionReplica, segment: SealedSegment) -> None:
-        self._checked[segment] = self._clock()
         check = partial(partition.log.reader.check, segment, self._clock(), self._spend)
         damage = await trio.to_thread.run_sync(check)
         if damage:

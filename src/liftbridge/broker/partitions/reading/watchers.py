@@ -32,6 +32,7 @@ from liftbridge.broker.partitions.replica.commit_waiters import MAX_CALLBACKS_PE
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.log import LogError
 from liftbridge.net.rpc import NonblockingResponseSender
+from liftbridge.util.containment import retrying, run_contained
 
 MAX_REPORTS = 100
 _REPORT_BYTES = 64  # no report is larger
@@ -93,7 +94,7 @@ class WatcherRegistry:
     ) -> Watcher:
         if partition not in self._groups:
             self._groups[partition] = _PartitionWatchers(partition, partial(self._groups.pop, partition))
-            self._tasks.start_soon(self._groups[partition].run)
+            self._tasks.start_soon(run_contained, "watch", self._groups[partition].run, partition)
         return Watcher(self._groups[partition], scan, sender, outlet)
 
 
@@ -169,6 +170,10 @@ class _PartitionWatchers:
     async def run(self) -> None:
         """Send reports, and read the commits that are too large or too slow for `_on_commit`."""
         with self._scope:
+            await retrying("watch", self._serve, self._partition)
+
+    async def _serve(self) -> None:
+        try:
             while True:
                 if self._reports_due <= trio.current_time():
                     self._send_reports()
@@ -177,6 +182,8 @@ class _PartitionWatchers:
                 else:
                     with trio.move_on_at(self._reports_due) as self._timer:
                         await self._partition.waiters.wait(self._on_commit)
+        finally:
+            self._wake_all()  # each watcher's own task reads past whatever has failed here
 
     def _is_behind(self) -> bool:
         return bool(self._sleeping) and self._next_offset <= self._partition.replica_log.high_watermark

@@ -18,13 +18,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import outcome
 import trio
 
 MAX_CALLBACKS_PER_COMMIT = 16
 
 OnCommit = Callable[[], bool]
 """A callback that sends newly committed messages, or returns False to leave that to the waiting task. It must
-not raise, and must not wake or cancel any task that waits for the partition."""
+not wake or cancel any task that waits for the partition. Its exceptions are raised in the waiting task, so
+they affect neither the commit nor the other readers."""
 
 
 class CommitWaiters:
@@ -51,9 +53,14 @@ class CommitWaiters:
     def committed(self) -> None:
         """Notify the waiting tasks that the high watermark has moved."""
         for number, (task, on_commit) in enumerate(list(self.waiting.items())):
-            if number >= MAX_CALLBACKS_PER_COMMIT or on_commit is None or not on_commit():
-                del self.waiting[task]
-                trio.lowlevel.reschedule(task)
+            try:
+                if number < MAX_CALLBACKS_PER_COMMIT and on_commit is not None and on_commit():
+                    continue
+                result: outcome.Outcome[None] = outcome.Value(None)
+            except Exception as error:
+                result = outcome.Error(error)
+            del self.waiting[task]
+            trio.lowlevel.reschedule(task, result)
 
     def wake(self) -> None:
         """Wake all waiting tasks after a change other than a commit."""

@@ -62,6 +62,8 @@ from liftbridge.log import (
 )
 from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaProgress, copy_mark
 from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.util.containment import report_failure
+from liftbridge.util.exception_groups import leaves
 
 
 class ReplicaDependencies(NamedTuple):
@@ -397,6 +399,11 @@ class ReplicaLog(ReplicaProgress):
         failed = None if self._log is None else self._log.failed
         self.take_offline(log_problem(reason, failed or LogError(reason), cause))
 
+    def contain(self, task: str, error: Exception) -> None:
+        """Report an unexpected exception, and reopen the log, because its state in memory is in doubt."""
+        report_failure(task, self, error)
+        self.fail(f"the task {task!r} has raised {type(leaves(error)[0]).__name__}")
+
     def skip_purged(self) -> None:
         """Advance the log past all purged, erased and compacted offsets, so that they are not reused.
 
@@ -518,6 +525,9 @@ class ReplicaLog(ReplicaProgress):
 
     def _on_sync_failed(self, error: Exception) -> None:
         """Take the partition offline after a failed fsync. The log is unusable until it is reopened."""
+        if not isinstance(error, LogError):
+            self.contain("sync", error)
+            return
         reason = f"fsync failed, nothing written since can be trusted: {error}"
         self.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
 
