@@ -102,6 +102,22 @@ def test_leaders_are_balanced_across_brokers_without_common_partitions():
     assert spans(preferred(carried_out(streams, changes)), "abc") <= 1
 
 
+def test_leaders_of_each_stream_are_spread_although_the_totals_are_even():
+    streams = [stream(1, *["abc", "cab"] * 12), stream(2, *["bca"] * 12)]
+    changes = plan(streams, [broker(name) for name in "abc"])
+    assert (len(changes), moved(streams, changes)) == (16, 0)
+    assert [spans(preferred([each]), "abc") for each in carried_out(streams, changes)] == [0, 0]
+
+
+@settings(max_examples=60, deadline=None, derandomize=True)
+@given(st.lists(st.lists(st.permutations("abcd").map("".join), min_size=1, max_size=12), max_size=5))
+def test_fully_replicated_streams_get_even_leaders(layout):
+    streams = [stream(number, *held) for number, held in enumerate(layout)]
+    after = carried_out(streams, plan(streams, [broker(name) for name in "abcd"]))
+    assert spans(preferred(after), "abcd") <= 1
+    assert all(spans(preferred([each]), "abcd") <= 1 for each in after)
+
+
 def test_removed_broker_gets_no_replicas_and_unavailable_ones_keep_theirs():
     brokers = [broker("a", removing=True), broker("b", drained=True), broker("c"), broker("d"), broker("e")]
     brokers.append(broker("f", state=BrokerState.FENCED))

@@ -59,3 +59,12 @@ def test_placement_does_not_depend_on_the_order_of_brokers(loads, partitions, ra
     assert place(partitions, len(loads), loads, Topology()) == place(
         partitions, len(loads), shuffled, Topology()
     )
+
+
+@given(broker_loads, st.lists(st.integers(1, 12), min_size=1, max_size=4))
+def test_leaders_of_a_growing_stream_are_spread_whatever_else_the_brokers_lead(loads, additions):
+    leaders = []
+    for partitions in additions:
+        leaders += [each.leader for each in place(partitions, len(loads), loads, Topology(), leaders)]
+        counts = [leaders.count(load.broker) for load in loads]
+        assert max(counts) - min(counts) <= 1

@@ -311,7 +311,7 @@ class ClusterAdmin:
             if lack := self._streams.lack_of_room(partitions - first):
                 raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
             factor = max(len(partition.target) for partition in stream.partitions)
-            placed = self._controller.catalog.place_partitions(state, partitions - first, factor)
+            placed = self._controller.catalog.place_partitions(state, partitions - first, factor, stream)
             return AddPartitionsOperation(name, stream.stream_id, first, placed)
 
         stream = await self._controller.change(operation)

@@ -203,9 +203,13 @@ class StreamCatalog:
         )
 
     def place_partitions(
-        self, state: ClusterState, partitions: int, replication_factor: int
+        self,
+        state: ClusterState,
+        partitions: int,
+        replication_factor: int,
+        stream: StreamRecord | None = None,
     ) -> tuple[ReplicaPlacement, ...]:
-        """Place new partitions of a stream on the available brokers.
+        """Place the partitions of a new stream, or further ones of `stream`, on the available brokers.
 
         Raises MetadataError: INVALID_ARGUMENT when there are too few brokers for the replicas,
         FAILED_PRECONDITION when no broker accepts partitions.
@@ -224,7 +228,10 @@ class StreamCatalog:
             broker for broker in brokers if broker != self._broker and not self._config.is_reachable(broker)
         ]
         topology = Topology(state.brokers.values(), unreachable)
-        return place(partitions, replicas, [state.load(broker) for broker in brokers], topology)
+        # A broker that has just restarted leads nothing, but is about to get its leaderships back.
+        loads = [state.settled_load(broker) for broker in brokers]
+        leaders = [] if stream is None else [each.target[0] for each in stream.partitions]
+        return place(partitions, replicas, loads, topology, leaders)
 
     @property
     def serving_brokers(self) -> Sequence[str]:

@@ -291,7 +291,7 @@ class MirrorCreator:
             check_add_partitions(stream.name, stream.subject, count)
             self._check_room(count - first)
             factor = max(len(each.target) for each in stream.partitions)
-            placed = self._controller.catalog.place_partitions(state, count - first, factor)
+            placed = self._controller.catalog.place_partitions(state, count - first, factor, stream)
             return AddPartitionsOperation(stream.name, stream.stream_id, first, placed)
 
         if count > len(mirror.partitions) and await self._controller.change(operation) is not None:

@@ -11,6 +11,7 @@ The goals, in this order:
 3. Brokers have equally many replicas.
 4. The partitions of one stream are spread over the brokers.
 5. Brokers are the preferred leader of equally many partitions. This moves no data.
+6. The preferred leaders of one stream are spread over the brokers (`leader_balance.py`).
 
 A broker that is down or drained gets no new replicas, and keeps its existing ones until it is removed. An
 unfit broker gets only replicas that must move and that no other can take. If a partition has a replica on a
@@ -27,12 +28,12 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
 from typing import TypeAlias
 
 from liftbridge.core.metadata.brokers import RegisteredBroker
+from liftbridge.core.metadata.leader_balance import LeaderPlanner
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.topology import Load, Topology
 
@@ -272,59 +273,11 @@ class ReplicaPlanner:
         return None
 
     def _leader_steps(self) -> Iterator[Step]:
-        """Reorder replica lists until all brokers are the preferred leader of equally many partitions.
-
-        If two brokers share no partition, leaderships are shifted along a chain of other brokers.
-        """
-        preferred: Counter[str] = Counter()
-        passes: defaultdict[tuple[str, str], dict[int, None]] = defaultdict(dict)
-        places = set(self.open)
-        for index, replicas in enumerate(self._replicas):
-            if replicas and replicas[0] in places:
-                preferred[replicas[0]] += 1
-                if index not in self._fixed and index not in self._paused:
-                    for other in places.intersection(replicas[1:]):
-                        passes[replicas[0], other][index] = None
-        while path := self._path(preferred, passes):
-            changes: dict[int, tuple[str, ...]] = {}
-            for old, new in pairwise(path):
-                index = next(iter(passes[old, new]))
-                replicas = self._replicas[index]
-                for other in places.intersection(replicas[1:]):
-                    del passes[old, other][index]
-                changes[index] = (new, *(old if broker == new else broker for broker in replicas[1:]))
-            for index, replicas in changes.items():
-                for other in places.intersection(replicas[1:]):
-                    passes[replicas[0], other][index] = None
-            preferred[path[0]] -= 1
-            preferred[path[-1]] += 1
-            yield self._take(changes)
-
-    def _path(self, preferred: Mapping[str, int], passes: Mapping[tuple[str, str], object]) -> list[str]:
-        """Find a chain of brokers from one with too many preferred leaderships to one with too few.
-
-        Each broker in the chain can pass one preferred leadership to the next, because the next broker has a
-        replica of that partition. The result is empty if there is no such chain.
-        """
-        for first in sorted(self.open, key=lambda each: (-preferred[each], each)):
-            before = {first: ""}
-            waiting = deque([first])
-            while waiting:
-                broker = waiting.popleft()
-                if preferred[first] - preferred[broker] >= 2:
-                    path = [broker]
-                    while before[path[-1]]:
-                        path.append(before[path[-1]])
-                    return path[::-1]
-                for other in self.open:
-                    if (
-                        other not in before
-                        and other not in self._topology.unfit
-                        and passes.get((broker, other))
-                    ):
-                        before[other] = broker
-                        waiting.append(other)
-        return []
+        """Reorder replica lists until the preferred leaders are spread evenly."""
+        leaders = LeaderPlanner(
+            self._replicas, self._stream_of, self._fixed | self._paused, self.open, self._topology.unfit
+        )
+        return map(self._take, leaders.steps())
 
 
 def plan(streams: Iterable[StreamRecord], brokers: Iterable[RegisteredBroker]) -> Step:

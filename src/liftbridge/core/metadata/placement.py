@@ -3,11 +3,15 @@
 The load includes the partitions already placed for the same request. Otherwise all partitions of a large
 stream would go to the broker that had the least load at first. If loads are equal, the broker id decides, so
 the same request and state always give the same result.
+
+Of a partition's replicas, the one that leads the fewest partitions of the same stream becomes the leader.
+Streams differ in traffic, so equal totals alone could leave all the work of a busy stream to one broker.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 
@@ -37,13 +41,21 @@ class ReplicaPlacement:
 
 
 def place(
-    partitions: int, replication_factor: int, brokers: Sequence[BrokerLoad], topology: Topology
+    partitions: int,
+    replication_factor: int,
+    brokers: Sequence[BrokerLoad],
+    topology: Topology,
+    existing_leaders: Iterable[str] = (),
 ) -> tuple[ReplicaPlacement, ...]:
-    """Return the placement of each partition of a new stream, on the given brokers."""
+    """Return the placement of each new partition of a stream, on the given brokers.
+
+    `existing_leaders` has the preferred leader of each partition that the stream already has.
+    """
     assert partitions >= 1, partitions
     assert 1 <= replication_factor <= len(brokers), (replication_factor, len(brokers))
     hosted = {load.broker: load.partitions for load in brokers}
     led = {load.broker: load.leaders for load in brokers}
+    led_in_stream = Counter(existing_leaders)
     assert len(hosted) == len(brokers), "a broker is listed twice"
 
     # This runs in the event loop for up to 100,000 partitions, and few combinations of brokers occur.
@@ -53,10 +65,14 @@ def place(
         replicas: tuple[str, ...] = ()
         while len(replicas) < replication_factor:
             replicas += (min(suitable(replicas), key=hosted.__getitem__),)
-        leader = min(replicas, key=lambda each: (each in topology.unfit, led[each], hosted[each], each))
+        leader = min(
+            replicas,
+            key=lambda each: (each in topology.unfit, led_in_stream[each], led[each], hosted[each], each),
+        )
         for broker in replicas:
             hosted[broker] += 1
         led[leader] += 1
+        led_in_stream[leader] += 1
         followers = (broker for broker in replicas if broker != leader)
         placements.append(ReplicaPlacement(replicas=(leader, *followers), leader=leader))
     return tuple(placements)

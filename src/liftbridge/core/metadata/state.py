@@ -124,6 +124,7 @@ class ClusterState:
         self._in_sync: Counter[str] = Counter()
         self._hosted: Counter[str] = Counter()
         self._led: Counter[str] = Counter()
+        self._preferred: Counter[str] = Counter()
         self._groups = ConsumerGroupTable()
         self._brokers = BrokerRegistry()
         self._feature_level = 0
@@ -245,6 +246,10 @@ class ClusterState:
     def load(self, broker: str) -> BrokerLoad:
         """Return a broker's replica and leader counts, which are zero for an unknown broker."""
         return BrokerLoad(broker, self._hosted[broker], self._led[broker])
+
+    def settled_load(self, broker: str) -> BrokerLoad:
+        """Return a broker's load once all leaderships have returned to their preferred brokers."""
+        return BrokerLoad(broker, self._hosted[broker], self._preferred[broker])
 
     def check(self, operation: Operation) -> None:
         """Raise MetadataError if `apply` would refuse the operation."""
@@ -565,6 +570,8 @@ class ClusterState:
             if not partition.paused:
                 if partition.leader:
                     self._led[partition.leader] += change
+                for preferred in partition.target[:1]:
+                    self._preferred[preferred] += change
                 for replica in partition.replicas:
                     self._hosted[replica] += change
 
