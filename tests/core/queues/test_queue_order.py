@@ -185,6 +185,63 @@ def test_new_leader_waits_for_a_running_job_whose_key_it_cannot_read():
     assert (finish(leader, call, 0), leader.queue.state.counts.removed) == ([2], 1)
 
 
+@pytest.mark.parametrize("count", [1, 200])
+def test_removed_job_frees_its_key_before_its_retry_is_due(count):
+    keys = "".join(chr(100 + number) for number in range(count))
+    leader, call = with_worker(keys * 2, credit=1000)
+    leader.send(call, retry=[pb.Failure(offset=each, after_ms=3_600_000) for each in settle(leader)])
+    assert settle(leader) == []
+    leader.keys = keys[:-1] + " " + keys
+    for _ in range(4):
+        leader.wait(1, call)
+        assert leader.deliver() == {}, "the removal has to be stored first"
+    assert (settle(leader), leader.queue.state.counts.removed) == ([2 * count - 1], 1)
+
+
+@pytest.mark.parametrize("failover", [False, True])
+@pytest.mark.parametrize(("key_count", "depth"), [(1, 50_000), (100, 100), (2000, 1)])
+def test_removed_backlog_costs_few_writes(key_count, depth, failover):
+    keys = "".join(chr(100 + number) for number in range(key_count))
+    leader, call = with_worker(keys * (depth + 1) + keys[0], credit=key_count + 1)
+    running = settle(leader)
+    leader.write()
+    removed = key_count * depth
+    leader.keys = keys + " " * removed + keys[0]
+    if failover:
+        leader = leader.successor()
+        call = leader.open("w", working=started(*running))
+    leader.send(call, credit=1)
+    assert finish(leader, call, *running) == [key_count + removed]
+    assert leader.queue.written < 25
+    leader.write()
+    stored = leader.successor().queue.state
+    assert (stored.counts.removed, stored.order.waiting) == (removed, 0)
+
+
+def test_one_removed_job_does_not_have_its_whole_line_read():
+    leader, call = with_worker("a" * 5000)
+    settle(leader)
+    leader.keys = "a " + "a" * 4998
+    leader.offsets_read = 0
+    assert finish(leader, call, 0) == [2]
+    assert leader.offsets_read < 20
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_jobs_between_removed_ones_run_once_and_in_order(seed):
+    chance = random.Random(seed)
+    keys = "".join(chance.choices("aaaabbc", k=400))
+    leader, call = with_worker(keys)
+    running, done = settle(leader), []
+    while running:
+        leader.keys = "".join(" " if chance.random() < 0.05 else key for key in leader.keys)
+        done.append(running.pop(chance.randrange(len(running))))
+        running += finish(leader, call, done[-1])
+    assert sorted(done, key=keys.__getitem__) == sorted(set(done), key=lambda each: (keys[each], each))
+    assert {offset for offset, key in enumerate(leader.keys) if key != " "} <= set(done)
+    assert len(done) + leader.queue.state.counts.removed == len(keys)
+
+
 def test_queue_with_open_jobs_becomes_ordered():
     leader, call = with_worker("aaaaab", ordered=False, credit=4)
     assert settle(leader) == [0, 1, 2, 3]

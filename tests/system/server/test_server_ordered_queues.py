@@ -68,6 +68,22 @@ def command(server, *words, **options):
     return run_command(*words, "--server", server.address, **options)
 
 
+def test_erased_job_frees_its_key(client):
+    name = with_backlog(client)
+    client.cluster.delete_message(name, 0)
+    with client.queue(name, group=GROUP) as jobs:
+        assert finish(jobs, 2) == [1, 2]
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_adding_partitions_warns_about_an_ordered_queue(source, client, ordered):
+    name = with_keys(client, "aa")
+    with client.queue(name, group=GROUP, ordered=ordered) as jobs:
+        finish(jobs, 1)
+    warnings = command(source, "cluster", "partitions", name, "2").err
+    assert f"queue {GROUP!r} is ordered" in warnings if ordered else not warnings
+
+
 async def test_workers_keep_the_order_of_each_key_across_retries(source):
     events, all_done = defaultdict(list), trio.Event()
 

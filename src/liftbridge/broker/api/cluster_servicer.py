@@ -22,6 +22,7 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.moves import PlannedReplicaMove
@@ -44,6 +45,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         *,
         erasing: EraseHandler,
         explaining: ExplainHandler,
+        queues: QueueAdmin,
         forwarder: RpcForwarder,
     ) -> None:
         self.forwarder = forwarder
@@ -54,6 +56,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self._quotas = services[QuotaService].publishing
         self._erasing = erasing
         self._explaining = explaining
+        self._queues = queues
         self._health = health
         self._groups = groups
         self._readers = readers
@@ -136,8 +139,9 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self, input_message: cluster_pb2.AddPartitionsRequest, request: RpcRequest
     ) -> cluster_pb2.AddPartitionsResponse:
         refused = await self._admin.add_partitions(input_message.stream, input_message.partitions)
+        reordered = await self._queues.order_warnings(input_message.stream)
         return cluster_pb2.AddPartitionsResponse(
-            warnings=refused + self._overlap_warnings(input_message.stream)
+            warnings=refused + reordered + self._overlap_warnings(input_message.stream)
         )
 
     async def DescribeGroups(

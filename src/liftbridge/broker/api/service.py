@@ -179,6 +179,7 @@ class ApiService(BaseServerService):
             ),
             RestoreHandler(self._services, stores, self._health.describe),
             erasing=self._erasing,
+            queues=workers.admin,
             explaining=self._explaining,
             forwarder=forwarder,
         )

@@ -26,10 +26,10 @@ from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.broker.requests import BYTES, PeerRequest
 from liftbridge.core.metadata.features import check_support
 from liftbridge.core.metadata.pausing import chosen_partitions
-from liftbridge.core.metadata.validation import shown
+from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.core.queues import commands
 from liftbridge.core.queues.state import QueueState
-from liftbridge.core.queues.stored import FORMAT_LEVEL, HEAD, decode
+from liftbridge.core.queues.stored import FORMAT_LEVEL, HEAD, ORDER_LEVEL, decode
 from liftbridge.core.queues.table import Request
 from liftbridge.net.rpc import RpcFailedError, Status, rpc_error
 from liftbridge.net.rpc.errors import reason_of, relayed_error
@@ -116,6 +116,27 @@ class QueueAdmin:
                         fill, queue, queue.partitions.add(partition=metadata.id, leader=metadata.leader)
                     )
         return response
+
+    async def order_warnings(self, stream: str) -> list[str]:
+        """Return what an operator who adds partitions to a stream has to know about its ordered queues."""
+        state = self._leaders.state
+        if CURSORS_STREAM not in state.streams or not state.in_effect(ORDER_LEVEL):
+            return []
+        subjects = ["the stream may have an ordered queue (its queues could not be read)"]
+        with trio.move_on_after(2 * DESCRIBE_TIMEOUT), suppress(RpcFailedError, MetadataError):
+            queues = (await self.describe(stream, "")).queues
+            subjects = []
+            for queue in queues:
+                if any(each.ordered for each in queue.partitions):
+                    subjects.append(f"queue {queue.group!r} is ordered")
+                elif any(each.error for each in queue.partitions):
+                    subjects.append(f"queue {queue.group!r} may be ordered (it could not be read)")
+        return [
+            f"{subject}, and adding partitions moves keys, so a new job can overtake the unfinished jobs of "
+            f"its key; to keep the order, publish nothing to {stream!r} until `liftbridge queue list` shows "
+            "that those have ended"
+            for subject in subjects
+        ]
 
     async def _state(self, name: Name) -> tuple[PartitionReplica, QueueState | None, RunningQueue | None]:
         """Return the partition, the state and, if loaded, the running instance of a locally led queue.

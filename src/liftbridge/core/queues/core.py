@@ -25,6 +25,7 @@ from typing import NamedTuple
 from liftbridge.core.queues.jobs import NO_LETTER, between, remove_sorted
 from liftbridge.core.queues.leases import JobLeaseTracker
 from liftbridge.core.queues.order import NO_KEY
+from liftbridge.core.queues.removals import RemovedJobSearch
 from liftbridge.core.queues.spans import LEAD_TIME, DelayedJobOffsetRange
 from liftbridge.core.queues.state import ClockReading, QueueState, WorkerCallState
 
@@ -69,6 +70,7 @@ class QueueStateMachine(JobLeaseTracker):
         # Unidentified jobs that workers hold, but that cannot own a key. Either the message is gone, or the
         # queue became ordered while another job of the key was running. Deliveries wait for these jobs.
         self._unordered: set[int] = set()
+        self._removals = RemovedJobSearch(self._jobs, self._order)
 
     # -- delivering --------------------------------------------------------------------------------------
 
@@ -105,6 +107,11 @@ class QueueStateMachine(JobLeaseTracker):
         if self._order.unidentified:
             unread = self._next_unidentified() if self._delivers and self._workers else []
             return _nearby(unread) if unread else None
+        if self.state.ordered and self._delivers and self._workers:
+            if not self._removals.unread:
+                self._removals.begin_round(self._ticked.steady)
+            if self._removals.unread:
+                return _nearby(self._removals.unread[:KEYS_PER_READ])
         if jobs.suspects or self.isolation.trials:
             self.isolation.advance(self._available, self._ticked.steady)
             if self._delivers and (batch := self.isolation.next_batch(self.written)) is not None:
@@ -126,10 +133,11 @@ class QueueStateMachine(JobLeaseTracker):
         return first, min(self.end, first + room * self._read_factor)
 
     def to_read(self, first: int, stop: int) -> list[int]:
-        """Return the open jobs in a range whose messages `offer` needs."""
+        """Return the jobs in a range whose messages `offer` needs."""
         if self._order.unidentified:
             return between(self._order.unidentified, first, stop)
-        return between(self._jobs.ready, first, stop) + between(self._jobs.suspects, first, stop)
+        waiting = self._jobs.ready, self._jobs.suspects, self._removals.unread
+        return [offset for each in waiting for offset in between(each, first, stop)]
 
     def offer(
         self,
@@ -152,6 +160,10 @@ class QueueStateMachine(JobLeaseTracker):
         if order.unidentified:
             if self._delivers:
                 self._identify(first, next_offset, dict(zip(offsets, keys, strict=True)))
+            return []
+        if self._removals.unread and first <= self._removals.unread[0] < next_offset:
+            if removed := self._removals.record_read(next_offset, offsets, now.steady):
+                self._drop_waiting(removed)
             return []
         if order.unlined and first <= order.unlined[0] < next_offset and self._delivers:
             self._rebuild_lines(next_offset, dict(zip(offsets, keys, strict=True)))
@@ -349,6 +361,8 @@ class QueueStateMachine(JobLeaseTracker):
         free, missing = self._order.rebuild_lines(next_offset, keys)
         self._open_ready(free)
         self._count_removed(len(missing), lost=0)
+        if missing:
+            self._removals.look_behind(missing)
         self.urgent = self.urgent or self._order.awaits_write
 
     def _apply_late_delays(self, ready: list[int], dues: Mapping[int, int | str], now: ClockReading) -> None:
@@ -426,12 +440,22 @@ class QueueStateMachine(JobLeaseTracker):
 
     def postpone(self, offsets: Iterable[int], due: int) -> None:
         """Delay ready jobs that cannot be read now, so that they do not hold up others."""
-        ready = set(offsets).intersection((*self._jobs.ready, *self._jobs.suspects))
+        unreadable = set(offsets)
+        remove_sorted(self._removals.unread, unreadable)
+        ready = unreadable.intersection((*self._jobs.ready, *self._jobs.suspects))
         self._jobs.withdraw(ready)
         for offset in ready:
             self._jobs.delay(offset, due)
 
+    def _drop_waiting(self, removed: set[int]) -> None:
+        """Drop the jobs that `removals.py` has found, unless they have ended or a worker holds them."""
+        self._count_removed(self._order.discard_from_lines(self._removals.keys_in_round, removed), lost=0)
+        ready = removed.intersection(between(self._jobs.ready, min(removed), max(removed) + 1))
+        self._note_removed(ready | (removed & self._jobs.delayed) | (self._order.parked.keys() & removed))
+
     def _note_removed(self, offsets: set[int]) -> None:
+        if offsets and self.state.ordered:
+            self._removals.look_behind(offsets)
         self._jobs.withdraw(offsets)
         self._finish(offsets)
         self._count_removed(len(offsets), lost=sum(self._purged <= each < self._begin for each in offsets))

@@ -21,7 +21,8 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, insort
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import filterfalse
 
 from liftbridge.core.queues.jobs import insert_sorted, remove_sorted
 
@@ -126,6 +127,13 @@ class KeyOrder:
         """Return the lowest offset of each line, and of `unlined`."""
         return [line[0] for line in (self.unlined, *self._lines.values()) if line]
 
+    def key_of(self, offset: int) -> int:
+        """Return the key that a job owns, or NO_KEY."""
+        return self._owned.get(offset, NO_KEY)
+
+    def line_of(self, key: int) -> Sequence[int]:
+        return self._lines.get(key, ())
+
     # -- jobs that arrive --------------------------------------------------------------------------------
 
     def admit(self, jobs: Iterable[tuple[int, int]], most: int) -> tuple[list[int], int]:
@@ -210,6 +218,22 @@ class KeyOrder:
         if removed:
             self._lines = {key: line for key, line in self._lines.items() if line}
             self.backlog.remove(removed)
+        return len(removed)
+
+    def discard_from_lines(self, keys: Iterable[int], offsets: set[int]) -> int:
+        """Remove jobs from the backlog if they are unlined or wait for one of `keys`, and return how many."""
+        offsets = {each for each in offsets if each not in self.parked}
+        stop = max(offsets, default=-1) + 1
+        lines = {key: self._lines[key] for key in keys if key in self._lines}
+        removed: list[int] = []
+        for line in (self.unlined, *lines.values()):
+            front = line[: bisect_left(line, stop)]
+            removed += offsets.intersection(front)
+            line[: len(front)] = array("q", filterfalse(offsets.__contains__, front))
+        for key, line in lines.items():
+            if not line:
+                del self._lines[key]
+        self.backlog.remove(removed)
         return len(removed)
 
     def begin_write(self) -> None:
