@@ -219,9 +219,9 @@ def test_log_with_shortened_file_refuses_appends(tmp_path):
     assert log.next_offset == 3
     path.write_bytes(whole)
     assert log.writer.append(numbered(3, 1)) == 3
-    path.unlink()
     log.writer.sync()
     assert log.writer.release_descriptor()
+    path.unlink()
     with pytest.raises(FileNotFoundError):
         log.writer.append(numbered(4, 1))
 

@@ -64,6 +64,13 @@ def cut_log(cluster, name, *, unnoticed):
         log.with_suffix(".index").unlink(missing_ok=True)
 
 
+def destroy_log(directory):
+    """Delete a log so that its server cannot restore it from the open files."""
+    for path in directory.glob("*.log"):
+        os.truncate(path, 0)
+    shutil.rmtree(directory)
+
+
 @pytest.mark.parametrize("loss", ["unnoticed", "noticed"])
 @scenario
 async def test_leader_has_all_messages_after_a_common_start(cluster, loss):
@@ -228,7 +235,7 @@ async def fail_sync(cluster):
 
 async def delete_failed_log(cluster, directory):
     await fail_sync(cluster)
-    shutil.rmtree(directory)
+    destroy_log(directory)
 
 
 async def cut_failed_log(cluster, directory):
@@ -311,7 +318,7 @@ async def lose_without_controller(cluster, lose):
 @scenario
 async def test_restart_does_not_forget_an_unreported_loss(cluster, loss, end):
     directory = await form_with_last_in_sync_replica(cluster)
-    cut, delete = partial(cut_log, cluster, "s1", unnoticed=True), partial(shutil.rmtree, directory)
+    cut, delete = partial(cut_log, cluster, "s1", unnoticed=True), partial(destroy_log, directory)
     await lose_without_controller(cluster, cut if loss == "cut" else delete)
     if end == "stop":
         await stop(cluster, "s1")

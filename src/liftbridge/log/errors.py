@@ -45,3 +45,7 @@ class LogClosedError(LogError):
 
 class CleaningStoppedError(LogError):
     """Retention or compaction was interrupted. The log may be partly cleaned."""
+
+
+class SegmentUnlinkedError(OSError):
+    """Another program has removed the file of an open segment, and it cannot be written again now."""

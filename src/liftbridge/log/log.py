@@ -133,6 +133,7 @@ class Log:
         """Sync everything and close the log. Blocks. Raises LogFailedError. A second call has no effect."""
         state = self._state
         try:
+            self.maintenance.restore_unlinked()
             if state.failed is None:
                 with state.lock, suppress(OSError):  # saves recovery from reading preallocated zeros
                     state.segments.active.trim()

@@ -14,6 +14,7 @@ Tests: tests/log/test_log_retention.py, tests/core/test_epochs.py.
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -52,6 +53,7 @@ from liftbridge.log.size_limits import (
 from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.throttle import DiskBandwidthThrottle
 from liftbridge.log.truncation import LogTruncationOperation, begin_anew
+from liftbridge.log.unlinked import SegmentRestoreOperation, needs_restoring
 from liftbridge.log.writer import LogWriter
 from liftbridge.util.durable_files import sync_directory
 
@@ -541,6 +543,29 @@ class LogMaintenance:
         return done
 
     # ---- repair ----
+
+    def has_unlinked(self) -> bool:
+        """Return whether `restore_unlinked` has work to do. Blocks."""
+        return needs_restoring(self._state, self._writer)
+
+    def restore_unlinked(self) -> list[int]:
+        """Restore the open segments if a file that was being appended to is gone (`unlinked.py`).
+
+        Returns the base offsets of the segments that are gone too but were not open, and so need a repair.
+        """
+        state = self._state
+        if not self.has_unlinked():
+            return []
+        with self._preempting_compaction():
+            if not self.has_unlinked():  # a truncation was replacing the file
+                return []
+            SegmentRestoreOperation(state, self._writer, self._set_aside_replacement).run()
+            if state.read_only is not None:
+                return []
+            return [each.base_offset for each in state.segments.sealed if not os.access(each.path, os.F_OK)]
+
+    def _set_aside_replacement(self, segment: LogSegment) -> None:
+        self._set_aside += (set_aside(self._state.directory, segment.base_offset, [segment.path]).name,)
 
     def discard_uncompacted(self, limit: int) -> tuple[list[int], Path | None]:
         """Turn the segments that have records only below `limit` into holes, unless they are known to be

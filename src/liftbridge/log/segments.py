@@ -335,6 +335,22 @@ def is_zero(segment: LogSegment, end: int) -> bool:
     return True
 
 
+def is_in_place(segment: LogSegment) -> bool:
+    """Return whether the path of an open segment still names its file. Raises OSError."""
+    try:
+        return os.path.samestat(os.fstat(segment.fileno()), segment.path.stat())
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
+def is_unlinked(segment: LogSegment) -> bool:
+    """Return whether a segment is open, and its file is known to have been removed or replaced."""
+    try:
+        return segment.fileno() >= 0 and not is_in_place(segment)
+    except OSError:
+        return False  # writes and syncs report a failing disk
+
+
 def detached(segment: LogSegment) -> LogSegment:
     return _copied(segment, -1)
 

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from liftbridge._log import DeduplicationState, ErasedKeys, LogAppendState, LogSegment
 from liftbridge.log.clock import TimestampCorrector
-from liftbridge.log.errors import LogClosedError, LogFailedError
+from liftbridge.log.errors import LogClosedError, LogFailedError, SegmentUnlinkedError
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import try_write_index
 from liftbridge.log.options import LogOptions
@@ -85,7 +85,7 @@ class LogState(LogAppendState):
         compacted_end: the highest offset up to which a compaction has begun to rewrite the log.
         replacements: the number of truncations and repairs so far.
         failed: why the log accepts no more changes, or None.
-        read_only: the write error that showed the file system to be read-only, or None.
+        read_only: why appends are refused for now, or None: a read-only file system or an unlinked segment.
         lock: held during each change. Only a truncation waits for the disk while it holds the lock.
     """
 
@@ -165,6 +165,8 @@ class LogState(LogAppendState):
         error = self.read_only
         if error is None:
             return
+        if isinstance(error, SegmentUnlinkedError):
+            raise error.with_traceback(None)  # all appends share this exception
         if os.statvfs(self.directory).f_flag & os.ST_RDONLY:
             raise error
         self.failed = error

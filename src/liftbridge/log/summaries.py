@@ -31,6 +31,7 @@ from typing import NamedTuple
 from liftbridge._log import CorruptBatchError, LogSegment, RecordFilter, admitted_ranges, chunk_at, summarise
 from liftbridge.log.derived_blocks import DerivedBlock
 from liftbridge.log.files import FILE_MODE, summary_path
+from liftbridge.log.segments import is_in_place
 from liftbridge.log.state import LogState
 from liftbridge.util.durable_files import write_all
 
@@ -174,12 +175,5 @@ def _store(segment: LogSegment, chunk: _SegmentChunk, content: bytes) -> None:
     finally:
         os.close(fd)
         # If the segment was removed concurrently, its summary file may have been deleted before this write.
-        if not _is_in_place(segment):
+        if not is_in_place(segment):
             path.unlink(missing_ok=True)
-
-
-def _is_in_place(segment: LogSegment) -> bool:
-    try:
-        return os.path.samestat(os.fstat(segment.fileno()), segment.path.stat())
-    except FileNotFoundError:
-        return False

@@ -50,6 +50,7 @@ from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
 from liftbridge.broker.partitions.local_stream import LocalStream
 from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
 from liftbridge.broker.partitions.maintenance.eraser import LogEraser
+from liftbridge.broker.partitions.maintenance.file_guard import LogFileGuard
 from liftbridge.broker.partitions.maintenance.key_expiry import KeyExpirer
 from liftbridge.broker.partitions.nats.ingest import IngestConnection
 from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLookup
@@ -252,10 +253,12 @@ class ReplicaManager:
 
     async def _limit_open_files(self) -> None:
         """Periodically sync logs while too many files are open. A log can close its file only after a sync,
-        which some sync policies never request."""
+        which some sync policies never request, and only after restoring it if it was unlinked."""
+        guard = LogFileGuard(self)
         open_files = self._services.log_resources.open_files
         while True:
             await trio.sleep_until(next_check(OPEN_FILES_POLL_INTERVAL))
+            await guard.step()
             if len(open_files) > open_files.capacity:
                 await trio.to_thread.run_sync(open_files.sync_waiting)
 

@@ -38,7 +38,7 @@ from liftbridge.util.containment import contained, retrying
 POLLS_PER_INTERVAL = 100
 MEND_VALUES = (
     "find its key with `liftbridge log dump` on that server, and publish the right value or a tombstone, or "
-    "erase the key; if many keys differ, remove the log of the wrong replica"
+    "erase the key; if many keys differ, remove the log of the wrong replica while its server is stopped"
 )
 _CHECKED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 

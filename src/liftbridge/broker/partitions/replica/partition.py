@@ -400,7 +400,10 @@ class PartitionReplica:
     def differences_changed(self, texts: Sequence[str]) -> None:
         """Set the problem that describes differences between the replicas, or clear it if there are none."""
         more = f"; {len(texts) - 1} more" if len(texts) > 1 else ""
-        advice = "compare the replicas with `liftbridge log dump`, and remove the log of the wrong one"
+        advice = (
+            "compare the replicas with `liftbridge log dump`, and remove the log of the wrong one "
+            "while its server is stopped"
+        )
         problem = (
             PartitionHealthProblem(
                 PartitionProblemCause.REPLICAS_DIFFER, texts[0] + more, advice, stores=True
