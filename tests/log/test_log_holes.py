@@ -305,3 +305,16 @@ def test_messages_of_a_damaged_segment_are_not_given_up(scratch):
     with pytest.raises(CorruptBatchError):
         log.maintenance.give_up(3, 6, UNTHROTTLED)
     assert numbers(read_all(log, 3)) == list(range(3, END))
+
+
+@pytest.mark.parametrize("is_cut", [True, False])
+def test_end_of_a_compacted_segment_with_a_damaged_index_is_copied_again(tmp_path, is_cut):
+    replica = Replica(tmp_path, "compacted")
+    first = replica.log.segments.sealed[0]
+    os.truncate(index_path(first.path), 50)
+    if is_cut:
+        os.truncate(first.path, first.open().boundary(3)[0])
+    replica.open()
+    assert replica.reopen().holes == (((3, first.next_offset),) if is_cut else ())
+    repair(replica.log, replica.leader)
+    replica.check()

@@ -59,6 +59,7 @@ KNOWN_LOSSES = (
     ("server-files,flip-middle,follower,stopped,on-time,active,truncation", 691763),
     ("segment-and-manifest,older,last-in-sync,stopped,late,active,truncation", 460086),
 )
+KNOWN_DEPARTURE_LOSSES = (("directory,cut,follower,killed,on-time,paused,compaction,three-to-one", 666234),)
 
 
 def cases(seed, dimensions=DIMENSIONS):

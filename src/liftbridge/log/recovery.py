@@ -207,6 +207,7 @@ class _LogRecovery:
         store_promise: Callable[[], None],
     ) -> None:
         self.deep = deep
+        self.replicated = False
         self.store_promise = store_promise
         self.directory = directory
         self.stream_id = stream_id
@@ -232,6 +233,7 @@ class _LogRecovery:
         names = self._prepare_directory(create=create)
         promised = with_old_notes(promised, self.directory, names)
         self.synced_offset = max(promised.start, promised.committed)
+        self.replicated = replicated
         start = max(promised.start, 0) if replicated else promised.start
         paths = self._from_start(self._clean_up(names), start)
         # Remember the first offset before an empty file is removed below. If retention has deleted all other
@@ -479,6 +481,17 @@ class _LogRecovery:
         whole, _ = open_segment(segment.path, os.O_RDONLY, self.codecs, self._before())
         return not self._scan_through(whole, size) and not whole.holes
 
+    def _may_be_cut(self, segment: LogSegment, size: int) -> bool:
+        """Return whether to ask other replicas for the end of a sparse segment without a valid index.
+
+        Only the index tells a cut between two batches from a compaction of the last ones. A crash can leave
+        a segment without an index, but never with a damaged one.
+        """
+        if not (self.replicated and segment.end_offset >= 0 and index_path(segment.path).exists()):
+            return False
+        whole, _ = open_segment(segment.path, os.O_RDONLY, self.codecs, self._before())
+        return not scan_through(whole, size, last=False) and whole.next_offset < segment.end_offset
+
     def _remove_obsolete(self, path: Path, segment: LogSegment) -> None:
         """Delete an older copy of a file that compaction or repair has replaced."""
         reason = f"{segment.path.name} has replaced it"
@@ -507,6 +520,8 @@ class _LogRecovery:
             )
         if summary is not None and size < summary.end:
             size = mark_truncated(segment, size, summary.end)
+        elif summary is None and self._may_be_cut(segment, size):
+            size = mark_truncated(segment, size, size + 1)
         reason = self._scan_through(segment, size)
         good = good and self._check_data_key(segment)
         beyond = segment.next_offset > next_offset or (segment.next_offset == next_offset and reason)
