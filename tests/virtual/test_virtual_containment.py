@@ -195,6 +195,7 @@ BUGS = {
     ),
     "auto-pause": Bug("auto_pause", "partitions.pausing.is_idle", Features.idle),
     "replica": Bug("replica", "partitions.lifecycle.ReplicaLifecycle._take_over", Features.resume),
+    "open": Bug("replica", "partitions.replica.replica_log.ReplicaLog.open_log", Features.resume),
     "append": Bug("append", f"{TRACKER}.appended", Features.publish, servers=3),
     "sync": Bug("sync", f"{LEADER}.synced", Features.publish),
     "leader": Bug("replication", f"{TRACKER}._data", Features.publish, servers=3),

@@ -151,6 +151,7 @@ class ReplicaLifecycle:
                 power_lost=self._power_lost and not partition.was_opened,
             )
         except Exception as error:  # one bad log must not affect other partitions
+            replica_log.report_if_unexpected("replica", error)
             offline = partition.offline_role
             same_disk = offline is not None and offline.problem.cause is PartitionProblemCause.WRITE_FAILED
             cause = PartitionProblemCause.WRITE_FAILED if same_disk else PartitionProblemCause.LOG_UNREADABLE
@@ -348,6 +349,7 @@ class ReplicaLifecycle:
         try:
             await partition.replica_log.close_log()
         except Exception as error:
+            partition.replica_log.report_if_unexpected("replica", error)
             if partition.leader_role is not None:
                 reason = f"the log could not be closed: {error}"
                 partition.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))

@@ -552,6 +552,7 @@ class LeaderRole(ReplicaRole):
     def note_failed_append(self, error: Exception) -> None:
         """Refuse the batch that could not be written, and report why."""
         replica = self._replica
+        replica.report_if_unexpected("append", error)
         if self._log.failed is not None:
             problem = log_problem(f"the log failed: {error}", error, PartitionProblemCause.WRITE_FAILED)
             self._report_unknown(str(problem), self._discard_batch)

@@ -399,6 +399,11 @@ class ReplicaLog(ReplicaProgress):
         failed = None if self._log is None else self._log.failed
         self.take_offline(log_problem(reason, failed or LogError(reason), cause))
 
+    def report_if_unexpected(self, task: str, error: Exception) -> None:
+        """Report an error of the log that is a bug rather than a fault of the disk or the files."""
+        if not isinstance(error, OSError | LogError):
+            report_failure(task, self, error)
+
     def contain(self, task: str, error: Exception) -> None:
         """Report an unexpected exception, and reopen the log, because its state in memory is in doubt."""
         report_failure(task, self, error)
