@@ -38,7 +38,7 @@ from tables import machine_line, table
 from liftbridge.bench import machine
 from liftbridge.broker.config.memory_limits import BASE_BYTES
 from liftbridge.client import Options, RpcError, connect
-from liftbridge.client._connections.connection import GrpcClientConnection, open_connection
+from liftbridge.client._connections.connection import GrpcClientConnection, open_connection, split_address
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
@@ -74,13 +74,14 @@ def formula(scale: int, *, forwards: bool) -> int:
 async def new_client(address: str) -> AsyncIterator[GrpcClientConnection]:
     """Connect from an address that has not used its quotas yet, with the default window of HTTP/2."""
 
-    async def dial(host: str, port: int) -> socket.socket:
-        connected = socket.create_connection((host, port), source_address=(next(_sources), 0))
+    async def dial(*_: object) -> socket.socket:
+        connected = socket.create_connection(split_address(address), source_address=(next(_sources), 0))
         connected.setblocking(False)
         return connected
 
     options = Options(stream_window=64 * KIB, keepalive_timeout=TIMEOUT)
-    connection = await open_connection(address, None, options, connect=dial)
+    # At its own address, a server would redirect this client instead of forwarding its calls.
+    connection = await open_connection("balancer:1", None, options, connect=dial)
     async with trio.open_nursery() as tasks:
         tasks.start_soon(connection.run)
         await connection.ready()
