@@ -514,6 +514,7 @@ def test_damage_found_at_start_loses_only_damaged_messages(make):
     assert [message.offset for message in messages] == list(range(7))
     assert status == grpc.StatusCode.DATA_LOSS
     assert "offsets 7 to 7" in call.details()
+    assert "start any stopped server that has had a replica" in call.details()
     call = subscribe(
         api, "bad", startPosition="OFFSET", startOffset=8, stopPosition="STOP_LATEST", resume=False
     )

@@ -137,7 +137,9 @@ def unreadable_error(partition: PartitionReplica, where: str, error: Exception) 
         return rpc_error(Reason.UNAVAILABLE, f"partition {partition} is closing; try again")
     _logger.error("%s: reading %s failed: %s", partition, where, error)
     if isinstance(error, CorruptBatchError):
-        failure = rpc_error(Reason.DATA_LOSS, f"the log is damaged {where}: {error}")
+        # The log's own advice is to accept the loss, but a server that is down may have an intact copy.
+        advice = "Before you accept a loss, start any stopped server that has had a replica"
+        failure = rpc_error(Reason.DATA_LOSS, f"the log is damaged {where}: {error}. {advice}")
         if error.first_offset >= 0:
             failure.status.damaged_offsets = error.first_offset, error.next_offset - 1
         return failure
