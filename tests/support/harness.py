@@ -314,9 +314,10 @@ class Server:
         with urllib.request.urlopen(f"{url}/metrics", timeout=TIMEOUT) as response:
             return float(re.findall(rf"^liftbridge_{name} (\S+)", response.read().decode(), re.MULTILINE)[0])
 
-    def resident_bytes(self) -> int:
-        """Return the memory of the process, on Linux."""
-        return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    def resident_bytes(self, *, peak: bool = False) -> int:
+        """Return the memory of the process, or the most that it has had, on Linux."""
+        words = Path(f"/proc/{self.pid}/status").read_text().split()
+        return int(words[words.index("VmHWM:" if peak else "VmRSS:") + 1]) * 1024
 
     def command(self) -> list[str]:
         """The command line, with the files it needs written."""

@@ -6,17 +6,20 @@ benchmarks/memory.py runs such loads at full size.
 import itertools
 import random
 import sys
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import grpc
 import pytest
 from batch_calls import batch, publish_batch, results
-from calls import TIMEOUT, create, drain, publish, publish_many, refused, subscribe, take
+from calls import TIMEOUT, RequestQueue, create, drain, publish, publish_many, refused, subscribe, take
+from harness import Server
+from queue_calls import Worker
 from record_batches import subscribe_batches
 from servers import NO_FAILOVER, Servers, until
 
 from liftbridge.client import sync
-from liftbridge.proto import api_pb2
+from liftbridge.proto import api_pb2, queue_pb2
+from liftbridge.protocol.names import QUEUE_SERVICE
 
 MIB = 1 << 20
 UNSENT = 2 * MIB
@@ -123,6 +126,48 @@ def test_replicas_do_not_keep_their_largest_batch(servers):
         publish(api, stream, bytes(900_000), partition=partition, ackPolicy="ALL")
     for server, earlier in zip(servers.all, before, strict=True):
         assert server.resident_bytes() - earlier < 16 * MIB
+
+
+@pytest.fixture
+def queue_server(tmp_path):
+    with Server(tmp_path, CONFIG | {"cursors.stream.partitions": 1}) as running:
+        yield running
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_idle_queues_do_not_keep_their_last_redelivery(queue_server):
+    api = queue_server.api()
+    stream = create(api)
+    publish(api, stream, bytes(900_000))
+    before = queue_server.resident_bytes()
+    for number in range(30):
+        with Worker(api, stream, group=f"g{number}") as worker:
+            worker.send(release=worker.offsets(1))
+            assert worker.offsets(1) == [0]
+    assert queue_server.resident_bytes() - before < 16 * MIB
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_burst_of_jobs_for_stalled_workers_stays_within_the_limit(queue_server):
+    api = queue_server.api(**SMALL_WINDOWS)
+    stream = create(api)
+    work = api.channel.stream_stream(QUEUE_SERVICE + "Work", queue_pb2.WorkRequest.SerializeToString)
+    workers = [RequestQueue() for _ in range(100)]
+    with ExitStack() as stack:
+        for number, requests in enumerate(workers):
+            stack.callback(requests.close)
+            opening = queue_pb2.Open(stream=stream, group=f"g{number}", worker="w", lease_ms=120_000)
+            requests.put(queue_pb2.WorkRequest(sequence=1, credit=1, open=opening))
+            call = work(iter(requests))
+            stack.callback(call.cancel)
+            next(call)
+        for requests in workers:  # a worker that has been silent for seconds gets no jobs
+            requests.put(queue_pb2.WorkRequest(sequence=2, extend=True))
+        before = queue_server.resident_bytes()
+        with dropping(queue_server, 50):
+            publish(api, stream, bytes(900_000))
+        assert queue_server.resident_bytes(peak=True) - before < 56 * MIB
+    until(lambda: not queue_server.metric("grpc_response_bytes"))
 
 
 def test_long_correlation_ids_are_refused(servers):

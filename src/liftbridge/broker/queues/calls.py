@@ -18,6 +18,7 @@ from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.quotas.reading import ReadThrottle
 from liftbridge.core.queues.state import WorkerCallState
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest
+from liftbridge.net.rpc.budget import WaitingResponse
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import message_frame
 
@@ -40,7 +41,7 @@ class WorkResponseSender:
         self.limit: str | None = None
         self.last: int | None = None
         self._request = request
-        self._waiting: list[bytes] = []
+        self._waiting: list[WaitingResponse] = []
         self._error: RpcFailedError | None = None
         self._wakeup = AutoResetEvent()
         self._reader = reader
@@ -95,7 +96,8 @@ class WorkResponseSender:
         frame, outlet = message_frame(response), self._request.outlet
         sent = not self._waiting and outlet.send_at_once(frame)
         if not sent:
-            self._waiting.append(frame)
+            # One commit can serve many workers, so the budget must apply before their tasks run.
+            self._waiting.append(outlet.hold(EncodedGrpcMessages(frame)))
         elif awaited:
             outlet.flush()
         if not sent or self.last is not None:
@@ -122,11 +124,16 @@ class WorkResponseSender:
         self._error = self._error or error
         self._wakeup.set()
 
+    def close(self) -> None:
+        """Free the responses that were not sent."""
+        for response in self._waiting:
+            response.release()
+
     async def run(self, drained: Callable[[], None]) -> None:
         """Send buffered responses until the call ends. Raises the error that was passed to `fail`."""
         while self._error is None:
             if self._waiting:
-                await self._request.send(EncodedGrpcMessages(self._waiting[0]))
+                await self._request.outlet.send_held(self._waiting[0])
                 del self._waiting[0]
                 if not self._waiting:
                     drained()

@@ -225,6 +225,7 @@ class RunningQueue:
     def detach(self, sender: WorkResponseSender) -> None:
         """Unregister a call that has ended."""
         del self._senders[sender.call]
+        sender.close()
         self.partition.subscribers -= 1
         self.core.disconnect(sender.call)
 
@@ -303,28 +304,30 @@ class RunningQueue:
         self._to_read.set()
 
     async def _read(self) -> None:
-        core = self.core
         while True:
             await self._to_read.wait()
-            while self.runs and self._leased and (wanted := core.wanted()) is not None:
-                redeliveries = core.to_read(*wanted)
-                try:
-                    frames, next_offset = await self.read(*wanted, redeliveries)
-                except DeadLettersUnavailableError as error:
-                    core.postpone(error.offsets, time.time_ns() + int(RETRY_DELAY * SECOND))
-                    if core.state.order.unidentified:  # no job can be delivered without the keys of these
-                        await trio.sleep(RETRY_DELAY)
-                else:
-                    # A dead job may have been retried during the read, and its message may survive only as a
-                    # dead letter. Repeat the read in that case, or the job would be counted as removed.
-                    late = set(self._with_letters(core.to_read(wanted[0], next_offset))).difference(
-                        redeliveries
-                    )
-                    if self.runs and self._leased and not late:
-                        self._deliver(wanted[0], next_offset, frames)
+            while self.runs and self._leased and (wanted := self.core.wanted()) is not None:
+                await self._read_and_deliver(*wanted)
                 self.step()
                 await trio.lowlevel.checkpoint()
             self._reading = False
+
+    async def _read_and_deliver(self, first: int, limit: int) -> None:
+        """Handle one read. Its messages are freed on return, so that an idle queue keeps none."""
+        core = self.core
+        redeliveries = core.to_read(first, limit)
+        try:
+            frames, next_offset = await self.read(first, limit, redeliveries)
+        except DeadLettersUnavailableError as error:
+            core.postpone(error.offsets, time.time_ns() + int(RETRY_DELAY * SECOND))
+            if core.state.order.unidentified:  # no job can be delivered without the keys of these
+                await trio.sleep(RETRY_DELAY)
+            return
+        # A dead job may have been retried during the read, and its message may survive only as a dead letter.
+        # Repeat the read in that case, or the job would be counted as removed.
+        late = set(self._with_letters(core.to_read(first, next_offset))).difference(redeliveries)
+        if self.runs and self._leased and not late:
+            self._deliver(first, next_offset, frames)
 
     def _with_letters(self, offsets: Iterable[int]) -> list[int]:
         tracked = self.core.state.jobs.tracked.keys() & offsets

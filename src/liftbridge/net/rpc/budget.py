@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 
+import trio
 from xxhash import xxh3_128_digest
 
 from liftbridge.native._wire import SharedBufferBudget
@@ -123,6 +124,10 @@ class WaitingResponse:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.release()
+
+    def release(self) -> None:
+        """Free the bytes, and return them to the budget. A second call has no effect."""
         self._budget.remove(self)
         self._data = None
 
@@ -130,11 +135,12 @@ class WaitingResponse:
         """Free the bytes, and end the call if they cannot be read again."""
         assert self._data is not None, "the budget counts only responses that are in memory"
         if self.reread is None:
-            self._abort(ErrorStatus(Reason.UNAVAILABLE, f"{_TOO_SLOW}; call again"))
+            # The traceback of a cancellation from here would keep the buffers of all our callers in memory.
+            status = ErrorStatus(Reason.UNAVAILABLE, f"{_TOO_SLOW}; call again")
+            trio.lowlevel.current_trio_token().run_sync_soon(self._abort, status)
         else:
             self._digest = xxh3_128_digest(self._data)
-        self._budget.remove(self)
-        self._data = None
+        self.release()
 
     async def load(self) -> memoryview:
         """Return the bytes, which the caller must not keep while it waits. Raises RpcFailedError.
