@@ -218,6 +218,22 @@ def test_removed_backlog_costs_few_writes(key_count, depth, failover):
     assert (stored.counts.removed, stored.order.waiting) == (removed, 0)
 
 
+def test_search_for_removed_jobs_does_not_wait_for_unreadable_dead_letters():
+    leader, call = with_worker("aaa")
+    queue = leader.queue
+    assert (settle(leader), bury(leader, call, 0), bury(leader, call, 1)) == ([0], [1], [2])
+    queue.revive({0: 0, 1: 1})
+    assert settle(leader) == []
+    leader.send(call, retry=[pb.Failure(offset=2, after_ms=3_600_000)])
+    assert queue.wanted() == (2, 3)
+    queue.offer(2, 3, [], {}, leader.now, [])  # the message has expired
+    leader.write()
+    queue.end = 4
+    assert queue.wanted() == (0, 2)
+    queue.postpone([0, 1], leader.now.wall + SECOND)
+    assert queue.wanted() == (3, 4)
+
+
 def test_one_removed_job_does_not_have_its_whole_line_read():
     leader, call = with_worker("a" * 5000)
     settle(leader)

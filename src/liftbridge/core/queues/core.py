@@ -441,7 +441,8 @@ class QueueStateMachine(JobLeaseTracker):
     def postpone(self, offsets: Iterable[int], due: int) -> None:
         """Delay ready jobs that cannot be read now, so that they do not hold up others."""
         unreadable = set(offsets)
-        remove_sorted(self._removals.unread, unreadable)
+        if removed := self._removals.skip(unreadable, self._ticked.steady):
+            self._drop_waiting(removed)
         ready = unreadable.intersection((*self._jobs.ready, *self._jobs.suspects))
         self._jobs.withdraw(ready)
         for offset in ready:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
-from liftbridge.core.queues.jobs import OpenJobTable
+from liftbridge.core.queues.jobs import OpenJobTable, remove_sorted
 from liftbridge.core.queues.order import NO_KEY, KeyOrder
 from liftbridge.util.quantities import SECOND
 
@@ -56,7 +56,6 @@ class RemovedJobSearch:
         """Fill `unread`, if any job is due to be read at this monotonic time."""
         self._delayed_in_round = self._take_delayed(now)
         self._last_in_round = {}
-        self._missing = set()
         offsets = set(self._delayed_in_round)
         for key, depth in list(self._depths.items()):
             if len(offsets) >= ROUND_JOBS:
@@ -92,8 +91,16 @@ class RemovedJobSearch:
         count = bisect_left(self.unread, next_offset)
         self._missing |= set(self.unread[:count]).difference(found)
         del self.unread[:count]
-        if self.unread:
+        return set() if self.unread else self._end_round(now)
+
+    def skip(self, unreadable: set[int], now: int) -> set[int]:
+        """Count jobs that cannot be read now as present. Returns the missing jobs if the round ends."""
+        if not self.unread:
             return set()
+        remove_sorted(self.unread, unreadable)
+        return set() if self.unread else self._end_round(now)
+
+    def _end_round(self, now: int) -> set[int]:
         missing = self._missing
         self._missing = set()
         for key, last in self._last_in_round.items():
