@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from liftbridge._log import with_canonical_headers
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.names import ADDED_HEADERS
@@ -25,7 +26,7 @@ def as_batches(frames: memoryview, max_bytes: int) -> Iterator[bytes]:
     while frames:
         end = PREFIX_SIZE + PREFIX.unpack_from(frames)[1]
         response, frames = bytes(frames[PREFIX_SIZE:end]), frames[end:]
-        record = api_pb2.Record.FromString(response)
+        record = api_pb2.Record.FromString(with_canonical_headers(response))
         headers = record.headers  # only messages have any
         if size and (not headers or size + end > max_bytes):
             yield message_frame(batch.SerializeToString())
