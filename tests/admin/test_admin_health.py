@@ -37,6 +37,7 @@ def replicas_report(cause):
         (servers(state=BrokerState.REMOVING), "", True),
         (servers(problems=(Problem("disk_slow", "why"),)), "b and c report problems", True),
         (servers(problems=(Problem("clock_skew", "why"),)), "b and c report problems", False),
+        (servers(problems=(Problem("task_failed", "why"),)), "b and c report problems", False),
         (servers(notices=("a rule never applies",)), "", False),
         ({"offline": 2}, "2 partitions have no leader", True),
         ({"failing": 1}, "1 partition does not store messages or cannot be read", True),

@@ -45,8 +45,8 @@ _MIRROR_PROBLEMS = {
     "mirror_state_stale": "consumer state that is not copied",
 }
 # `--wait` ignores these problems, because waiting does not resolve them. They report past events, or are
-# caused by high load or a wrong clock.
-_UNAWAITABLE_CAUSES = ("nats_gap", "ids_forgotten", "clock_skew")
+# caused by high load, a wrong clock, or a bug, whose fix takes a rolling restart.
+_UNAWAITABLE_CAUSES = ("nats_gap", "ids_forgotten", "clock_skew", "task_failed")
 
 
 @dataclass(frozen=True)
