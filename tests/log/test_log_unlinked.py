@@ -6,6 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from log_helpers import SHARED, numbered, open_log, read_all, segments
 
+from liftbridge.log import MasterKeyring
+from liftbridge.log.encryption_keys import MasterKey
+
 
 @pytest.fixture
 def log(tmp_path):
@@ -17,9 +20,9 @@ def log(tmp_path):
     opened.close()
 
 
-def assert_survives(log, count):
+def assert_survives(log, count, **options):
     log.close()
-    reopened = open_log(log.directory)
+    reopened = open_log(log.directory, **options)
     assert [each.offset for each in read_all(reopened)] == list(range(count))
     assert not reopened.damage
     reopened.close()
@@ -53,6 +56,18 @@ def test_active_segment_is_restored(log, caplog, removal, at_close):
     assert caplog.text.count("has been restored") == 1
     kept = [each.read_bytes() for each in log.directory.glob("*.truncated/*")]
     assert kept == [b"another file"] * (removal == "replaced")
+
+
+@pytest.mark.parametrize("removal", REMOVALS)
+def test_encrypted_segment_is_restored_with_its_key(tmp_path, removal):
+    options = {"keyring": MasterKeyring(MasterKey.of(b"sixteen bytes ok", "test")), "encryption": True}
+    log = open_log(tmp_path / "data/streams/id/3", **options)
+    log.writer.append(numbered(0, 3))
+    REMOVALS[removal](log.segments.active.path)
+    assert log.maintenance.restore_unlinked() == []
+    log.writer.append(numbered(3, 1))
+    assert b":xxx" not in log.segments.active.path.read_bytes()
+    assert_survives(log, 4, **options)
 
 
 @pytest.mark.parametrize("synced", [False, True])

@@ -157,8 +157,8 @@ async def test_operator_can_end_the_wait(cluster, end):
 
 
 @scenario
-async def test_copy_outlasts_the_disk_of_the_remaining_replica(cluster):
-    await fill(cluster)
+async def test_copy_outlasts_the_disk_of_the_remaining_replica_until_retention_has_passed_it(cluster):
+    await fill(cluster, retention_max_messages=25)
     await stop(cluster, "s2")
     await reassign("s1", ["s1"])
     await stop(cluster, "s1")
@@ -170,3 +170,6 @@ async def test_copy_outlasts_the_disk_of_the_remaining_replica(cluster):
     await start(cluster, "s2")
     await wait_kept("s2", "s1 lacks the offsets 0 to 19")
     assert files_with(cluster, "s2", VALUES[0])
+    await publish()
+    await publish()
+    await wait_deleted(cluster, "s2")
