@@ -125,21 +125,17 @@ class contained:  # noqa: N801 (used like a function)
     """A context manager that reports and suppresses the exceptions of its block.
 
     Attributes:
-        error_type: the name of the exception's class, or "" if the block has not failed.
+        failed: whether the block has raised an exception.
         retry_delay: the seconds to wait before the next attempt after a failure.
     """
 
-    __slots__ = ("_subject", "_task", "error_type", "retry_delay")
+    __slots__ = ("_subject", "_task", "failed", "retry_delay")
 
     def __init__(self, task: str, subject: object = None) -> None:
         self._task = task
         self._subject = subject
-        self.error_type = ""
+        self.failed = False
         self.retry_delay = 0.0
-
-    @property
-    def failed(self) -> bool:
-        return bool(self.error_type)
 
     def __enter__(self) -> contained:
         return self
@@ -151,7 +147,7 @@ class contained:  # noqa: N801 (used like a function)
         failures = [each for each in leaves(error) if isinstance(each, Exception)]
         if not failures:
             return False
-        self.error_type = type(failures[0]).__name__
+        self.failed = True
         if isinstance(error, Exception):
             self.retry_delay = report_failure(self._task, self._subject, error)
             return True

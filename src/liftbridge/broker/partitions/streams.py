@@ -235,7 +235,7 @@ class ReplicaManager:
                 for stream in list(self._state.streams.values()):
                     await self.wait_ready(stream)
                 task_status.started()
-                await retrying("open_files", self._limit_open_files)
+                await retrying("open_files", self._maintain_open_files)
             finally:
                 self._nursery = None
 
@@ -251,9 +251,11 @@ class ReplicaManager:
             if partition.leader_role is not None and partition.state is not ReplicaState.OPENING:
                 partition.leader_role.set_group(partition.queue_group)
 
-    async def _limit_open_files(self) -> None:
-        """Periodically sync logs while too many files are open. A log can close its file only after a sync,
-        which some sync policies never request, and only after restoring it if it was unlinked."""
+    async def _maintain_open_files(self) -> None:
+        """Periodically restore unlinked segments, and sync logs while too many files are open.
+
+        A log can close its file only after a sync, which some sync policies never request.
+        """
         guard = LogFileGuard(self)
         open_files = self._services.log_resources.open_files
         while True:

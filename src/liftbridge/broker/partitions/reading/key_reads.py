@@ -169,7 +169,7 @@ def response_of(partition: PartitionReplica, page: Read, read: Callable[..., Rea
     """Count a page as sent, and return it as a response. `read` is the call of `read_page` that made it."""
     frame, count = page
     partition.replica_log.sent.add(count, len(frame) - PREFIX_SIZE, time.monotonic())
-    return EncodedGrpcMessages(frame, partial(reread, partition, read))
+    return EncodedGrpcMessages(frame, partial(reread, read))
 
 
 async def fetch_key(

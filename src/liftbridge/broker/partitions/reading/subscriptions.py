@@ -398,12 +398,10 @@ async def read_messages(
         # The size is generous, so that only the offsets end this read.
         return read_frames(start, end, framing, 2 * READ_BYTES, nowait, None if scan is None else scan.only)
 
-    return EncodedGrpcMessages(data, partial(reread, partition, read_same_offsets, scan)), next_offset
+    return EncodedGrpcMessages(data, partial(reread, read_same_offsets, scan)), next_offset
 
 
-async def reread(
-    partition: PartitionReplica, read: Callable[..., Read], scan: FilteredScan | None = None
-) -> bytes:
+async def reread(read: Callable[..., Read], scan: FilteredScan | None = None) -> bytes:
     """Repeat the read of a dropped response. If that fails, return no bytes, so that the client calls again.
 
     It does not wait for a repair, because the other calls of the connection may be waiting for their turn.
