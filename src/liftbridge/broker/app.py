@@ -42,6 +42,7 @@ from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.lifecycle import ServerPhase, ServerPhaseTracker
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.publishing.service import PublishService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.services import Observe, ServiceRegistry, background
@@ -57,6 +58,7 @@ SERVICES = (
     FailoverService,
     ReplicationService,
     PartitionService,
+    PublishService,
     MirrorService,
     QuotaService,
     ApiService,

@@ -71,6 +71,11 @@ class FailureDetectionTimeouts:
         return self.session * 4 / 3
 
     @property
+    def publish_response(self) -> float:
+        """How long a server tries to get a published message acked, which leaves time for two failovers."""
+        return 24 + self.session * 2
+
+    @property
     def stuck_disk(self) -> float:
         """A disk counts as stuck when one write or sync has taken this long."""
         return self.session * 2

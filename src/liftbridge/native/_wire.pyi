@@ -97,14 +97,10 @@ class ReceiveCounters:
     has_delays: bool
     def __init__(self, total: ReceiveCounters | None = None) -> None: ...
 
-MAX_UNCONFIRMED_BYTES: int
-
 class NatsRepublishBuffer:
-    is_paused: bool
-    is_echoed: bool
+    waiters: dict[PartitionIntake, None]
     is_urgent: bool
-    needs_echo: bool
-    def use(self, upstream: SendBuffer, *, is_echoed: bool) -> None: ...
+    is_overdue: bool
     enabled: bool
     marks_unawaited: bool
     generation: Final[int]
@@ -118,11 +114,6 @@ class NatsRepublishBuffer:
     def confirm(self, size: int, count: int) -> None: ...
     def lose(self) -> None: ...
     def wake(self) -> None: ...
-
-class DirectPublishState:
-    is_open: Final[bool]
-    def __init__(self, copies: NatsRepublishBuffer, producer: int) -> None: ...
-    def close(self) -> None: ...
 
 class StandbyMode(IntEnum):
     STANDBY_FOLLOW = 0
@@ -164,7 +155,7 @@ class PartitionSink(SubscriptionSink):
     standby: StandbyBuffer | None
     on_unawaited: Callable[[], object] | None
     unawaited_end: int
-    path: DirectPublishState
+    copies: NatsRepublishBuffer | None
     builder: BatchBuilder
     leader_acks: AckQueue
     commit_acks: AckQueue
@@ -310,7 +301,10 @@ class StreamRoute:
     check_offsets: bool
     internal: bool
     keyed: bool
-    sinks: Final[dict[int, PartitionSink]]
+    stream_id: Final[bytes]
+    lanes: Final[dict[int, PublishLane]]
+    intakes: Final[dict[int, PartitionIntake]]
+    in_nats: Final[set[int]]
     plain: Final[PlainNatsRoute | None]
     def __init__(
         self,
@@ -323,12 +317,16 @@ class StreamRoute:
         keyed: bool = False,
         shares_subject: bool = False,
         private: PlainNatsRoute | None = None,
+        stream_id: bytes = ...,
+        group: str = "",
+        has_grown: bool = False,
     ) -> None: ...
     def mark(self, partition: int, *, readonly: bool, waiting: bool) -> None: ...
 
 class PermittedRoutes: ...
 
 class RouteTable:
+    has_stream_numbers: bool
     retentions: dict[bytes, int] | None
     version: int
     def __init__(self, copies: NatsRepublishBuffer | None = None) -> None: ...
@@ -360,45 +358,120 @@ class QuotaMeter:
     ) -> None: ...
     def note_paid(self) -> None: ...
 
+class FrameWriter:
+    def __init__(self, send: Callable[[bytes], object], read_cycle: ReadCycle | None = None) -> None: ...
+
+class PartReceiver(FrameWriter):
+    def __init__(
+        self, table: RouteTable, own_results: FrameWriter, explain: Callable[[bytes, int], tuple[bool, str]]
+    ) -> None: ...
+    def receive(self, frame: bytes, results: FrameWriter) -> int: ...
+
+class PartitionIntake:
+    def __init__(
+        self,
+        table: RouteTable,
+        sink: PartitionSink,
+        producer: int,
+        is_shared: Callable[[], bool],
+        confirm: Callable[[Callable[[bool], None]], None],
+    ) -> None: ...
+    def close(self) -> None: ...
+    def refuse_subject(self, cause: str) -> None: ...
+    def on_confirmation(self) -> None: ...
+
+class Part:
+    is_finished: Final[bool]
+
+class PublishLane:
+    route: Final[StreamRoute]
+    partition: Final[int]
+    leader: str
+    writer: FrameWriter | None
+    via_nats: bool
+    is_numbered: bool
+    def is_full(self, awaits_commit: bool) -> bool: ...
+    def last_unordered_part(self, owner: CallResponses[Any] | None) -> Part | None: ...
+    def retry(self, writer: FrameWriter | None) -> None: ...
+    def end_flush(self) -> None: ...
+    def rewind(self, cause: str) -> None: ...
+    def fail_queued(self, cause: str) -> None: ...
+
+class LaneTable:
+    supervisor: object
+    budget: SharedBufferBudget | None
+    version: int
+    stalled: Final[dict[PublishLane, None]]
+    is_watched: bool
+    active_cost: Final[int]
+    parked_cost: Final[int]
+    answered_cost: Final[int]
+    window: int
+    max_window: int
+    waiting_calls: int
+    answered: Final[int]
+    resent: Final[int]
+    dropped: Final[int]
+    def __len__(self) -> int: ...
+    def busy_lanes(self) -> list[PublishLane]: ...
+    def receive_results(self, frame: bytes) -> None: ...
+    def expire(self, timeout: float, spares_unary: bool) -> None: ...
+
+def stored_producer(producer: int, partitions: int, partition: int) -> int: ...
+
+class PublishCallKind(IntEnum):
+    UNARY_CALL = 0
+    APPEND_CALL = 1
+    STREAM_CALL = 2
+    BATCH_CALL = 3
+
 class PublishWaitReason(IntEnum):
     NO_OBSTACLE = 0
-    PARTITION_NOT_READY = 1
-    ACK_INBOX_UNCHECKED = 2
-    PAYLOAD_LIMIT = 3
-    QUOTA_EXCEEDED = 4
-    COPIES_UNCONFIRMED = 5
-    MESSAGES_IN_FLIGHT = 6
-    BACKLOG = 7
+    BACKLOG = 1
+    WINDOW_FULL = 2
+    PARTITION_NOT_READY = 3
+    PARTITION_STALLED = 4
+    PRODUCER_UNPLACED = 5
+    ACK_INBOX_UNCHECKED = 6
+    PAYLOAD_LIMIT = 7
+    LANE_NOT_EMPTY = 8
+    QUOTA_EXCEEDED = 9
+    CALL_INTERRUPTED = 10
+
+class CallResponses(Generic[_Owner]):
+    owner: _Owner | None
+    inbox: Final[bytes]
+    outlet: GrpcCallStream | None
+    flow: ConnectionFlowControl | None
+    awaited: bool
+    failed: Final[bool]
+    lost: Final[bool]
+    has_unanswered: Final[bool]
+    interruption: Final[str | None]
+    other: Final[bytes]
+    outstanding: Final[int]
+    is_settled: Final[bool]
+    def has_backlog(self) -> bool: ...
+    def take_answers(self) -> bytes: ...
+    def end_requests(self, cause: str) -> None: ...
+    def interrupt(self, cause: str) -> None: ...
+    def give_up(self, cause: str) -> None: ...
 
 class PublishCall(InlineRequestHandler, Generic[_Owner]):
-    slot: int
-    generation: int
-    inbox: bytes
-    outlet: GrpcCallStream | None
-    awaited: bool
-    owner: _Owner | None
-    unary: Final[bool]
-    appends: bool
-    batches: bool
-    arrival_awaited: bool
+    kind: Final[PublishCallKind]
+    responses: CallResponses[_Owner]
     silent: bool
     denied: int
     meter: QuotaMeter | None
+    credit: int
     obstacle: Final[PublishWaitReason]
+    obstacle_detail: Final[Any]
     blocked: Final[tuple[str, int, str]]
     limit_checked: bool
     inbox_checked: bool
-    failed: Final[bool]
-    lost: Final[bool]
-    acks_of_others: int
-    other: bytes
-    outstanding: Final[int]
+    lane_awaited: bool
     published: Final[bool]
     stream: Final[str]
-    forgot: Final[bool]
-    flow: ConnectionFlowControl | None
-    def has_ack_backlog(self) -> bool: ...
-    def has_answer_backlog(self) -> bool: ...
     def use_subject(
         self, subject: bytes, plain_recorders: Sequence[tuple[PlainNatsRoute, int]] = ()
     ) -> None: ...
@@ -406,13 +479,10 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
     def restrict(self, permit: Callable[[bytes], bytes | None], permitted: PermittedRoutes) -> None: ...
     def inherit(self, template: PublishCall[Any]) -> None: ...
     def offer(self, data: bytes) -> bool: ...
-    def take_answers(self) -> bytes: ...
-    def deliver(self, envelope: bytes) -> None: ...
-    def lose(self, cause: str) -> None: ...
-    def end_requests(self) -> None: ...
-    def forget_outstanding(self) -> None: ...
+    def place_producer(self, next_numbers: list[list[int]]) -> None: ...
 
 class AckRouter(SubscriptionSink):
+    lanes: Final[LaneTable]
     inboxes: bytes
     acks_received: int
     acks_late: int
@@ -420,10 +490,11 @@ class AckRouter(SubscriptionSink):
     def __init__(self, prefix: bytes) -> None: ...
     def __len__(self) -> int: ...
     def open(
-        self, owner: _Owner, table: RouteTable, upstream: SendBuffer, unary: bool = False
+        self, owner: _Owner, table: RouteTable, upstream: SendBuffer, kind: PublishCallKind = ...
     ) -> PublishCall[_Owner]: ...
     def close(self, call: PublishCall[_Owner]) -> None: ...
     def lose(self, cause: str) -> None: ...
+    def deliver(self, call: PublishCall[Any], envelope: bytes) -> None: ...
     def refuse_larger(self, limit: int, cause: str, behind: str) -> None: ...
     def refuse_subject(self, subject: bytes, cause: str) -> None: ...
     def on_messages(self) -> None: ...

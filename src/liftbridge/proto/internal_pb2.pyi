@@ -715,7 +715,7 @@ class PartitionState(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ...) -> None: ...
 
 class StreamState(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas", "key_fence")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas", "key_fence", "earlier_counts")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -732,6 +732,7 @@ class StreamState(_message.Message):
     MORE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     WANTED_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     KEY_FENCE_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_COUNTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     group: str
@@ -748,7 +749,8 @@ class StreamState(_message.Message):
     more_subjects: _containers.RepeatedScalarFieldContainer[str]
     wanted_replicas: int
     key_fence: int
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ..., wanted_replicas: _Optional[int] = ..., key_fence: _Optional[int] = ...) -> None: ...
+    earlier_counts: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ..., wanted_replicas: _Optional[int] = ..., key_fence: _Optional[int] = ..., earlier_counts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Mirror(_message.Message):
     __slots__ = ("source", "stream", "creation_ns", "stopped", "checks", "followed")
@@ -1728,3 +1730,32 @@ class RelayedResponse(_message.Message):
     declined: str
     lost: str
     def __init__(self, payload: _Optional[bytes] = ..., unreachable: _Optional[str] = ..., declined: _Optional[str] = ..., lost: _Optional[str] = ...) -> None: ...
+
+class ProducerQuestion(_message.Message):
+    __slots__ = ("stream_id", "count", "producer", "partitions")
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    stream_id: bytes
+    count: int
+    producer: int
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, stream_id: _Optional[bytes] = ..., count: _Optional[int] = ..., producer: _Optional[int] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ProducerAnswer(_message.Message):
+    __slots__ = ("positions", "problem")
+    class Position(_message.Message):
+        __slots__ = ("count", "partition", "next_number")
+        COUNT_FIELD_NUMBER: _ClassVar[int]
+        PARTITION_FIELD_NUMBER: _ClassVar[int]
+        NEXT_NUMBER_FIELD_NUMBER: _ClassVar[int]
+        count: int
+        partition: int
+        next_number: int
+        def __init__(self, count: _Optional[int] = ..., partition: _Optional[int] = ..., next_number: _Optional[int] = ...) -> None: ...
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    positions: _containers.RepeatedCompositeFieldContainer[ProducerAnswer.Position]
+    problem: str
+    def __init__(self, positions: _Optional[_Iterable[_Union[ProducerAnswer.Position, _Mapping]]] = ..., problem: _Optional[str] = ...) -> None: ...

@@ -917,4 +917,4 @@ def test_server_chooses_the_partition_by_key(api):
         stored = [each.key for each in read_all(api, s, partition)]
         assert stored == 2 * [key for key in keys if expected[key.hex()] == partition]
     with refused(grpc.StatusCode.INVALID_ARGUMENT, "has to name its partition"):
-        publish(api, s, partition=by_key, producer=1)
+        publish(api, s, partition=by_key, producer=1, ackPolicy=NONE)

@@ -2,8 +2,8 @@
 
 All of them pass their requests to the publish pipeline (native/wire/publish.pxi), which validates, sends and
 answers them. This normally happens inline while the socket is read, without waking a task. If a request has
-to wait for something (a `PublishWaitReason`), the pipeline stops before it; the call's task then waits here
-and feeds the request again.
+to wait for something (a `PublishWaitReason`), the pipeline stops before it; the call's task then waits
+(`publish_waits.py`) and feeds the request again.
 
 Invariant: the task of a call and the reader of its socket never publish at the same time.
 
@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
@@ -23,6 +23,13 @@ from weakref import WeakKeyDictionary
 import trio
 
 from liftbridge.broker.api.ack_inboxes import AckInboxValidator
+from liftbridge.broker.api.publish_waits import (
+    CallWakeups,
+    ObstacleWaiter,
+    TaskCall,
+    wait_finished,
+    wait_until,
+)
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.events import AutoResetEvent
@@ -33,8 +40,10 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.validation import belongs_to_servers, check_publish_subject, shown
 from liftbridge.native._wire import (
+    AckRouter,
     MessageCollectingSink,
     PublishCall,
+    PublishCallKind,
     PublishWaitReason,
 )
 from liftbridge.net.nats.connection import NatsPermissionError
@@ -53,10 +62,9 @@ from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
-# How long PublishAsync waits for acks when too many are outstanding, and after the client's last message.
-ACK_TIMEOUT = 5.0
-# How long to wait for outstanding acks during shutdown, which closes all calls after one second.
-SHUTDOWN_ACK_TIMEOUT = 0.8
+# How long a call that has to end waits for outstanding acks. A shutdown closes all calls after one second.
+LAST_ACKS_TIMEOUT = 0.8
+SHUTTING_DOWN = "the server is shutting down"
 # The response to a publish without an ack, with its length prefix.
 NO_ACK = message_frame(api_pb2.PublishResponse().SerializeToString())
 
@@ -72,28 +80,13 @@ _STATUS_OF_ERROR: dict[int, Reason] = {
     _Error.PERMISSION_DENIED: Reason.PERMISSION_DENIED,
 }
 
+_UNARY = PublishCallKind.UNARY_CALL
+
 Owner = TypeVar("Owner")
 
 
 class _ServerStoppingError(Exception):
     """The server is shutting down and accepts no more messages on this call."""
-
-
-class _PublishCallWakeupEvents:
-    """The signals that wake the tasks of one publish call.
-
-    Attributes:
-        answers: set when there are responses that a task has to send (see `PublishCall.outlet`).
-        progress: set when responses have arrived or have been sent.
-    """
-
-    def __init__(self) -> None:
-        self.answers = AutoResetEvent()
-        self.progress = AutoResetEvent()
-
-    def answered(self) -> None:
-        self.answers.set()
-        self.progress.set()
 
 
 class _InlinePublishCallback:
@@ -119,14 +112,15 @@ class _CachedPermissions(NamedTuple):
 class _AckInboxSubscriber:
     """A NATS subscriber that passes acks from a client-chosen inbox to the client's publish call."""
 
-    def __init__(self, call: PublishCall[Any]) -> None:
+    def __init__(self, router: AckRouter, call: PublishCall[Any]) -> None:
+        self._router = router
         self.sink = MessageCollectingSink(self)
         self._call = call
 
     def on_messages(self) -> None:
         for _, _, payload in self.sink.take():
-            if self._call.owner is not None and self._call.outstanding:
-                self._call.deliver(payload)
+            if self._call.responses.outstanding:
+                self._router.deliver(self._call, payload)
 
 
 class PublishServicer(api_grpc.APIServicer):
@@ -138,7 +132,7 @@ class PublishServicer(api_grpc.APIServicer):
         self._state = services[ClusterService].controller.state
         self._publisher = partitions.publisher
         self._retentions = partitions.retentions
-        self._pausing = partitions.pausing
+        self._obstacles = ObstacleWaiter(services)
         self._authorizer = services[AccessControlService].authorizer
         self._quotas = services[QuotaService]
         self._inboxes = AckInboxValidator(
@@ -152,9 +146,9 @@ class PublishServicer(api_grpc.APIServicer):
 
     # -- the pipeline ----------------------------------------------------------------------------------
 
-    def _open(self, owner: Owner, context: CallContext, *, unary: bool) -> PublishCall[Owner]:
+    def _open(self, owner: Owner, context: CallContext, kind: PublishCallKind) -> PublishCall[Owner]:
         """Open a pipeline call that publishes to streams, with authorization and quotas attached."""
-        call = self._publisher.open(owner, unary=unary)
+        call = self._publisher.open(owner, kind)
         if self._authorizer is not None:
             call.restrict(self._authorizer.permit(context), self._authorizer.permitted_routes(context))
         if self._quotas.publishing is not None:
@@ -163,44 +157,29 @@ class PublishServicer(api_grpc.APIServicer):
 
     async def _feed(
         self,
-        call: PublishCall[_PublishCallWakeupEvents],
+        call: TaskCall,
         frames: memoryview,
-        wait: Callable[[PublishWaitReason], Awaitable[tuple[Reason, str] | None]],
+        wait: Callable[[], Awaitable[tuple[Reason, str] | None]],
     ) -> None:
         """Publish the requests in `frames`.
 
-        If a request cannot be published yet, for example because its partition is paused, `wait` is called
-        with the reason. It returns None once the request can proceed, or the reason and text of its
-        error. Raises ValueError if the frames are not PublishRequests, and _ServerStoppingError at shutdown.
+        If a request cannot be published yet, `wait` is called. It returns None once the request can proceed,
+        or the reason and text of its error. Raises ValueError if the frames are not PublishRequests, and
+        _ServerStoppingError at shutdown.
         """
-        assert call.owner is not None
+        wakeups = call.responses.owner
+        assert wakeups is not None
         failure = None
         while frames:
             try:
                 frames = frames[await self._publisher.feed(call, frames, failure) :]
             finally:
-                call.owner.answers.set()  # send the error responses of refused requests
+                wakeups.answers.set()  # send the error responses of refused requests
             failure = None
-            if call.obstacle is PublishWaitReason.NO_OBSTACLE:
-                if frames:
+            if frames:
+                with self._until_stop():
                     await trio.lowlevel.checkpoint()
-                continue
-            with self._until_stop():
-                await trio.lowlevel.checkpoint()
-                if call.obstacle is PublishWaitReason.BACKLOG:
-                    await _wait_for_backlog(call, call.owner)
-                elif call.obstacle is PublishWaitReason.PAYLOAD_LIMIT:
-                    await self._publisher.connection.check_max_payload()
-                    call.limit_checked = True
-                elif call.obstacle is PublishWaitReason.COPIES_UNCONFIRMED:
-                    await self._publisher.copies.wait_confirmation()
-                elif call.obstacle is PublishWaitReason.MESSAGES_IN_FLIGHT:
-                    await self._publisher.wait_arrived()
-                    call.arrival_awaited = True
-                else:
-                    failure = await wait(call.obstacle)
-            if call.meter is not None and call.obstacle is PublishWaitReason.QUOTA_EXCEEDED:
-                call.meter.note_paid()
+                    failure = await wait()
         call.limit_checked = False
 
     @contextmanager
@@ -227,33 +206,35 @@ class PublishServicer(api_grpc.APIServicer):
 
     # -- unary calls -----------------------------------------------------------------------------------
 
-    def _begin_publish(self, request: bytes, rpc: InlineUnaryCall, *, appends: bool = False) -> bool:
+    def _begin_publish(self, request: bytes, rpc: InlineUnaryCall, kind: PublishCallKind = _UNARY) -> bool:
         """Try to serve a `Publish` or an `Append` inline, without starting a task.
 
         Returns False if the request has to wait for anything other than its ack, and so needs a task.
         """
         owner = _InlinePublishCallback()
-        call = self._open_inline(owner, rpc)
+        call = self._open_inline(owner, rpc, kind)
         if call is None:
             return False
-        call.appends, call.silent = appends, rpc.timeout is None and not appends
+        call.silent = rpc.timeout is None and kind is _UNARY
         owner.answered = partial(self._end_publish, rpc, call)
         rpc.on_end = close = partial(self._publisher.router.close, call)
         if not call.offer(request):
             rpc.on_end = None
             close()
             return False
-        if call.outstanding:
+        if call.responses.outstanding:
             rpc.on_late = partial(_missing_ack_reason, call)
         elif not rpc.ended:
             self._end_publish(rpc, call, request)
         return True
 
-    def _open_inline(self, owner: Owner, rpc: InlineUnaryCall) -> PublishCall[Owner] | None:
+    def _open_inline(
+        self, owner: Owner, rpc: InlineUnaryCall, kind: PublishCallKind
+    ) -> PublishCall[Owner] | None:
         """Open a pipeline call, or return None if the client must be authenticated first."""
         authorizer, version = self._authorizer, self._publisher.routes.version
         if authorizer is None and self._quotas.publishing is None:
-            return self._publisher.open(owner, unary=True)
+            return self._publisher.open(owner, kind)
         caller = self._inline_callers.get(rpc.connection)
         if not (
             caller
@@ -264,20 +245,20 @@ class PublishServicer(api_grpc.APIServicer):
             context = rpc.context
             if authorizer is not None and not authorizer.client_of(context):
                 return None
-            template = self._open(None, context, unary=True)
+            template = self._open(None, context, _UNARY)
             self._publisher.router.close(template)
             until = math.inf if authorizer is None else authorizer.reusable_until()
             caller = self._inline_callers[rpc.connection] = _CachedPermissions(
                 template, context.metadata, version, until
             )
-        call = self._publisher.open(owner, unary=True)
+        call = self._publisher.open(owner, kind)
         call.inherit(caller.template)
         return call
 
     def _end_publish(self, rpc: InlineUnaryCall, call: PublishCall[Any], request: bytes = b"") -> None:
         """Answer an inline call. Its request is not kept while it waits for the ack."""
-        answer = call.take_answers()
-        if call.failed:
+        answer = call.responses.take_answers()
+        if call.responses.failed:
             stream = call.stream if call.published else api_pb2.PublishRequest.FromString(request).stream
             rpc.fail(self._failure(call, answer, stream), not_run=not call.published)
         else:
@@ -287,13 +268,12 @@ class PublishServicer(api_grpc.APIServicer):
     async def Publish(
         self, input_message: api_pb2.PublishRequest, request: RpcRequest
     ) -> EncodedGrpcMessages:
-        call = self._open(_PublishCallWakeupEvents(), request.context, unary=True)
+        call = self._open(CallWakeups(), request.context, _UNARY)
         return await self._publish_one(call, input_message, request)
 
-    @inline(partial(_begin_publish, appends=True))
+    @inline(partial(_begin_publish, kind=PublishCallKind.APPEND_CALL))
     async def Append(self, input_message: api_pb2.AppendRequest, request: RpcRequest) -> EncodedGrpcMessages:
-        call = self._open(_PublishCallWakeupEvents(), request.context, unary=True)
-        call.appends = True
+        call = self._open(CallWakeups(), request.context, PublishCallKind.APPEND_CALL)
         return await self._publish_one(call, input_message, request)
 
     async def PublishToSubject(
@@ -312,6 +292,8 @@ class PublishServicer(api_grpc.APIServicer):
             self._retentions.check(input_message.headers, self._publisher.paths.recorders(subject))
         if (quotas := self._quotas.publishing) is not None:
             await quotas.wait(request.context, input_message.ByteSize(), self._quotas.recorders(subject))
+        for part in self._publisher.paths.unordered_parts(subject):
+            await wait_finished(part)
         message = api_pb2.PublishRequest(
             key=input_message.key,
             value=input_message.value,
@@ -321,13 +303,13 @@ class PublishServicer(api_grpc.APIServicer):
             ackPolicy=input_message.ackPolicy,
             expectedOffset=-1,  # no condition; the default would demand offset 0
         )
-        call = self._publisher.open(_PublishCallWakeupEvents(), unary=True)
+        call = self._publisher.open(CallWakeups(), _UNARY)
         # The response has the same encoding as that of `Publish`.
         return await self._publish_one(call, message, request, subject)
 
     async def _publish_one(
         self,
-        call: PublishCall[_PublishCallWakeupEvents],
+        call: TaskCall,
         message: api_pb2.PublishRequest | api_pb2.AppendRequest,
         request: RpcRequest,
         subject: str = "",
@@ -336,52 +318,54 @@ class PublishServicer(api_grpc.APIServicer):
 
         Waits for the ack of an append, and of a message that requests one if the client has set a deadline.
         """
-        wakeups = call.owner
+        wakeups = call.responses.owner
         assert wakeups is not None
-        call.silent = not (request.context.has_deadline or call.appends)
+        call.silent = not request.context.has_deadline and call.kind is _UNARY
         if subject:
             call.use_subject(subject.encode(), self._publisher.paths.plain_recorders(subject))
         with ExitStack() as cleanup:
             cleanup.callback(self._publisher.router.close, call)
-            wait = partial(self._wait_unary, call, message, request.context, cleanup)
+            wait = partial(self._wait_unary, call, message, request, cleanup)
             request.rest_not_run = True
             try:
                 await self._feed(call, memoryview(message_frame(message.SerializeToString())), wait)
             except _ServerStoppingError:
-                raise rpc_error(Reason.UNAVAILABLE, "the server is shutting down") from None
+                raise rpc_error(Reason.UNAVAILABLE, SHUTTING_DOWN) from None
             request.rest_not_run = not call.published
             if subject:
-                self._publisher.paths.close(subject)
-            while call.outstanding:
+                self._publisher.paths.note_in_nats(subject)
+            while call.responses.outstanding:
                 await wakeups.answers.wait()
-        if call.failed:
-            raise self._failure(call, call.take_answers(), message.stream)
-        return EncodedGrpcMessages(call.take_answers() or NO_ACK)
+        if call.responses.failed:
+            raise self._failure(call, call.responses.take_answers(), message.stream)
+        return EncodedGrpcMessages(call.responses.take_answers() or NO_ACK)
 
     async def _wait_unary(
         self,
         call: PublishCall[Any],
         message: api_pb2.PublishRequest | api_pb2.AppendRequest,
-        context: CallContext,
+        request: RpcRequest,
         cleanup: ExitStack,
-        obstacle: PublishWaitReason,
     ) -> None:
-        if obstacle is PublishWaitReason.PARTITION_NOT_READY:
-            await self._pausing.ready(*call.blocked[:2])
-        elif obstacle is PublishWaitReason.QUOTA_EXCEEDED:
+        context = request.context
+        if call.obstacle is PublishWaitReason.QUOTA_EXCEEDED:
             assert self._quotas.publishing is not None and call.meter is not None
             await self._quotas.publishing.take(context, call.meter.due, message.ByteSize())
-        else:
+            call.meter.note_paid()
+        elif call.obstacle is PublishWaitReason.ACK_INBOX_UNCHECKED:
             assert isinstance(message, api_pb2.PublishRequest), "an append names no ack inbox"
             self._inboxes.check(message.ackInbox, context)
             if not call.silent and message.ackPolicy != api_pb2.NONE:
                 connection = self._publisher.connection
+                subscriber = _AckInboxSubscriber(self._publisher.router, call)
                 try:
-                    sid = await connection.subscribe(message.ackInbox, _AckInboxSubscriber(call).sink)
+                    sid = await connection.subscribe(message.ackInbox, subscriber.sink)
                 except NatsPermissionError as error:
                     raise rpc_error(Reason.UNKNOWN, str(error)) from error
                 cleanup.callback(connection.unsubscribe, sid)
             call.inbox_checked = True
+        else:
+            await self._obstacles.wait(call, request.outlet.connection)
 
     def _failure(self, call: PublishCall[Any], answer: bytes, stream: str) -> RpcFailedError:
         """Convert an error response of the pipeline to the status of a unary call.
@@ -399,7 +383,7 @@ class PublishServicer(api_grpc.APIServicer):
             conflict = rpc_error(reason, text)
             conflict.status.newest_offset = error.newestOffset
             return conflict
-        if call.lost:
+        if call.responses.lost:
             status = Reason.DEADLINE_EXCEEDED  # clients then treat it like an ack timeout
         elif error.code == _Error.NOT_FOUND:
             if not stream:
@@ -418,34 +402,29 @@ class PublishServicer(api_grpc.APIServicer):
     async def PublishAsync(
         self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest
     ) -> None:
-        await self._serve_stream(input_messages, request, batches=False)
+        await self._serve_stream(input_messages, request, PublishCallKind.STREAM_CALL)
 
     @raw_requests
     async def PublishBatches(
         self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest
     ) -> None:
-        await self._serve_stream(input_messages, request, batches=True)
+        await self._serve_stream(input_messages, request, PublishCallKind.BATCH_CALL)
 
     async def _serve_stream(
-        self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest, *, batches: bool
+        self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest, kind: PublishCallKind
     ) -> None:
-        wakeups = _PublishCallWakeupEvents()
-        call = self._open(wakeups, request.context, unary=False)
-        call.batches = batches
-        call.flow = request.inlet.flow
+        wakeups = CallWakeups()
+        call = self._open(wakeups, request.context, kind)
+        responses = call.responses
+        responses.flow = request.inlet.flow
         closing = trio.Event()
         self._publishing += 1
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_send_answers, call, wakeups, request, closing)
-                await self._take_requests(call, input_messages, request)
-                complete = not call.forgot
-                timeout = SHUTDOWN_ACK_TIMEOUT if self._stopping else ACK_TIMEOUT
-                with trio.move_on_after(timeout):
-                    await _wait_until(call, wakeups, lambda: not call.outstanding)
-                if self._stopping:
-                    call.lose("the server stopped before the ack came")
-                call.forget_outstanding()
+                with wakeups.reading:
+                    await self._take_requests(call, input_messages, request)
+                await self._finish_responses(call)
                 closing.set()
                 wakeups.answers.set()
         finally:
@@ -455,21 +434,34 @@ class PublishServicer(api_grpc.APIServicer):
             if self._authorizer is not None:
                 self._authorizer.note_denied(request.context, call.denied)
         if self._stopping:
-            request.rest_not_run = complete
+            request.rest_not_run = not responses.has_unanswered
             raise rpc_error(
                 Reason.UNAVAILABLE,
                 "the server is shutting down; it has stored the messages with acks (all that it has "
                 "acknowledged)",
             )
+        if responses.interruption is not None:
+            advice = "open a new call, and resend in order what is not acked"
+            raise rpc_error(Reason.UNAVAILABLE, f"{responses.interruption}; {advice}")
+
+    async def _finish_responses(self, call: TaskCall) -> None:
+        """Wait for the results of a call that takes no more requests, for as long as they are of use."""
+        responses = call.responses
+        responses.end_requests(responses.interruption or SHUTTING_DOWN)
+        with suppress(_ServerStoppingError), self._until_stop():
+            await wait_until(call, lambda: responses.is_settled or responses.has_unanswered)
+        with trio.move_on_after(LAST_ACKS_TIMEOUT):
+            await wait_until(call, lambda: responses.is_settled)
+        responses.give_up(responses.interruption or "the server stopped before the ack came")
 
     async def _take_requests(
         self,
-        call: PublishCall[_PublishCallWakeupEvents],
+        call: TaskCall,
         received: AsyncIterator[EncodedGrpcMessages],
         request: RpcRequest,
     ) -> None:
         """Publish requests until the client has sent its last one or the server shuts down."""
-        wait = partial(self._wait_async, call, PublishThrottle(request))
+        wait = partial(self._wait_async, call, request, PublishThrottle(request))
         request.inlet.intake = call  # the socket reader publishes inline while this task is idle
         try:
             while True:
@@ -479,7 +471,7 @@ class PublishServicer(api_grpc.APIServicer):
                     break
                 await self._feed(call, memoryview(frames.take()), wait)
         except _ServerStoppingError:
-            call.end_requests()  # the client sends the rest to another server
+            pass  # the client sends the rest to another server
         except ValueError as error:
             raise rpc_error(
                 Reason.INTERNAL, f"a request is malformed, so the call is broken: {error}"
@@ -488,60 +480,41 @@ class PublishServicer(api_grpc.APIServicer):
             request.inlet.intake = None
 
     async def _wait_async(
-        self, call: PublishCall[Any], pace: PublishThrottle, obstacle: PublishWaitReason
+        self, call: TaskCall, request: RpcRequest, pace: PublishThrottle
     ) -> tuple[Reason, str] | None:
-        stream, partition_id, correlation_id = call.blocked
-        if obstacle is PublishWaitReason.QUOTA_EXCEEDED:
+        if call.obstacle is PublishWaitReason.QUOTA_EXCEEDED:
             assert call.meter is not None
-            await pace.take(call.meter.due, correlation_id)
+            await pace.take(call.meter.due, call.blocked[2])
+            call.meter.note_paid()
             return None
         try:
-            await self._pausing.ready(stream, partition_id)
+            await self._obstacles.wait(call, request.outlet.connection)
         except MetadataError as error:
+            if call.obstacle is PublishWaitReason.PRODUCER_UNPLACED:
+                call.responses.interrupt(error.text)
             return (Reason.INTERNAL if error.reason is error.code else error.reason), error.text
         return None
 
 
-async def _wait_for_backlog(call: PublishCall[Any], wakeups: _PublishCallWakeupEvents) -> None:
-    """Wait until enough responses have been read and enough acks have arrived for the call to continue."""
-    await _wait_until(call, wakeups, lambda: not call.has_answer_backlog())
-    with trio.move_on_after(ACK_TIMEOUT) as timeout:
-        await _wait_until(call, wakeups, lambda: not call.has_ack_backlog())
-    if timeout.cancelled_caught:
-        call.forget_outstanding()  # acks can be lost, so stop waiting for them
-        wakeups.answers.set()
-
-
-async def _wait_until(
-    call: PublishCall[Any], wakeups: _PublishCallWakeupEvents, condition: Callable[[], bool]
-) -> None:
-    """Wait for a condition that changes when responses arrive or are sent."""
-    try:
-        while not condition():
-            call.awaited = True
-            await wakeups.progress.wait()
-    finally:
-        call.awaited = False
-
-
 async def _send_answers(
-    call: PublishCall[Any], wakeups: _PublishCallWakeupEvents, request: RpcRequest, closing: trio.Event
+    call: PublishCall[Any], wakeups: CallWakeups, request: RpcRequest, closing: trio.Event
 ) -> None:
     """Send responses as they become available, until the call is closing and none are left."""
     while True:
-        if (answers := EncodedGrpcMessages(call.take_answers())).data:
+        if (answers := EncodedGrpcMessages(call.responses.take_answers())).data:
             await request.send(answers)
             wakeups.progress.set()
         elif closing.is_set():
             return
         else:
-            call.outlet = request.outlet
+            call.responses.outlet = request.outlet
             await wakeups.answers.wait()
-            call.outlet = None
+            call.responses.outlet = None
 
 
 def _missing_ack_reason(call: PublishCall[Any]) -> str:
     """Explain why a call has received no ack, or return "" if the cause is unknown."""
-    if not call.acks_of_others:
+    if not call.responses.other:
         return ""
-    return f"the stream has not answered; only stream {shown(call.other)} has, which records the same subject"
+    other = shown(call.responses.other)
+    return f"the stream has not answered; only stream {other} has, which records the same subject"

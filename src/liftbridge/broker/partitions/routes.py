@@ -74,6 +74,7 @@ class PublishRoutes:
         is_copied = stream.settings.nats_copies is not False
         if (
             route is None
+            or route.stream_id != stream.stream_id.bytes
             or route.partitions != len(stream.partitions)
             or route.check_offsets != settings.check_offsets
             or route.keyed != stream.settings.is_keyed
@@ -94,6 +95,9 @@ class PublishRoutes:
                 private=None if is_copied else plain_route(settings.namespace, stream),
                 keyed=stream.settings.is_keyed,
                 shares_subject=stream.shares_subjects,
+                stream_id=stream.stream_id.bytes,
+                group=stream.group,
+                has_grown=bool(stream.earlier_counts),
             )
             self.table.put(route)
             for metadata in stream.partitions[local.created :]:

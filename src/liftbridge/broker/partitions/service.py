@@ -95,7 +95,7 @@ class PartitionService(BaseServerService):
         )
         corrector.confirmed_time = self._expirer.confirmed_time
         self.publisher = NatsPublisher(
-            connections.publishes, connections.streams, config.clustering.namespace, services.read_cycle
+            connections.publishes, config.clustering.namespace, services.read_cycle
         )
         self.retentions = self.publisher.routes.retentions = RetentionMaxAgeCache(config, controller)
         self._fitness, self._cluster = services[FitnessService], cluster
@@ -274,7 +274,7 @@ class PartitionService(BaseServerService):
         acks.add_histogram(LATENCY_BOUNDS, latency.counts, latency.seconds)
         router = self.publisher.router
         acks = metrics.counter("acks_received_total", "Acks for calls of this server, by kind.")
-        acks.add(router.acks_received, kind="all")
+        acks.add(router.acks_received + router.lanes.answered, kind="all")
         acks.add(router.acks_late, kind="late")
         acks.add(router.acks_malformed, kind="malformed")
         text = "Followers that listen on NATS, and hold all plain messages that their log lacks."

@@ -177,6 +177,7 @@ _OPTIONS = {
     PeerLinkKind.DATA: _options(
         max_message_bytes=link_limits.MAX_PAYLOAD_BYTES, stream_window=4 * link_limits.MIB
     ),
+    PeerLinkKind.PUBLISH: _options(max_message_bytes=link_limits.MAX_PAYLOAD_BYTES),
     PeerLinkKind.CLUSTER: _options(max_message_bytes=link_limits.MAX_HANDSHAKE_BYTES),
 }
 

@@ -28,7 +28,7 @@ from liftbridge.util.containment import report_failure
 from . import link_limits
 from .call_pipe import HandshakeChannel
 from .link import PeerLink
-from .model import LinkError, ServerIdentity
+from .model import LinkError, PeerLinkKind, ServerIdentity
 from .priority_queues import MessagePriority, MessageReassembler, PrioritySendQueues
 
 RequestHandler: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
@@ -60,6 +60,8 @@ class PeerControlLink(PeerLink):
         deliver: processes Raft messages.
         answer: handles requests from the other server.
     """
+
+    kind = PeerLinkKind.CONTROL
 
     def __init__(
         self,

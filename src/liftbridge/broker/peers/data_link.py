@@ -23,7 +23,7 @@ from liftbridge.util.containment import report_failure
 from . import link_limits
 from .call_pipe import HandshakeChannel
 from .link import PeerLink
-from .model import LinkError, ServerIdentity
+from .model import LinkError, PeerLinkKind, ServerIdentity
 
 Received = TypeVar("Received")
 
@@ -34,6 +34,8 @@ class ReplicationLink(PeerLink, Generic[Received]):
     Attributes:
         on_received: called within the read cycle with the items that `receive` would otherwise return.
     """
+
+    kind = PeerLinkKind.DATA
 
     def __init__(self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle) -> None:
         super().__init__(messages, other)

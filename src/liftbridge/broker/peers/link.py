@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable
+from typing import ClassVar
 
 import trio
 
 from liftbridge.util.exception_groups import leaves
 
 from .call_pipe import HandshakeChannel
-from .model import LinkError, ServerIdentity
+from .model import LinkError, PeerLinkKind, ServerIdentity
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -34,6 +35,8 @@ class PeerLink:
         dialed: the address that this server connected to, or None if the other server opened the link.
         lost: why the link is lost. None while it is open.
     """
+
+    kind: ClassVar[PeerLinkKind]
 
     def __init__(self, messages: HandshakeChannel, other: ServerIdentity) -> None:
         self.other = other

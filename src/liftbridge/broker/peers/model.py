@@ -54,6 +54,7 @@ class PeerLinkKind(Enum):
 
     CONTROL = "Control"
     DATA = "Data"
+    PUBLISH = "Publish"
     CLUSTER = "Cluster"
 
 

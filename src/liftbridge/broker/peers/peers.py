@@ -18,6 +18,7 @@ import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from typing import Any, TypeVar
 
 import trio
 
@@ -46,10 +47,13 @@ from .model import (
     PeerLinkKind,
     ServerIdentity,
 )
+from .publish_link import PublishLink
 from .reachability import ReachabilityCheck
 from .registry import PeerLinkRegistry
 
 logger = logging.getLogger("liftbridge.peers")
+
+Link = TypeVar("Link", bound=PeerLink)
 
 _FAILURE_LOG_INTERVAL = 30.0
 # These failures mean that the wrong server responded. That is normal for some of a server's addresses, such
@@ -119,7 +123,7 @@ class PeerLinkManager:
         self.read_cycle = read_cycle or ReadCycle()
         self._revisions = revisions
         self._timeouts = timeouts or FailureDetectionTimeouts()
-        self._accept: Callable[[LinkToFollower], Awaitable[None]] | None = None
+        self._handlers: dict[PeerLinkKind, Callable[[Any], Awaitable[None]]] = {}  # of incoming links
         self._links = PeerLinkRegistry()
         self._reach = ReachabilityCheck(whereabouts, self._links, self._try_to_reach)
         self._handshakes: Counter[str] = Counter()  # running handshakes by address
@@ -325,7 +329,7 @@ class PeerLinkManager:
         reason = await self._dial(server_id, addresses, ask, PeerLinkKind.CLUSTER)
         return found[0] if found else None, "" if answers else reason
 
-    # Data links
+    # Data and publish links
 
     async def follow(self, leader: str, session: Callable[[LinkToLeader], Awaitable[None]]) -> None:
         """Keep a data link open to the server `leader`, to replicate the partitions that it
@@ -334,32 +338,46 @@ class PeerLinkManager:
         `session` runs for each link and is cancelled when the link is lost. When it returns, the link is
         closed and opened again. Its errors are passed on, except LinkError.
         """
+        create = partial(LinkToLeader, window=self._window, read_cycle=self.read_cycle)
+        await self._keep_open(leader, PeerLinkKind.DATA, create, session)
+
+    async def publish_to(self, leader: str, session: Callable[[PublishLink], Awaitable[None]]) -> None:
+        """Like `follow`, for a publish link."""
+
+        def create(messages: HandshakeChannel, _: ServerIdentity, other: ServerIdentity) -> PublishLink:
+            return PublishLink(messages, other, self.read_cycle)
+
+        await self._keep_open(leader, PeerLinkKind.PUBLISH, create, session)
+
+    async def _keep_open(
+        self,
+        server_id: str,
+        kind: PeerLinkKind,
+        create: Callable[[HandshakeChannel, ServerIdentity, ServerIdentity], Link],
+        session: Callable[[Link], Awaitable[None]],
+    ) -> None:
+        async def run_link(own: ServerIdentity, server_id: str, pipe: OutgoingPeerCall) -> None:
+            messages, other = await self._shake_hands(own, server_id, pipe, kind)
+            link = create(messages, own, other)
+            link.dialed = pipe.address
+            await self._run(link, partial(session, link), answered=False)
+
         backoff = ExponentialBackoff(link_limits.FIRST_RECONNECT_DELAY, link_limits.MAX_RECONNECT_DELAY)
         while True:
-            addresses = self._address_book.by_server(leader)
+            addresses = self._address_book.by_server(server_id)
             own = self._own()
-            if own is not None:
-                work = partial(self._follow, own, session)
-                if not await self._dial(leader, addresses, work, PeerLinkKind.DATA):
-                    backoff.reset()
-            await self._wait_to_redial(backoff, leader, addresses)
-
-    async def _follow(
-        self,
-        own: ServerIdentity,
-        session: Callable[[LinkToLeader], Awaitable[None]],
-        leader: str,
-        pipe: OutgoingPeerCall,
-    ) -> None:
-        messages, other = await self._shake_hands(own, leader, pipe, PeerLinkKind.DATA)
-        link = LinkToLeader(messages, own, other, self._window, self.read_cycle)
-        link.dialed = pipe.address
-        await self._run(link, partial(session, link), answered=False)
+            if own is not None and not await self._dial(server_id, addresses, partial(run_link, own), kind):
+                backoff.reset()
+            await self._wait_to_redial(backoff, server_id, addresses)
 
     def lead(self, accept: Callable[[LinkToFollower], Awaitable[None]]) -> None:
         """Set the handler for the data links of followers. It runs in its own task for each link, and is
         cancelled when the link is lost. When it returns, the link is closed."""
-        self._accept = accept
+        self._handlers[PeerLinkKind.DATA] = accept
+
+    def accept_publishes(self, accept: Callable[[PublishLink], Awaitable[None]]) -> None:
+        """Like `lead`, for publish links."""
+        self._handlers[PeerLinkKind.PUBLISH] = accept
 
     # Outgoing connections
 
@@ -443,10 +461,7 @@ class PeerLinkManager:
             if not self._handshakes[address]:
                 del self._handshakes[address]
         call.uncount()
-        work = None
-        if isinstance(link, LinkToFollower):
-            assert self._accept is not None, "`_accept_link` refuses data links without a handler"
-            work = partial(self._accept, link)
+        work = partial(self._handlers[purpose], link) if purpose in self._handlers else None
         await self._run(link, work, answered=True)
         raise rpc_error(Reason.UNAVAILABLE, f"the link is closed: {link.lost}")
 
@@ -466,7 +481,7 @@ class PeerLinkManager:
         own = self._own()
         if purpose is not PeerLinkKind.CLUSTER and own is None:
             raise HandshakeError(LinkRefusalReason.NO_CLUSTER, "this server belongs to no cluster yet")
-        if purpose is PeerLinkKind.DATA and self._accept is None:
+        if purpose in (PeerLinkKind.DATA, PeerLinkKind.PUBLISH) and purpose not in self._handlers:
             raise HandshakeError(LinkRefusalReason.NO_CLUSTER, "this server leads no partitions yet")
         messages = HandshakeChannel(IncomingPeerCall(call))
         handshake = self._handshake(messages, purpose, own)
@@ -487,6 +502,9 @@ class PeerLinkManager:
                 link = LinkToFollower(
                     messages, other, handshake.window, link_limits.QUANTUM, self.read_cycle, handshake.level
                 )
+            elif purpose is PeerLinkKind.PUBLISH:
+                call.raise_max_message(link_limits.MAX_PAYLOAD_BYTES)
+                link = PublishLink(messages, other, self.read_cycle)
             else:
                 link = PeerControlLink(messages, own, other, self._deliver, self._answer)
             self._links.make_room(link)
@@ -510,7 +528,7 @@ class PeerLinkManager:
         self, link: PeerLink, work: Callable[[], Awaitable[None]] | None = None, *, answered: bool
     ) -> None:
         self._links.add(link, answered=answered)
-        kind = "control" if isinstance(link, PeerControlLink) else "data"
+        kind = link.kind.value.lower()
         logger.info("%s link with server %s", kind, link.other.server_id)
         try:
             await link.run(self._timeouts.link_silence, work)

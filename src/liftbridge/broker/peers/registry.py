@@ -17,7 +17,6 @@ import trio
 
 from . import link_limits
 from .control import PeerControlLink
-from .data import LinkToFollower
 from .link import PeerLink
 from .model import HandshakeError, LinkRefusalReason, ServerIdentity
 
@@ -83,7 +82,7 @@ class PeerLinkRegistry:
         self.check(link.other)
         opened = self._answered.get(link.other.server_id, ())
         same = [each for each in opened if type(each) is type(link) and each.lost is None]
-        most = 1 if isinstance(link, LinkToFollower) else link_limits.MAX_CONTROL_LINKS
+        most = link_limits.MAX_CONTROL_LINKS if isinstance(link, PeerControlLink) else 1
         if len(same) >= most:
             same[0].lose("the other server has opened a new link")
         if self.count >= link_limits.MAX_LINKS:

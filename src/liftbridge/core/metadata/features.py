@@ -59,7 +59,7 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 
 # The feature level of this version.
-FEATURE_LEVEL = 7
+FEATURE_LEVEL = 8
 # Releases below this level have no `FinishUpgradeOperation`. They use a feature as soon as all brokers
 # support it.
 EXPLICIT_UPGRADE_LEVEL = 5
@@ -89,9 +89,12 @@ DELETIONS_LEVEL = 7
 KEY_FENCE_LEVEL = 7
 # From this level on, every leader marks the records of messages without acks, so followers can listen.
 STANDBY_LEVEL = 7
+# Servers of this level accept forwarded messages. Once it is in effect, streams remember their earlier
+# partition counts, so producers can number their messages per stream.
+LANES_LEVEL = 8
 
 # The first release that supported each feature level.
-_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0"}
+_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0"}
 
 # What each feature level enables. `_GUARANTEES` require the level to be in effect, whereas `_FEATURES` only
 # require it to be usable (`ClusterState.usable_level`).
@@ -100,6 +103,7 @@ _GUARANTEES = {
     NUMBERS_LEVEL: "exactly-once publishing and the direct path",
     TOPOLOGY_LEVEL: "placement that avoids shared machines and full disks",
     DELETIONS_LEVEL: "the agreed removal of tombstones and expired messages",
+    LANES_LEVEL: "producer numbers with PARTITION_BY_KEY",
 }
 _FEATURES = {
     3: "editing and purging streams",

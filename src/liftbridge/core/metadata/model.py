@@ -286,6 +286,8 @@ class StreamRecord:
         wanted_replicas: after a recovery of the cluster, the replica count to which it grows back as servers
             join; otherwise 0. It only guides the controller, so older releases may ignore it.
         key_fence: while it is about to become keyed, the index of the `FenceKeysOperation`; otherwise 0.
+        earlier_counts: the numbers of partitions that it has had since `LANES_LEVEL`, without the current
+        one.
     """
 
     name: str
@@ -304,6 +306,7 @@ class StreamRecord:
     promoted_state_ns: int = 0
     wanted_replicas: int = 0
     key_fence: int = 0
+    earlier_counts: tuple[int, ...] = ()
 
     @property
     def refuses_misplaced_keys(self) -> bool:

@@ -41,6 +41,7 @@ from liftbridge.core.metadata.features import (
     COMPARISON_LEVEL,
     EXPLICIT_UPGRADE_LEVEL,
     FEATURE_LEVEL,
+    LANES_LEVEL,
     TOPOLOGY_LEVEL,
     check_level,
     level_of,
@@ -522,6 +523,8 @@ class ClusterState:
         if all(partition.readonly for partition in stream.partitions):
             times = stream.partitions[0].readonly_times
             new = tuple(partition._replace(readonly=True, readonly_times=times) for partition in new)
+        if self.in_effect(LANES_LEVEL):
+            stream = replace(stream, earlier_counts=(*stream.earlier_counts, operation.first))
         return replace(stream, partitions=stream.partitions + new, key_fence=0)  # the keys have moved
 
     def _hosts(self, broker: str) -> bool:
@@ -628,6 +631,7 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
         after_deletion=stream.after_deletion,
         wanted_replicas=stream.wanted_replicas,
         key_fence=stream.key_fence,
+        earlier_counts=stream.earlier_counts,
     )
 
 
@@ -675,6 +679,7 @@ def _decode_stream(message: internal_pb2.StreamState) -> StreamRecord:
         after_deletion=message.after_deletion,
         wanted_replicas=message.wanted_replicas,
         key_fence=message.key_fence,
+        earlier_counts=tuple(message.earlier_counts),
     )
 
 

@@ -43,6 +43,7 @@ cdef extern from "native/log/producers.h" nogil:
 
     uint64_t PLACE_NUMBER(uint64_t place)
     uint64_t PLACE_UNACKED(uint64_t place)
+    uint64_t producers_next(const known_producers* table, uint64_t producer)
     int64_t producers_find(const known_producers* table, uint64_t producer, uint64_t number)
     void producers_add(
         known_producers* table, uint64_t producer, uint64_t number, uint64_t unacked, int64_t offset, int64_t timestamp
@@ -127,6 +128,10 @@ cdef class DeduplicationState:
     @complete_since.setter
     def complete_since(self, int64_t since):
         producers_complete_since(<known_producers*> self.producers, since)
+
+    def next_number(self, uint64_t producer) -> int:
+        """Return the number after the last one of a producer, or 0 if it is not known."""
+        return producers_next(<known_producers*> self.producers, producer)
 
     def truncate(self, int64_t offset):
         """Forget the messages at and after `offset`, because the log is being truncated there."""

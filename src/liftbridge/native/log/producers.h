@@ -197,6 +197,12 @@ static int producer_push(producer *p, uint64_t number, int64_t offset)
     return 0;
 }
 
+static uint64_t producers_next(const known_producers *table, uint64_t id)
+{
+    const producer *p = producer_find(table, id);
+    return p == NULL ? 0 : p->next;
+}
+
 /* Returns the offset of a message, or one of the NUMBER_ codes. */
 static int64_t producers_find(const known_producers *table, uint64_t id, uint64_t number)
 {

@@ -13,8 +13,6 @@ cdef struct AckEntry:
     bint local  # whether the ack is for a publish call on this server
     bint json  # whether it is a JetStream-style ack, which has no commit timestamp
     int64_t reception
-    uint64_t call, number  # as in `IncomingMessage`
-    uint32_t repeats  # how many further messages of that call have the next numbers and offsets
 
 
 cdef class AckEncoder:
@@ -50,11 +48,9 @@ cdef class AckQueue:
     cdef size_t head
     cdef size_t count
     cdef size_t capacity
-    cdef size_t waiting  # the number of messages that the entries stand for
 
+    cdef inline size_t waiting(self) noexcept nogil
     cdef int push(self, AckEntry* entry) noexcept nogil
-    # Let the last ack stand for this stored message too, if possible. The batch being built begins at `batch_offset`.
-    cdef inline bint extend(self, const IncomingMessage* message, int64_t batch_offset) noexcept nogil
     cpdef bytes release(self, int64_t below, int64_t now)
     # Replace the acks at offset `first` and above with negative acks.
     cdef int refuse(self, int64_t first, AckEncoder encoder, const Refusal* refusal, int64_t now) except -1

@@ -29,6 +29,9 @@ cdef class AckEncoder:
         self, const IncomingMessage* message, const Refusal* refusal, int64_t now,
     ) except -1 nogil:
         cdef AckEntry entry
+        if message.outcome != NULL:
+            message.outcome.refusal = refusal[0]
+            return 0
         entry.offset = 0
         if message.envelope.inbox_length and self.encode(&self.refused, 0, &entry, message, now, refusal, False) < 0:
             return out_of_memory()
@@ -146,21 +149,6 @@ cdef class AckEncoder:
         return 1
 
 
-cdef int refuse_repeats(
-    AckEncoder encoder, const AckEntry* entry, IncomingMessage* message, const Refusal* refusal, int64_t now,
-) except -1:
-    """Refuse the further messages of an entry, whose inboxes differ from that of `message` in the final number."""
-    cdef Envelope* envelope = &message.envelope
-    cdef bytes prefix, inbox
-    if entry.repeats:
-        prefix = envelope.inbox[:envelope.inbox_length - decimal_size(entry.number)]
-        for number in range(entry.number + 1, entry.number + entry.repeats + 1):
-            inbox = b"%s%d" % (prefix, number)
-            envelope.inbox, envelope.inbox_length = inbox, len(inbox)
-            encoder.refuse(message, refusal, now)
-    return 0
-
-
 @cython.final
 cdef class AckQueue:
     """Encoded acks of one partition that wait until the log has synced or committed their offset.
@@ -183,7 +171,10 @@ cdef class AckQueue:
         free(self.entries)
 
     def __len__(self):
-        return self.waiting
+        return self.waiting()
+
+    cdef inline size_t waiting(self) noexcept nogil:
+        return self.count - self.head
 
     @property
     def size(self) -> int:
@@ -207,23 +198,7 @@ cdef class AckQueue:
                 self.capacity = capacity
         self.entries[self.count] = entry[0]
         self.count += 1
-        self.waiting += 1
         return 0
-
-    cdef inline bint extend(self, const IncomingMessage* message, int64_t batch_offset) noexcept nogil:
-        cdef AckEntry* last
-        if not message.call or self.head == self.count:
-            return False
-        last = &self.entries[self.count - 1]
-        if (
-            last.call != message.call or last.number + last.repeats + 1 != message.number
-            or last.offset + 1 != message.offset or last.offset < batch_offset or last.reception != message.timestamp
-        ):
-            return False
-        last.offset += 1
-        last.repeats += 1
-        self.waiting += 1
-        return True
 
     cdef void cut(self, size_t position) noexcept nogil:
         """Remove everything before `position`."""
@@ -254,7 +229,6 @@ cdef class AckQueue:
                 local += entry.end - end
             end = entry.end
             self.head += 1
-            self.waiting -= 1 + entry.repeats
         if end == self.base:
             return b""
         if not local:
@@ -278,12 +252,10 @@ cdef class AckQueue:
         for i in range(first, self.head):
             entry = &self.entries[i]
             if entry.local:
-                self.router.repeats = entry.repeats
                 self.router.add(
                     data + entry.inbox, entry.inbox_length, NULL, 0,
                     data + entry.payload, entry.end - 2 - entry.payload, now,
                 )
-                self.router.repeats = 0
             else:
                 memcpy(p, data + begin, entry.end - begin)
                 p += entry.end - begin
@@ -301,6 +273,7 @@ cdef class AckQueue:
             keep -= 1
         if keep == self.count:
             return 0
+        message.outcome = NULL
         for i in range(keep, self.count):
             entry = &self.entries[i]
             envelope.inbox = self.data.data + (entry.inbox - self.base)
@@ -312,8 +285,6 @@ cdef class AckQueue:
             message.subject, message.subject_length = self.data.data + (entry.subject - self.base), entry.subject_length
             message.timestamp, message.offset = entry.reception, entry.offset
             encoder.refuse(&message, refusal, now)
-            refuse_repeats(encoder, entry, &message, refusal, now)
-            self.waiting -= 1 + entry.repeats
         end = self.entries[keep - 1].end if keep > self.head else self.base
         self.count = keep
         self.data.length = end - self.base

@@ -1,91 +1,135 @@
-# Routes acks to the publish calls that wait for them.
+# Routes the acks of messages that went through NATS to their publish calls, and fails those whose acks cannot come.
 #
-# Uses: bytes, envelope, read_cycle, nats, routes, publish
+# Uses: bytes, envelope, reasons, request, read_cycle, nats, parts, ack_decoding, unacked, routes, lanes, responses,
+# publish
+
+cdef packed struct ReceivedAck:  # followed by the serialized Ack
+    uint64_t call, stream, message
+    size_t length
+
+cdef bytes ACK_MISSING = with_unknown_outcome(temporary_error("the leader has sent no ack"))
+
 
 cdef class AckRouter(SubscriptionSink):
-    """The sink for all acks of a server, which passes each one to the publish call that waits for it.
+    """The open publish calls of a server, and the sink for their acks.
 
-    All inboxes of a server are `<prefix>.<slot>.<generation>`, followed by the call's own numbers. So one wildcard
-    subscription is enough for all calls. When a slot is reused, the generation changes, so late acks do not reach
-    another call. Unlike other sinks, the router is its own `owner`.
+    Message M of call C to its stream S has the inbox `<prefix>.C.S-M`, so one wildcard subscription is enough for all
+    calls. Several streams may record a subject, but only the ack of stream S or its load-balance group counts. Unlike
+    other sinks, the router is its own `owner`.
     """
 
-    cdef bytes prefix
     cdef readonly bytes inboxes  # the prefix of all ack inboxes, including the final dot
-    cdef list calls
-    cdef list free_slots
-    cdef PyObject** slots
-    cdef PyObject** waiting
-    cdef size_t capacity
-    cdef size_t waiting_count
-    cdef uint64_t generation
+    cdef readonly LaneTable lanes
+    cdef dict calls  # by number
+    cdef uint64_t last_call
+    cdef ByteBuffer received
     cdef readonly uint64_t acks_received
     cdef readonly uint64_t acks_late  # acks for a call that has ended
     cdef readonly uint64_t acks_malformed  # not an ack envelope
 
     def __init__(self, bytes prefix):
         self.owner = self
-        self.prefix = prefix
         self.inboxes = prefix + b"."
-        self.calls = []
-        self.free_slots = []
+        self.lanes = LaneTable()
+        self.calls = {}
 
     def __dealloc__(self):
-        free(self.slots)
-        free(self.waiting)
+        bytes_free(&self.received)
 
-    def open(self, owner, RouteTable table, SendBuffer upstream, bint unary=False) -> PublishCall:
+    def open(self, owner, RouteTable table, SendBuffer upstream, PublishCallKind kind=STREAM_CALL) -> PublishCall:
         """Return a new call with its own inbox. The caller must `close` it."""
-        cdef uint64_t slot
-        cdef PublishCall call
-        cdef size_t capacity
-        cdef PyObject** grown
-        slot = self.free_slots.pop() if self.free_slots else len(self.calls)
-        if slot >= self.capacity:
-            capacity = self.capacity * 2 if self.capacity else 64
-            grown = <PyObject**> realloc(self.slots, capacity * sizeof(PyObject*))
-            if grown == NULL:
-                raise MemoryError
-            self.slots = grown
-            grown = <PyObject**> realloc(self.waiting, capacity * sizeof(PyObject*))
-            if grown == NULL:
-                raise MemoryError
-            self.waiting = grown
-            for i in range(self.capacity, capacity):
-                self.slots[i] = NULL
-            self.capacity = capacity
-        self.generation += 1
-        inbox = b"%s.%d.%d" % (self.prefix, slot, self.generation)
-        call = PublishCall(owner, table, inbox, slot, self.generation, upstream, unary)
-        if slot == <uint64_t> len(self.calls):
-            self.calls.append(call)
-        else:
-            self.calls[slot] = call
-        self.slots[slot] = <PyObject*> call
+        self.last_call += 1
+        responses = CallResponses(owner, kind, b"%s%d" % (self.inboxes, self.last_call))
+        call = self.calls[self.last_call] = PublishCall(self.last_call, responses, table, self.lanes, upstream)
         return call
 
-    def close(self, PublishCall call) -> None:
+    def close(self, PublishCall call not None) -> None:
         """End a call. Later acks for it are counted and ignored."""
-        cdef size_t i, kept = 0
-        assert self.calls[call.slot] is call, f"slot {call.slot} belongs to another call"
-        for i in range(self.waiting_count):
-            if self.waiting[i] != <PyObject*> call:
-                self.waiting[kept] = self.waiting[i]
-                kept += 1
-        self.waiting_count = kept
-        call.owner = None  # break the reference cycle
-        call.update_charge()
-        self.slots[call.slot] = NULL
-        self.calls[call.slot] = None
-        self.free_slots.append(call.slot)
+        del self.calls[call.number]
+        call.responses.close()
 
     def __len__(self):
-        return len(self.calls) - len(self.free_slots)
+        return len(self.calls)
+
+    # -- acks
+
+    cdef int add(
+        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
+        const uint8_t* payload, size_t payload_length, int64_t now,
+    ) except -1 nogil:
+        cdef const uint8_t* ack = envelope_payload(payload, payload_length, TYPE_ACK)
+        cdef ReceivedAck received
+        self.acks_received += 1
+        received.message = cut_number(subject, &subject_length, c'-')
+        received.stream = cut_number(subject, &subject_length, c'.')
+        received.call = cut_number(subject, &subject_length, c'.')
+        if ack == NULL or received.call == NO_NUMBER:
+            self.acks_malformed += 1
+            return 0
+        received.length = payload_length - (ack - payload)
+        if bytes_reserve(&self.received, sizeof(received) + received.length) < 0:
+            return out_of_memory()
+        put(&self.received, &received, sizeof(received))
+        put(&self.received, ack, received.length)
+        return 0
+
+    cpdef on_messages(self):
+        """Handle the acks that have arrived since the last invocation."""
+        if not self.received.length:
+            return
+        cdef bytes data = bytes_take(&self.received)
+        cdef const uint8_t* p = data
+        cdef const ReceivedAck* received
+        cdef DecodedAck ack
+        cdef PublishCall call
+        cdef dict answered = {}
+        while p < <const uint8_t*> data + len(data):
+            received = <const ReceivedAck*> p
+            p += sizeof(ReceivedAck) + received.length
+            if (call := self.calls.get(received.call)) is None:
+                self.acks_late += 1
+            elif decode_ack(<const uint8_t*> (received + 1), received.length, &ack) < 0:
+                self.acks_malformed += 1
+            else:
+                add_ack(call, &ack, received.stream, received.message)
+                answered[call] = None
+        for call in answered:
+            call.responses.on_finished()
+
+    def deliver(self, PublishCall call not None, bytes envelope) -> None:
+        """Handle a NATS message on the ack inbox that the client of a unary call has chosen."""
+        cdef const uint8_t* p = envelope
+        cdef const uint8_t* data = envelope_payload(p, len(envelope), TYPE_ACK)
+        cdef DecodedAck ack
+        if data != NULL and decode_ack(data, len(envelope) - (data - p), &ack) == 0:
+            add_ack(call, &ack, 0, 0)
+            call.responses.on_finished()
+        else:
+            fail_messages([(call.responses, 0)], "INTERNAL", "the message that arrived on the ackInbox is not an ack")
+
+    # -- messages whose acks will not come
+
+    cdef list in_nats(self, size_t above=0, bytes subject=None):
+        """Return the `CallResponses` and the number of each unacked message of this size and subject."""
+        cdef const PartEntry* entry
+        cdef Part part
+        cdef list found = []
+        for part in self.lanes.parts:
+            if part.via_nats and subject in (None, part.lane.subject):
+                entry = part.first_entry()
+                for _ in range(part.header.count):
+                    if entry.size > above and (<CallResponses> part.owner).unacked.find(entry.message) != NULL:
+                        found.append((part.owner, entry.message))
+                    entry = next_entry(entry)
+        return found
 
     def lose(self, str cause) -> None:
-        """Report an unknown outcome for all unacked messages, because the NATS connection for acks was lost."""
-        for call in [call for call in self.calls if call is not None]:
-            call.lose(cause)
+        """Report an unknown outcome for all messages in NATS, because the connection for their acks was lost."""
+        cdef CallResponses responses
+        messages = self.in_nats()
+        for responses, _ in messages:
+            responses.lost = True
+        fail_messages(messages, "OUTCOME_UNKNOWN", f"{cause}: the message may have been stored or not")
 
     def refuse_larger(self, size_t limit, str cause, str behind) -> None:
         """Fail the unacked messages larger than `limit`, after NATS closed the connection over an oversized one.
@@ -93,108 +137,100 @@ cdef class AckRouter(SubscriptionSink):
         If there is exactly one such message, the later messages of its call fail with the cause `behind`. If there are
         several, NATS may have accepted some of them, so their outcome is unknown.
         """
-        cdef PublishCall call
-        cdef list calls = [call for call in self.calls if call is not None]
-        cdef size_t count = 0
-        for call in calls:
-            count += call.count_larger(limit)
-        if count:
-            for call in calls:
-                if count == 1:
-                    call.refuse_larger(limit, "MESSAGE_TOO_LARGE", cause, behind)
-                else:
-                    call.refuse_larger(limit, "OUTCOME_UNKNOWN", cause, None)
+        larger = self.in_nats(limit)
+        if len(larger) != 1:
+            fail_messages(larger, "OUTCOME_UNKNOWN", with_advice("OUTCOME_UNKNOWN", cause))
+            return
+        responses, number = larger[0]
+        later = [each for each in self.in_nats() if each[0] is responses and each[1] > number]
+        fail_messages(larger, "MESSAGE_TOO_LARGE", cause)
+        fail_messages(later, "PUBLISH_AGAIN", with_advice("PUBLISH_AGAIN", behind))
 
     def refuse_subject(self, bytes subject, str cause) -> None:
         """Fail the unacked messages to a subject that NATS has refused. If the stream has acked any message since the
         last refusal, NATS may have accepted some of the failed ones too, so their outcome is unknown."""
-        cdef PublishCall call
+        cdef CallResponses responses
         cdef StreamRoute route
-        cdef set concerned = set()
-        for call in [call for call in self.calls if call is not None]:
-            call.refuse_subject(subject, cause, concerned)
-        for route in concerned:
+        cdef dict by_route = {}
+        for responses, number in self.in_nats(0, subject):
+            route = (<Part> responses.unacked.find(number).part).lane.route
+            by_route.setdefault(route, []).append((responses, number))
+        for route, messages in by_route.items():
+            # With `nats-plain`, NATS may have refused only the plain copy, so the message may be stored.
+            reason = "OUTCOME_UNKNOWN" if route.acked or route.marks is not None else "INTERNAL"
             route.acked = False
+            fail_messages(messages, reason, with_advice(reason, cause))
 
-    cpdef on_messages(self):
-        """Send the responses of the calls that have received acks since the last invocation."""
-        cdef list calls
-        cdef size_t i
-        cdef PublishCall call
-        if not self.waiting_count:
-            return
-        calls = []
-        for i in range(self.waiting_count):
-            calls.append(<PublishCall> self.waiting[i])
-        self.waiting_count = 0
-        for call in calls:
-            call.touched = False
-        for call in calls:
-            if self.slots[call.slot] == <PyObject*> call:  # an earlier callback may have closed the call
-                call.send_answers()
 
-    cdef int add(
-        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
-        const uint8_t* payload, size_t payload_length, int64_t now,
-    ) except -1 nogil:
-        cdef uint64_t slot = 0, generation = 0, number = 0, message = 0
-        cdef const uint8_t* ack
-        cdef PyObject* call
-        cdef int status
-        self.acks_received += 1
-        ack = envelope_payload(payload, payload_length, TYPE_ACK)
-        if ack == NULL or parse_inbox(subject, subject_length, &slot, &generation, &number, &message) < 0:
-            self.acks_malformed += 1
-            return 0
-        if slot >= self.capacity or self.slots[slot] == NULL or \
-                (<PublishCall> self.slots[slot]).generation != generation:
-            self.acks_late += 1
-            return 0
-        call = self.slots[slot]
-        status = (<PublishCall> call).add_ack(ack, payload_length - (ack - payload), number, message, self.repeats)
-        if status != ACK_ANSWERED:
-            self.acks_malformed += status == ACK_INVALID
-            return 0
-        if not (<PublishCall> call).touched:
-            (<PublishCall> call).touched = True
-            self.waiting[self.waiting_count] = call
-            self.waiting_count += 1
+cdef int fail_messages(list messages, str reason, str text) except -1:
+    cdef bytes error = encode_error(ERROR_INTERNAL, reason.encode(), text.encode())
+    cdef CallResponses responses
+    for responses, number in messages:
+        if responses.unacked.find(number) != NULL:
+            responses.fail(number, error)
+    for responses in dict(messages):
+        responses.on_finished()
+    return 0
+
+
+cdef int add_ack(PublishCall call, const DecodedAck* ack, uint64_t stream, uint64_t number) except -1:
+    cdef CallResponses responses = call.responses
+    cdef SentMessage* message = responses.unacked.find(number)
+    cdef StreamRoute route
+    # Other streams also ack the copy of a message that is in a lane.
+    if stream >= <uint64_t> len(responses.numbered_streams) or (message != NULL and not (<Part> message.part).via_nats):
         return 0
+    route = (<CallStream> responses.numbered_streams[stream]).route
+    if not is_from_destination(call, route, ack):
+        return 0
+    route.acked = True
+    if number == NO_NUMBER and ack.error != ACK_OK and not is_unary(responses.kind):
+        return responses.report(ack.correlation.data, ack.correlation.length, error_in(ack))
+    if message == NULL:
+        return 0
+    # `PublishToSubject` returns a negative ack as it is.
+    if ack.error == ACK_OK or not route.name:
+        outcome = MessageOutcome(ack.offset, ack.reception, 0, ack.duplicate)
+        return responses.acknowledge(number, ack.data, ack.length, outcome)
+    if message.batch != NULL and ack.reason.data[:ack.reason.length] == b"EARLIER_MESSAGES_MISSING":
+        give_up_before(responses, number)
+    return responses.fail(number, error_in(ack))
 
 
-cdef int parse_inbox(
-    const uint8_t* p, size_t length, uint64_t* slot, uint64_t* generation, uint64_t* number, uint64_t* message
-) noexcept nogil:
-    """Parse an inbox that ends in `<slot>.<generation>[-<number>[-<message>]]`. Returns -1 if it is invalid."""
-    cdef size_t second, first
-    cdef int last = cut_number(p, &length, message)
-    cdef int before = cut_number(p, &length, number) if last == 1 else 0
-    if last < 0 or before < 0:
-        return -1
-    if before == 0:  # at most one number follows the generation
-        number[0] = message[0] if last else 0
-        message[0] = NO_NUMBER
-    second = length
-    while second > 0 and p[second - 1] != 46:
-        second -= 1
-    if second < 2:
-        return -1
-    first = second - 1
-    while first > 0 and p[first - 1] != 46:
-        first -= 1
-    if get_decimal(p + first, second - 1 - first, slot) < 0:
-        return -1
-    return get_decimal(p + second, length - second, generation)
+cdef bint is_from_destination(PublishCall call, StreamRoute route, const DecodedAck* ack) except -1:
+    cdef StreamRoute other
+    cdef bytes name
+    if not route.name or bytes_equal(ack.stream.data, ack.stream.length, <const char*> route.name, len(route.name)):
+        return True
+    name = ack.stream.data[:min(ack.stream.length, <size_t> MAX_INBOX)]
+    other = call.table.routes.get(name)
+    if route.group and other is not None and other.group == route.group:
+        return True
+    call.responses.other = call.responses.other or name
+    return False
 
 
-cdef int cut_number(const uint8_t* p, size_t* length, uint64_t* number) noexcept nogil:
-    """Remove `-<number>` from the end. Returns 1, 0 if there is none, or -1 if it is too long."""
+cdef int give_up_before(CallResponses responses, uint64_t number) except -1:
+    """Stop waiting for the earlier messages of a batch, because the leader has missed the one before `number`."""
+    cdef SentMessage refused = responses.unacked.find(number)[0]
+    cdef SentMessage* earlier = responses.unacked.find(number - 1)
+    cdef uint64_t each
+    if earlier == NULL or earlier.batch != refused.batch or earlier.index + 1 != refused.index:
+        return 0
+    for each in range(number - min(number, refused.index), number):
+        earlier = responses.unacked.find(each)
+        if earlier != NULL and earlier.batch == refused.batch:
+            responses.fail(each, ACK_MISSING)
+    return 0
+
+
+cdef uint64_t cut_number(const uint8_t* p, size_t* length, uint8_t separator) noexcept nogil:
+    """Remove a separator and a number from the end, and return the number, or NO_NUMBER if there is none."""
     cdef size_t start = length[0]
-    while start > 0 and 48 <= p[start - 1] <= 57:
+    cdef uint64_t number = 0
+    while start > 0 and c'0' <= p[start - 1] <= c'9':
         start -= 1
-    if start == 0 or p[start - 1] != 45:
-        return 0
-    if get_decimal(p + start, length[0] - start, number) < 0:
-        return -1
+    if start == 0 or p[start - 1] != separator or get_decimal(p + start, length[0] - start, &number) < 0:
+        return NO_NUMBER
     length[0] = start - 1
-    return 1
+    return number

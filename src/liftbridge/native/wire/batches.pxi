@@ -5,12 +5,13 @@
 #
 # Invariant: a request is checked completely before its first message is published.
 #
-# Uses: bytes, grpc, envelope, request, ack_decoding
+# Uses: bytes, grpc, envelope, reasons, request, parts
 
 cdef enum:
     BATCH_MESSAGE_FIELD = 10  # of PublishBatchRequest
     PADDED_LENGTH = 4  # the bytes of a length that is written after the content; see `end_field`
     MAX_RESULT_BYTES = 32  # what one message can add to the lists of a response
+    MAX_ERROR_BYTES = 1048576  # further errors of a batch lose their texts, so that its response stays below 4 MiB
     RESPONSE_OVERHEAD = 64  # space for the tags and lengths of a response, or of one of its refusals
 
 
@@ -45,6 +46,18 @@ cdef inline int decode_batch_message(const ProtoField* message, DecodedRequest* 
         if p == NULL or (field.number in (1, 2, 5, 7, 9) and get_request_field(&field, request) < 0):
             return -1
     return 0
+
+
+cdef inline int decode_alone(
+    PublishCallKind kind, const uint8_t* p, size_t length, DecodedRequest* request,
+) noexcept nogil:
+    cdef ProtoField message
+    if kind != BATCH_CALL:
+        return decode_request(p, p + length, kind == APPEND_CALL, request)
+    decode_batch(p, p, request)
+    message.data = p
+    message.length = length
+    return decode_batch_message(&message, request)
 
 
 cdef inline const uint8_t* next_message(
@@ -99,17 +112,28 @@ cdef class PendingBatch:
         free(self.results)
         bytes_free(&self.last_ack)
 
-    cdef int acknowledge(self, uint32_t index, const DecodedAck* ack, int64_t offset) except -1 nogil:
+    cdef inline bint needs_ack(self) noexcept:
+        return self.unanswered == 1 or not self.last_ack.length
+
+    cdef int acknowledge(self, uint32_t index, const uint8_t* ack, size_t length, MessageOutcome* outcome) except -1:
         cdef MessageResult* result = &self.results[index]
-        self.last_ack.length = 0
-        if bytes_reserve(&self.last_ack, ack.length) < 0:
-            return out_of_memory()
-        put(&self.last_ack, ack.data, ack.length)
-        result.offset, result.timestamp, result.duplicate = offset, ack.reception, ack.duplicate
+        if length:
+            self.last_ack.length = 0
+            if bytes_reserve(&self.last_ack, length) < 0:
+                raise MemoryError
+            put(&self.last_ack, ack, length)
+        result.offset = outcome.offset
+        result.timestamp = outcome.timestamp
+        result.duplicate = outcome.is_duplicate
         self.unanswered -= 1
         return 0
 
     cdef int refuse(self, uint32_t index, bytes error) except -1:
+        if error not in self.refusals:
+            self.error_bytes += len(error)
+            if self.error_bytes > MAX_ERROR_BYTES:
+                code, reason, _ = decode_error(error)
+                error = encode_error(code, reason, b"the batch has too many different errors; publish fewer messages")
         self.refusals.setdefault(error, []).append(index)
         self.unanswered -= 1
         return 0

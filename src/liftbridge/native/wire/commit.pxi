@@ -78,7 +78,7 @@ cdef class BatchCommitter:
 
     def admits(self) -> bool:
         """Return whether publish calls may add messages to the sink directly."""
-        return not self.sink.keeping and self.role.admits()
+        return not (self.ended or self.sink.keeping) and self.role.admits()
 
     def on_messages(self) -> None:
         """Append the messages in the sink, unless the batch waits for more. This is called after each read."""
@@ -141,7 +141,7 @@ cdef class BatchCommitter:
             self.gatherer.record_batch_number(self.ingest.batch_count)
             if not self.timed_end:
                 self.timed_end, self.timed_since = end, replica.active_at
-                self.timed_commit = sink.commit_acks.data.length > 0
+                self.timed_commit = sink.commit_acks.data.length > 0 or len(sink.parts.awaiting_commit) > 0
         if not replica.acks_need_sync:
             self.commit(end)
         self.gatherer.appended(count, sink.count_acks(), time.monotonic())
@@ -156,7 +156,9 @@ cdef class BatchCommitter:
 
     cdef int64_t count_blocked_acks(self) except -1:
         """Update the server's total of the acks that wait for a larger ISR. Return it if this partition has any."""
-        cdef int64_t size = 0 if self.enough_in_sync or self.ended else self.sink.commit_acks.data.length
+        cdef int64_t size = 0
+        if not (self.enough_in_sync or self.ended):
+            size = self.sink.commit_acks.data.length + self.sink.parts.memory()
         if size != self.blocked_ack_bytes:
             self.ingest.blocked_ack_bytes += size - self.blocked_ack_bytes
             self.blocked_ack_bytes = size

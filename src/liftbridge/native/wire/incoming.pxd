@@ -1,3 +1,13 @@
+# What a sink has done with a message of a part.
+cdef struct DirectOutcome:
+    bint allows_gaps  # set by the caller: whether its lane keeps the order, so that its numbers only have to increase
+    bint is_queued  # whether the answer has to wait for the batch
+    bint needs_commit
+    bint is_duplicate
+    int64_t offset
+    int64_t timestamp
+    Refusal refusal
+
 # A message on its way into a partition's log. Its headers are in a separate buffer.
 cdef struct IncomingMessage:
     const uint8_t* subject
@@ -10,9 +20,7 @@ cdef struct IncomingMessage:
     Envelope envelope  # a plain message gets one too
     bint has_conditions
     PublishConditions conditions  # of a JetStream publisher
-    # Consecutive messages that a `PublishBatches` call stores directly share an ack. For others, `call` is 0.
-    uint64_t call  # the generation of the call
-    uint64_t number  # in the call; the ack inbox ends with it
+    DirectOutcome* outcome  # NULL for a message from NATS, which gets an ack instead
     # The results of the steps of `PartitionSink.store`:
     bint is_misplaced  # whether its key belongs to another partition
     bint has_new_id

@@ -13,7 +13,7 @@ cdef inline int decode_incoming(
         if status == -2:
             return out_of_memory()
     message.size, message.enveloped, message.has_conditions = length, status == 0, False
-    message.call = message.number = 0
+    message.outcome = NULL
     if message.enveloped:
         if envelope.mark != NULL:
             message.size -= MARK_BYTES

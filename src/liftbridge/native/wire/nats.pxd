@@ -8,7 +8,6 @@ cdef class SubscriptionSink:
     # The current message:
     cdef int64_t ttl  # ns, or TTL_NONE or TTL_BAD
     cdef size_t header_size  # of the NATS header block before the payload, or 0
-    cdef uint32_t repeats  # of a local ack: how many further messages it stands for
 
     # Add a message. Returns 1 if the owner must empty the sink first, otherwise 0.
     cdef int add(
@@ -23,4 +22,4 @@ cdef class SubscriptionSink:
         const uint8_t* data, size_t header_size, size_t size,
     ) except -1 nogil
     cdef void reject(self) noexcept nogil
-    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil
+    cdef void drop_copy(self) noexcept nogil

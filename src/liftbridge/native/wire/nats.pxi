@@ -90,7 +90,7 @@ cdef class SubscriptionSink:
     cdef void reject(self) noexcept nogil:
         """Handle a message that the parser skipped because it is too large."""
 
-    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil:
+    cdef void drop_copy(self) noexcept nogil:
         """Handle a message that the parser skipped because it begins with `mark`."""
 
     cpdef on_messages(self):
@@ -441,7 +441,7 @@ cdef class NatsParser:
                 return 0
         if (<SubscriptionSink> sink).mark != NULL and line.size - line.header_size >= ENVELOPE_HEADER + MARK_BYTES \
                 and memcmp(data + line.header_size, (<SubscriptionSink> sink).mark, MARKED_START) == 0:
-            (<SubscriptionSink> sink).drop_copy(data + line.header_size, now)
+            (<SubscriptionSink> sink).drop_copy()
             return 0
         if (<SubscriptionSink> sink).keeping and (<SubscriptionSink> sink).keep(
             line.subject, line.subject_length, line.reply, line.reply_length, data, line.header_size, line.size,

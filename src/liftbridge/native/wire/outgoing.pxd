@@ -3,25 +3,28 @@ cdef enum:
     PUB_OVERHEAD = 160
 
 cdef struct EnvelopeLayout:
-    size_t stream  # the number of the stream in the call
-    bint waits  # whether the message expects an ack
-    uint64_t call, number  # as in `IncomingMessage`
-    bint direct  # whether it bypasses NATS
-    const uint8_t* subject  # this and the inbox are in `PublishCall.address`
-    const uint8_t* inbox
+    const uint8_t* subject
     size_t subject_length
+    const uint8_t* inbox
     size_t inbox_length
+    uint64_t number  # is appended to the inbox, unless it is NO_NUMBER
     size_t size
     Py_ssize_t plain_size  # the size of its largest plain copy; 0 without one, -1 if the headers are invalid
 
 # Compute the sizes in `layout`, whose subject and inbox are set.
 cdef int measure_envelope(const DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1
-# Append the NATS commands for a message, marked as a copy unless `stored_in` is None. Returns how many a copy has.
+# Like `measure_envelope` for a copy, which leaves out its inbox and numbers if it exceeds `limit`. Returns its size.
+cdef size_t measure_copy(DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout, size_t limit) except? 0
+cdef void put_inbox(ByteBuffer* b, uint8_t field, const uint8_t* inbox, size_t length, uint64_t number) noexcept
+# Append the NATS commands that take a message to its leader and to subscribers.
 cdef int put_commands(
     ByteBuffer* b, const DecodedRequest* request, StreamRoute route, const EnvelopeLayout* layout,
-    PartitionSink stored_in,
 ) except -1
-# Pass a message to its sink. Returns whether the batch is full.
+# Append the NATS commands that take it only to subscribers, and return their number.
+cdef int put_copies(
+    ByteBuffer* b, const DecodedRequest* request, StreamRoute route, const EnvelopeLayout* layout, const CopyMark* mark,
+) except -1
 cdef int store_directly(
     PartitionSink sink, const DecodedRequest* request, const EnvelopeLayout* layout, int64_t now,
+    DirectOutcome* outcome,
 ) except -1

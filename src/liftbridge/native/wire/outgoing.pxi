@@ -2,28 +2,70 @@
 #
 # Invariant: `store_directly` gives a sink what it would have decoded from the envelope of `put_commands`.
 #
-# Uses: bytes, ttl, appends, envelope, plain, request, direct, incoming, partition, routes
+# Uses: bytes, ttl, appends, envelope, plain, request, direct, incoming, parts, partition, routes
+
+cdef inline size_t inbox_size(size_t length, uint64_t number) noexcept:
+    return length + 1 + decimal_size(number) if length and number != NO_NUMBER else length
+
+
+cdef inline void put_inbox(ByteBuffer* b, uint8_t field, const uint8_t* inbox, size_t length, uint64_t number) noexcept:
+    if length:
+        put_byte(b, (field << 3) | 2)
+        put_varint(b, inbox_size(length, number))
+        put(b, inbox, length)
+        if number != NO_NUMBER:
+            put_byte(b, c'-')
+            put_decimal(b, number)
+
 
 cdef inline int measure_envelope(const DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1:
     layout.size = (
         ENVELOPE_HEADER + number_size(<uint64_t> request.expected_offset) + field_size(request.key_length)
         + field_size(request.value_length) + field_size(request.stream_length) + field_size(layout.subject_length)
-        + request.headers_size + field_size(layout.inbox_length) + field_size(request.correlation_length)
-        + number_size(<uint64_t> request.policy) + numbered_size(&request.numbered) + append_size(&request.append)
+        + request.headers_size + field_size(inbox_size(layout.inbox_length, layout.number))
+        + field_size(request.correlation_length) + number_size(<uint64_t> request.policy)
+        + numbered_size(&request.numbered) + append_size(&request.append)
     )
     layout.plain_size = 0 if route.marks is None else plain_copies(NULL, request, route)
     return 0
 
 
+cdef size_t measure_copy(DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout, size_t limit) except? 0:
+    measure_envelope(request, route, layout)
+    if route.marks is not None:
+        return max(layout.plain_size, 0)
+    if layout.size + MARK_BYTES > limit:
+        layout.inbox_length = request.stream_length = request.numbered.producer = 0
+        measure_envelope(request, route, layout)
+    return layout.size + MARK_BYTES
+
+
 cdef int put_commands(
     ByteBuffer* b, const DecodedRequest* request, StreamRoute route, const EnvelopeLayout* layout,
-    PartitionSink stored_in,
 ) except -1:
-    cdef size_t start, length = layout.size + (0 if stored_in is None else MARK_BYTES)
-    cdef bytes prefix = b""
     # Send the plain copy (plain.pxi) before the envelope, so that NATS has it by the time the envelope arrives.
     if layout.plain_size:
         plain_copies(b, request, route)
+    return put_envelope(b, request, route, layout, NULL)
+
+
+cdef int put_copies(
+    ByteBuffer* b, const DecodedRequest* request, StreamRoute route, const EnvelopeLayout* layout, const CopyMark* mark,
+) except -1:
+    if route.marks is None:
+        put_envelope(b, request, route, layout, mark)
+        return 1
+    if layout.plain_size < 0:
+        return 0  # it was admitted before the stream got `nats-plain`
+    plain_copies(b, request, route)
+    return max(request.append.events, 1)
+
+
+cdef int put_envelope(
+    ByteBuffer* b, const DecodedRequest* request, StreamRoute route, const EnvelopeLayout* layout, const CopyMark* mark,
+) except -1:
+    cdef size_t start, length = layout.size + (0 if mark == NULL else MARK_BYTES)
+    cdef bytes prefix = b""
     if route.private is not None:
         prefix = route.private.prefix
     elif route.prefixes is not None:
@@ -40,18 +82,18 @@ cdef int put_commands(
     put_byte(b, 32)
     put_decimal(b, length)
     put(b, b"\r\n", 2)
-    if stored_in is None:
+    if mark == NULL:
         put(b, MAGIC, 4)
         put(b, b"\x00\x08\x00\x00", 4)
     else:
-        stored_in.path.put_mark(b, stored_in.mark)
+        put(b, mark, sizeof(CopyMark))
     put_number(b, 1, <uint64_t> request.expected_offset)
     put_field(b, 2, request.key, request.key_length)
     put_field(b, 3, request.value, request.value_length)
     put_field(b, 5, request.stream, request.stream_length)
     put_field(b, 7, layout.subject, layout.subject_length)
     put_request_headers(b, request)
-    put_field(b, 10, layout.inbox, layout.inbox_length)
+    put_inbox(b, MESSAGE_ACK_INBOX_FIELD, layout.inbox, layout.inbox_length, layout.number)
     put_field(b, 11, request.correlation, request.correlation_length)
     put_number(b, 12, <uint64_t> request.policy)
     put_numbered(b, &request.numbered)
@@ -60,11 +102,12 @@ cdef int put_commands(
     put(b, b"\r\n", 2)
     if route.prefixes is not None:
         repeat_command(b, start, route.prefixes[1:])
-    return 1 + (max(request.append.events, 1) if layout.plain_size else 0)
+    return 0
 
 
 cdef int store_directly(
     PartitionSink sink, const DecodedRequest* request, const EnvelopeLayout* layout, int64_t now,
+    DirectOutcome* outcome,
 ) except -1:
     cdef IncomingMessage message
     cdef Envelope* envelope = &message.envelope
@@ -73,7 +116,7 @@ cdef int store_directly(
     message.subject, message.subject_length = layout.subject, layout.subject_length
     message.reply, message.reply_length = layout.subject, 0
     message.size, message.timestamp, message.enveloped, message.has_conditions = layout.size, now, True, False
-    message.call, message.number = layout.call, layout.number
+    message.outcome = outcome
     envelope.key, envelope.key_length = request.key, <Py_ssize_t> request.key_length or -1
     envelope.value, envelope.value_length = request.value, request.value_length
     if not request.value_length:

@@ -11,7 +11,8 @@ cdef class PartitionSink(SubscriptionSink):
     cdef const char* subjects_data
     cdef SubscriptionSink router
     cdef DeduplicationState deduplication
-    cdef public DirectPublishState path
+    cdef PendingParts parts
+    cdef public NatsRepublishBuffer copies  # says what all servers understand; None unless the owner leads
     cdef public StandbyBuffer standby  # is offered each message first (standby.pxi)
     cdef public object on_unawaited  # is called once, for the next unawaited message that is stored
     cdef public int64_t unawaited_end  # the offset after the newest such message
@@ -63,7 +64,7 @@ cdef class PartitionSink(SubscriptionSink):
         const uint8_t* data, size_t header_size, size_t size,
     ) except -1 nogil
     cdef void reject(self) noexcept nogil
-    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil
+    cdef void drop_copy(self) noexcept nogil
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil
     cdef inline bint is_private(self, const uint8_t* subject, size_t length) noexcept nogil
     cdef int other_stream_acks(self, const NatsHeader* expected, const uint8_t* subject, size_t length) except -1 nogil
@@ -87,7 +88,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef bint is_addressed(self, const Envelope* envelope) noexcept nogil
     cdef inline bint is_own_name(self, const uint8_t* name, size_t length) noexcept nogil
     cdef bint is_for_another(self, const Envelope* envelope) noexcept nogil
-    cdef const Refusal* check_number(self, const ProducerNumber* numbered, int64_t place, int64_t now) noexcept nogil
+    cdef const Refusal* check_number(self, IncomingMessage* message, int64_t place) noexcept nogil
     cdef void pass_number(self, const IncomingMessage* message) noexcept nogil
     cdef int add_duplicate(self, const IncomingMessage* message, int64_t first, bint by_id) except -1 nogil
     cdef int push_ack(

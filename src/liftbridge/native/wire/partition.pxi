@@ -5,7 +5,7 @@
 # appends the batches in order.
 #
 # Uses: bytes, ttl, delays, appends, envelope, reasons, nats_headers, jetstream, plain, direct, nats, incoming,
-# counters, ack_queue, standby
+# counters, ack_queue, pending_parts, standby
 
 cdef enum:
     MAX_CLOCK_STEP_BACK = 1000000000  # ns
@@ -59,8 +59,8 @@ cdef class PartitionSink(SubscriptionSink):
         mark: the result of `copy_mark` for this partition. NATS copies with this mark are skipped, because the
             partition has already stored them.
 
-    If `path` is set (direct.pxi) and `owner.admits()` is true, publish calls on this server add messages directly,
-    bypassing NATS. They call `owner.on_messages()` afterwards, as the parser does.
+    While `owner.admits()` is true, a `PartitionIntake` adds the messages of publish calls directly. Their results wait
+    in `parts` instead of the ack queues.
 
     If a JetStream publisher expects another stream, `is_answered_by` is called with that stream's name and the subject.
     If it returns True, that stream sends the ack, and this one stores the message without conditions or an ack.
@@ -89,6 +89,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.leader_acks = AckQueue()
         self.commit_acks = AckQueue()
         self.conflicts = AckQueue()
+        self.parts = PendingParts()
         self.router = self.leader_acks.router = self.commit_acks.router = router
         if router is not None:
             self.local_inboxes = (<object> router).inboxes
@@ -207,10 +208,8 @@ cdef class PartitionSink(SubscriptionSink):
         self.counts.received(0, 0)
         self.counts.refused(1)
 
-    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil:
+    cdef void drop_copy(self) noexcept nogil:
         self.counts.dropped_copy()
-        if self.path is not None:
-            self.path.returned(payload + MARKED_START - MARK_PARTITION, now)
 
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil:
         return (
@@ -256,8 +255,6 @@ cdef class PartitionSink(SubscriptionSink):
         decode_incoming(&message, payload, payload_length, self.acks.json_length > 0, &self.headers)
         if message.envelope.mark != NULL:
             self.take_copy(&message.envelope)  # the parser has dropped this partition's own copies
-        elif message.enveloped and self.path is not None:
-            self.path.arrived(message.envelope.inbox, message.envelope.inbox_length, now)
         if not self.accept(&message):
             return 0
         if self.header_size and not self.read_nats_headers(&message, delivery.data):
@@ -372,7 +369,7 @@ cdef class PartitionSink(SubscriptionSink):
         return self.is_full()
 
     cdef inline int note_unawaited(self, size_t start, int64_t offset) except -1 nogil:
-        if self.path is None or self.path.copies.marks_unawaited:
+        if self.copies is None or self.copies.marks_unawaited:
             mark_unawaited(self.builder.buf + start)
         self.unawaited_end = offset + 1
         if self.on_unawaited is not None:
@@ -425,7 +422,9 @@ cdef class PartitionSink(SubscriptionSink):
 
     cdef bint answer_by_id(self, IncomingMessage* message) except -1 nogil:
         """Ack a message as a duplicate if its id is known, and return whether it is."""
+        cdef const ProducerNumber* numbered = &message.envelope.numbered
         cdef int64_t first
+        cdef bint is_resent
         if not self.deduplication.window or not self.headers.length:
             return False
         first = self.find_id(message, self.id_key_length(message))
@@ -434,7 +433,12 @@ cdef class PartitionSink(SubscriptionSink):
         message.has_new_id = first == NEW_ID
         if first >= 0:
             self.pass_number(message)
-            self.add_duplicate(message, first, True)
+            # A lane's own resend does not make the message a duplicate for its client.
+            is_resent = (
+                message.outcome != NULL and message.outcome.allows_gaps
+                and self.deduplication.find_number(numbered.producer, numbered.number) == first
+            )
+            self.add_duplicate(message, first, not is_resent)
         return first >= 0
 
     cdef bint answer_by_number(self, IncomingMessage* message) except -1 nogil:
@@ -444,7 +448,7 @@ cdef class PartitionSink(SubscriptionSink):
         cdef int64_t place
         # A temporary refusal leaves the number to a retry. During an upgrade, a replica on an older release would treat
         # a batch with numbers as corrupt.
-        if self.readonly or self.keeping or (self.path is not None and not self.path.copies.enabled):
+        if self.readonly or self.keeping or (self.copies is not None and not self.copies.enabled):
             numbered.producer = 0
             return False
         place = self.deduplication.find_number(numbered.producer, numbered.number)
@@ -452,7 +456,7 @@ cdef class PartitionSink(SubscriptionSink):
             self.add_duplicate(message, place, False)
             return True
         if self.is_addressed(&message.envelope):
-            refusal = self.check_number(numbered, place, message.timestamp)
+            refusal = self.check_number(message, place)
         elif place == NUMBER_PASSED:
             numbered.producer = 0  # higher numbers are already stored, so store this message without its number
         if refusal != NULL:
@@ -619,7 +623,7 @@ cdef class PartitionSink(SubscriptionSink):
         to a stream of the same name in another cluster."""
         envelope.stream_length = 0
         # Deduplicate by sequence number only if all servers are new enough to support that.
-        if self.path is not None and self.path.copies.enabled:
+        if self.copies is not None and self.copies.enabled:
             number_copy(envelope.mark, &envelope.numbered)
 
     cdef int check_conditions(self, PublishConditions* conditions, int64_t offset) noexcept nogil:
@@ -650,13 +654,17 @@ cdef class PartitionSink(SubscriptionSink):
     cdef bint is_for_another(self, const Envelope* envelope) noexcept nogil:
         return (envelope.stream_length or envelope.mark != NULL) and not self.is_addressed(envelope)
 
-    cdef const Refusal* check_number(self, const ProducerNumber* numbered, int64_t place, int64_t now) noexcept nogil:
+    cdef const Refusal* check_number(self, IncomingMessage* message, int64_t place) noexcept nogil:
         """Return why a message with this number cannot be stored, or NULL. `place` is the result of `find_number`."""
+        cdef const ProducerNumber* numbered = &message.envelope.numbered
         if place == NUMBER_PASSED:
-            return &NUMBER_IN_DOUBT
+            # If the message is invalid, so was its first attempt.
+            return &NUMBER_IN_DOUBT if message.refusal.error == ACK_OK else NULL
         if place == NUMBER_UNKNOWN and numbered.age:  # only a resent message can be a duplicate
-            if not self.deduplication.knows_since(now - <int64_t> numbered.age * 1000000):
+            if not self.deduplication.knows_since(message.timestamp - <int64_t> numbered.age * 1000000):
                 return &NUMBER_IN_DOUBT
+        if message.outcome != NULL and message.outcome.allows_gaps:
+            return NULL
         # Accept a gap in the numbers if the producer has no older unacked message, because it will never resend the
         # missing ones. They were either acked and then lost, or abandoned.
         return NULL if place == NUMBER_NEXT or numbered.unacked == 0 else &NUMBER_TOO_EARLY
@@ -682,15 +690,22 @@ cdef class PartitionSink(SubscriptionSink):
         cdef const Envelope* envelope = &message.envelope
         cdef AckEntry entry
         cdef int status
-        cdef bint is_stored = refusal == NULL and offset == message.offset
-        if not envelope.inbox_length or (is_stored and queue.extend(message, self.batch_offset)):
+        if message.outcome != NULL:
+            message.outcome.is_queued = True
+            message.outcome.needs_commit = queue is not self.leader_acks
+            message.outcome.is_duplicate = duplicate
+            message.outcome.offset = offset
+            message.outcome.timestamp = message.timestamp
+            if refusal != NULL:
+                message.outcome.refusal = refusal[0]
+            return 0
+        if not envelope.inbox_length:
             return 0
         entry.offset, entry.policy, entry.reception = offset, <int> envelope.policy, message.timestamp
         entry.local = (
             queue.router is not None and not envelope.json and envelope.inbox_length > self.local_length
             and memcmp(envelope.inbox, self.local_data, self.local_length) == 0
         )
-        entry.call, entry.number, entry.repeats = message.call if is_stored and entry.local else 0, message.number, 0
         status = self.acks.encode(&queue.data, queue.base, &entry, message, message.timestamp, refusal, duplicate)
         if status == 1:
             entry.offset = self.batch_offset + self.builder.count - 1  # keeps the queue sorted by offset
@@ -714,6 +729,8 @@ cdef class PartitionSink(SubscriptionSink):
             released = self.leader_acks.release(leader, now)
         if self.commit_acks.count > self.commit_acks.head:
             released += self.commit_acks.release(committed, now)
+        if self.parts.waiting:
+            self.parts.release(leader, committed, now)
         if self.router is not None:
             self.router.on_messages()
         return released
@@ -723,7 +740,7 @@ cdef class PartitionSink(SubscriptionSink):
         return self.count_acks() > 0
 
     cdef inline size_t count_acks(self) noexcept:
-        return self.leader_acks.waiting + self.commit_acks.waiting + self.conflicts.waiting
+        return self.leader_acks.waiting() + self.commit_acks.waiting() + self.conflicts.waiting() + self.parts.waiting
 
     cpdef int appended(self, int64_t next_offset) except -1:
         """Start a new batch after the current one was appended. `next_offset` is the new end of the log."""
@@ -747,6 +764,10 @@ cdef class PartitionSink(SubscriptionSink):
         self.conflicts.refuse(self.batch_offset, self.acks, &self.closed, now)
         self.deduplication.truncate(self.batch_offset)
         self.builder.reset()
+        if self.closed_reason == b"OUTCOME_UNKNOWN":
+            self.parts.interrupt(error_of_refusal(&self.closed, 0))
+        else:
+            self.parts.refuse_from(self.batch_offset, error_of_refusal(&self.closed, 0))
 
     def refuse_waiting(self, int64_t now) -> None:
         """Replace all pending acks with negative acks, because the log has failed."""
@@ -757,6 +778,7 @@ cdef class PartitionSink(SubscriptionSink):
         """Replace the acks that wait for a commit with negative acks, because no commit will follow."""
         self.commit_acks.refuse(0, self.acks, &self.closed, now)
         self.conflicts.refuse(0, self.acks, &self.closed, now)
+        self.parts.interrupt(error_of_refusal(&self.closed, 0))
 
     def detach_deduplication(self) -> None:
         """Stop using the log's deduplication state, because another role has taken over the log."""

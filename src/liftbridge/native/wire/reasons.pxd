@@ -35,6 +35,18 @@ cdef Refusal refusal_for(const char* reason, const char* text, int error) noexce
 cdef tuple error_of_ack(uint64_t error, bytes reason, bytes text)
 # Return a serialized PublishAsyncError.
 cdef bytes encode_error(int code, bytes reason, bytes text, uint64_t newest=*)
+# Return the code, the reason and the text of a serialized PublishAsyncError.
+cdef tuple decode_error(bytes error)
+# `offset` is the newest one of the key in a conflict.
+cdef bytes error_of_refusal(const Refusal* refusal, int64_t offset)
+# Return the error for a message that is not stored and may be published again.
+cdef bytes temporary_error(str cause)
+cdef bytes too_large_for_nats(size_t size, size_t limit)
+cdef bint is_temporary(bytes error) except -1
+# Return the text of an error without its advice.
+cdef str cause_of(bytes error)
+# Return the error for a message that an earlier attempt may have stored.
+cdef bytes with_unknown_outcome(bytes error)
 cdef size_t reason_code_size(size_t length) noexcept nogil
 # Append the `reasonCode` field, for which the caller has reserved `reason_code_size` bytes.
 cdef void put_reason_code(ByteBuffer* b, const char* reason, size_t length) noexcept nogil

@@ -44,6 +44,58 @@ cdef bytes encode_error(int code, bytes reason, bytes text, uint64_t newest=0):
     return b.data[:b.length]
 
 
+cdef tuple decode_error(bytes error):
+    cdef const uint8_t* p = error
+    cdef const uint8_t* end = p + len(error)
+    cdef ProtoField field
+    cdef int code = ERROR_UNKNOWN
+    cdef bytes reason = b"", text = b""
+    while p < end and (p := get_field(p, end, &field)) != NULL:
+        if field.number == PUBLISH_ASYNC_ERROR_CODE_FIELD and field.wire == 0:
+            code = <int> field.value
+        elif field.number == PUBLISH_ASYNC_ERROR_MESSAGE_FIELD and field.wire == 2:
+            text = field.data[:field.length]
+        elif field.number == PUBLISH_ASYNC_ERROR_REASON_CODE_FIELD and field.wire == 2:
+            reason = field.data[:field.length]
+    return code, reason, text
+
+
+cdef bytes error_of_refusal(const Refusal* refusal, int64_t offset):
+    code, reason, text = error_of_ack(refusal.error, refusal.reason, refusal.text[:refusal.length])
+    return encode_error(code, reason, text, <uint64_t> offset if reason == b"KEY_CONFLICT" else 0)
+
+
+cdef bytes temporary_error(str cause):
+    return encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", with_advice("PUBLISH_AGAIN", cause).encode())
+
+
+cdef bytes too_large_for_nats(size_t size, size_t limit):
+    return encode_error(
+        ERROR_INTERNAL, b"MESSAGE_TOO_LARGE",
+        b"the message is larger than NATS max_payload: it takes %d bytes with its envelope, and NATS accepts %d"
+        % (size, limit),
+    )
+
+
+cdef bint is_temporary(bytes error) except -1:
+    code, reason, _ = decode_error(error)
+    return code in (ERROR_UNKNOWN, ERROR_INTERNAL) and reason not in (b"MESSAGE_TOO_LARGE", b"PRODUCER_FORGOTTEN")
+
+
+cdef str cause_of(bytes error):
+    _, reason, text = decode_error(error)
+    return text.decode().removesuffix(with_advice(reason.decode(), ""))
+
+
+cdef bytes with_unknown_outcome(bytes error):
+    code, reason, _ = decode_error(error)
+    # The leader looks for the number before it gives any other refusal.
+    if reason != b"READONLY" and (reason == b"EARLIER_MESSAGES_MISSING" or not is_temporary(error)):
+        return error
+    text = with_advice("OUTCOME_UNKNOWN", cause_of(error))
+    return encode_error(ERROR_INTERNAL if code == ERROR_INTERNAL else ERROR_UNKNOWN, b"OUTCOME_UNKNOWN", text.encode())
+
+
 cdef inline size_t reason_code_size(size_t length) noexcept nogil:
     return REASON_CODE_TAG_BYTES + varint_size(length) + length
 

@@ -1,6 +1,11 @@
 cdef enum:
     PARTITION_BY_KEY = -2
-    CHOSEN_PARTITION_FIELD = 1080  # of PublishResponse
+
+cpdef enum PublishCallKind:
+    UNARY_CALL  # `Publish` or `PublishToSubject`
+    APPEND_CALL
+    STREAM_CALL  # `PublishAsync`
+    BATCH_CALL
 
 cdef struct DecodedRequest:
     const uint8_t* start  # of the serialized request
@@ -16,6 +21,7 @@ cdef struct DecodedRequest:
     size_t correlation_length
     int64_t partition
     bint by_key  # the server has chosen `partition`
+    uint32_t key_partitions  # with a number per stream, the partition count that has placed the key
     int64_t policy
     int64_t expected_offset
     size_t headers_size  # the encoded size of all header entries
@@ -32,3 +38,4 @@ cdef int get_request_field(const ProtoField* field, DecodedRequest* request) noe
 cdef void choose_partition(DecodedRequest* request, uint32_t partitions) noexcept nogil
 # Append the headers of a request as the headers field of a Message.
 cdef void put_request_headers(ByteBuffer* b, const DecodedRequest* request) noexcept nogil
+cdef bint is_unary(PublishCallKind kind) noexcept nogil

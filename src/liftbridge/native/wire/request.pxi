@@ -2,6 +2,10 @@
 #
 # Uses: bytes, appends, envelope
 
+cdef inline bint is_unary(PublishCallKind kind) noexcept nogil:
+    return kind == UNARY_CALL or kind == APPEND_CALL
+
+
 cdef bint is_event(const ProtoField* event) noexcept nogil:
     cdef const uint8_t* p = event.data
     cdef ProtoField field

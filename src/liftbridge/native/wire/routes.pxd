@@ -4,10 +4,6 @@ cdef enum:
     ROUTE_WAITING = 2  # paused or still opening: a message would be lost, so the publisher has to wait
 
 
-cdef enum:
-    ANY_PARTITION = 0x7FFFFFFF
-
-
 cdef class StreamRoute:
     cdef readonly bytes name
     cdef readonly bytes subject  # of partition 0; partition N has `subject.N`, unless `shares_subject` is set
@@ -16,7 +12,13 @@ cdef class StreamRoute:
     cdef readonly int partitions
     cdef readonly bint check_offsets  # optimistic concurrency control, which requires publishes to request an ack
     cdef readonly bint internal  # whether clients are refused, because only servers publish to the stream
-    cdef readonly dict sinks  # of the partitions that this server leads, for the direct path
+    cdef readonly bytes stream_id
+    cdef str group  # for load balancing
+    cdef bint has_grown  # whether partitions were added since producers could number their messages per stream
+    # These three are by partition, and outlive a replacement of the route.
+    cdef readonly dict lanes
+    cdef readonly dict intakes  # of those that this server leads
+    cdef readonly set in_nats  # those with a message from this server that may still be in NATS
     cdef readonly PlainNatsRoute plain  # if set, subscribers get plain copies instead of envelopes
     cdef PlainNatsRoute private  # if set, envelopes go to private subjects
     cdef readonly bint is_copied  # whether subscribers get the messages at all
@@ -26,13 +28,15 @@ cdef class StreamRoute:
     cdef bint acked  # whether a message was acked since NATS last refused one
     cdef uint8_t* flags  # the ROUTE_ flags of each partition; NULL until one is set
 
-    # Return the partition with this subject, ANY_PARTITION if all have it, or -1.
-    cdef int partition_of(self, bytes subject) except -2
+    cdef bytes subject_of(self, int partition)
+    cdef inline uint8_t flags_of(self, int partition) noexcept
 
 
 cdef class RouteTable:
     cdef public object retentions
+    cdef public bint has_stream_numbers  # whether producers may number their messages per stream
     cdef dict routes
+    cdef dict routes_by_id
     cdef NatsRepublishBuffer copies
     cdef readonly uint64_t version
 

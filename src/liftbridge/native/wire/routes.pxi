@@ -1,6 +1,6 @@
 # The routing table that publish calls use to find the subject and the state of a stream's partitions.
 #
-# Uses: bytes, plain, direct
+# Uses: plain, direct
 
 cdef class StreamRoute:
     """The route of publishes to a stream.
@@ -12,7 +12,12 @@ cdef class StreamRoute:
     def __init__(
         self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False,
         PlainNatsRoute plain=None, bint keyed=False, bint shares_subject=False, PlainNatsRoute private=None,
+        bytes stream_id=bytes(16), str group="", bint has_grown=False,
     ):
+        assert len(stream_id) == 16, "the stream id must be a 16-byte UUID"
+        self.stream_id = stream_id
+        self.group = group
+        self.has_grown = has_grown
         self.keyed, self.shares_subject = keyed, shares_subject
         self.plain, self.private, self.is_copied = plain, private or plain, private is None
         self.marks = plain.mark if plain is not None and self.is_copied else None
@@ -22,26 +27,18 @@ cdef class StreamRoute:
         self.partitions = partitions
         self.check_offsets = check_offsets
         self.internal = internal
-        self.sinks = {}
+        self.lanes = {}
+        self.intakes = {}
+        self.in_nats = set()
 
     def __dealloc__(self):
         free(self.flags)
 
-    cdef int partition_of(self, bytes subject) except -2:
-        cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(subject)
-        cdef size_t length = len(self.subject)
-        cdef uint64_t number = 0
-        if not subject.startswith(self.subject):
-            return -1
-        if <size_t> len(subject) == length:
-            return ANY_PARTITION if self.shares_subject else 0
-        if self.shares_subject or p[length] != 46 or p[length + 1] == 48:
-            return -1
-        if get_decimal(p + length + 1, len(subject) - length - 1, &number) < 0:
-            return -1
-        if number >= <uint64_t> self.partitions:
-            return -1
-        return <int> number
+    cdef bytes subject_of(self, int partition):
+        return b"%s.%d" % (self.subject, partition) if partition and not self.shares_subject else self.subject
+
+    cdef inline uint8_t flags_of(self, int partition) noexcept:
+        return self.flags[partition] if self.flags != NULL else 0
 
     def mark(self, int partition, *, bint readonly, bint waiting) -> None:
         """Set the state of a partition. Publish calls that have cached this route see the change too."""
@@ -65,19 +62,24 @@ cdef class RouteTable:
 
     def __init__(self, NatsRepublishBuffer copies=None):
         self.routes = {}
+        self.routes_by_id = {}
         self.copies = copies
         self.version = 1
 
     def put(self, StreamRoute route) -> None:
         cdef StreamRoute before = self.routes.get(route.name)
-        if before is not None:
+        if before is not None and before.stream_id == route.stream_id:
             route.acked = before.acked
-            route.sinks = before.sinks
-        self.routes[route.name] = route
+            route.lanes = before.lanes
+            route.intakes = before.intakes
+            route.in_nats = before.in_nats
+        self.remove(route.name)
+        self.routes[route.name] = self.routes_by_id[route.stream_id] = route
         self.version += 1
 
     def remove(self, bytes name) -> None:
-        self.routes.pop(name, None)
+        if (route := self.routes.pop(name, None)) is not None:
+            self.routes_by_id.pop(route.stream_id, None)
         self.version += 1
 
     def get(self, bytes name):

@@ -2,10 +2,8 @@ cdef struct SentMessage:
     size_t correlation  # position of its correlation id, counted from the first byte ever stored
     uint32_t length
     bint waits
-    uint32_t stream  # the number of the stream in the call
-    int partition
     bint by_key  # whether the server chose the partition
-    size_t size  # the envelope size; 0 if it was stored directly, in which case NATS cannot refuse it
+    void* part  # its `Part`, which the call keeps alive
     void* batch  # its `PendingBatch`, which the call keeps alive, or NULL
     uint32_t index  # in the batch
 
@@ -21,7 +19,7 @@ cdef class UnackedMessages:
     cdef size_t waiting
 
     cdef uint64_t next_number(self) noexcept
-    cdef int add(self, const DecodedRequest* request, size_t stream, size_t size, PendingBatch batch) except -1
+    cdef int add(self, const DecodedRequest* request, void* part, PendingBatch batch) except -1
     # Return a message that waits for its ack, or NULL.
     cdef SentMessage* find(self, uint64_t number) noexcept nogil
     # Remove a message because it was answered. Returns whether it was still waiting.

@@ -18,7 +18,7 @@ cdef class UnackedMessages:
     cdef uint64_t next_number(self) noexcept:
         return self.first + (self.count - self.head)
 
-    cdef int add(self, const DecodedRequest* request, size_t stream, size_t size, PendingBatch batch) except -1:
+    cdef int add(self, const DecodedRequest* request, void* part, PendingBatch batch) except -1:
         cdef SentMessage* grown
         cdef SentMessage* message
         cdef size_t capacity, gone
@@ -44,10 +44,8 @@ cdef class UnackedMessages:
         message.correlation = self.base + self.correlations.length
         message.length = <uint32_t> request.correlation_length
         message.waits = True
-        message.stream = <uint32_t> stream
-        message.partition = <int> request.partition
         message.by_key = request.by_key
-        message.size = size
+        message.part = part
         message.batch = NULL
         if batch is not None:
             message.batch, message.index = <void*> batch, batch.submitted

@@ -43,6 +43,10 @@ class RawGrpcCall:
         """Exempt the connection from the limits for clients, once the caller is authenticated as a server."""
         self._stream.connection.uncount()
 
+    def raise_max_message(self, size: int) -> None:
+        """Accept larger messages than the service does from callers that are not authenticated."""
+        self._stream.max_message = size
+
     @property
     def room(self) -> int:
         """The number of bytes that `send_at_once` accepts now."""

@@ -1,28 +1,9 @@
-"""Decides which messages a leader stores directly, without the trip through NATS.
+"""Registers the leaders that store messages directly, and knows which streams record a subject.
 
-A message of a gRPC client goes to NATS, which delivers it to the leader of its partition. If that leader is
-on the server that received the gRPC call, the round trip wakes two processes for nothing. So the leader
-stores the message at once, as if NATS had delivered it, and NATS gets a copy afterwards (`nats_copies.py`).
-
-The outcome must be the same as through NATS, so the direct path is used only if all of these conditions hold:
-
-| condition | who checks it |
-|---|---|
-| no other stream records the subject, and the stream has no load-balance group | `is_only_recorder` |
-| all servers recognize the mark that identifies a copy | `enable` |
-| the leader receives from NATS, has its lease, and is not about to hand over | `LeaderRole.admits` |
-| all messages that this server sent through NATS earlier have reached the leader | `DirectPublishState` |
-| NATS has just shown that it delivers a message of this subject and size | `DirectPublishState` |
-
-`DirectPublishState` is in `native/wire/direct.pxi`.
-
-NATS may deliver the copy back to the leader. The copy carries a mark that identifies the partition, and
-every current or future leader of that partition drops it. This holds even if the message was lost in a leader
-change: the publisher may have resent it, so storing the copy could create a duplicate.
-
-A stream without `nats-copies` sends no copies, so the last condition does not apply to it.
-
-Invariant: the messages that one server accepts for a partition are stored in that order, on either path.
+A leader stores the messages of gRPC clients without the trip through NATS (`native/wire/intake.pxi`), and
+NATS gets copies (`nats_copies.py`). A copy carries a mark that identifies the partition, and every current or
+future leader of that partition drops it. This holds even if the message was lost in a leader change, because
+it may have been resent.
 
 Tests: tests/system/server/test_server_direct.py, tests/system/clustering/test_direct_publishing.py.
 """
@@ -30,13 +11,22 @@ Tests: tests/system/server/test_server_direct.py, tests/system/clustering/test_d
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable, Iterator
+from functools import partial
 
 from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.features import MARKS_LEVEL, STANDBY_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.subject_index import SubjectIndex
-from liftbridge.native._wire import DirectPublishState, PartitionSink, PlainNatsRoute, RouteTable
+from liftbridge.native._wire import (
+    Part,
+    PartitionIntake,
+    PartitionSink,
+    PlainNatsRoute,
+    RouteTable,
+    StreamRoute,
+)
 
 
 class DirectPublishRegistry:
@@ -47,7 +37,7 @@ class DirectPublishRegistry:
         self._routes = routes
         self._copies = copies
         self._index = SubjectIndex()
-        self._only: dict[str, bool] = {}  # results of `is_only_recorder`
+        self._streams: dict[str, StreamRecord] = {}  # as they were indexed
 
     def enable(self, state: ClusterState) -> None:
         """Let publishes bypass NATS, provided that every server can recognize and drop the copy that is then
@@ -58,21 +48,28 @@ class DirectPublishRegistry:
     def stream_changed(self, stream: StreamRecord) -> None:
         """Index a stream that is new or whose partitions or subjects have changed."""
         self._index.put_stream(stream)
-        self._only.clear()
+        self._streams[stream.name] = stream
 
     def stream_deleted(self, name: str) -> None:
         self._index.remove(name)
-        self._only.clear()
+        self._streams.pop(name, None)
 
-    def is_only_recorder(self, subject: str) -> bool:
-        """Return whether at most one stream in the cluster records a subject.
+    def needs_nats(self, stream: StreamRecord, partition_id: int) -> bool:
+        """Return whether NATS has to choose among streams, or to give several the same order."""
+        subject = stream.partition_subject(partition_id)
+        return bool(stream.group) or any(
+            name != stream.name and self._streams[name].partition_subject(other_id) == subject
+            for name, other_id in self._index.recorders(subject)
+        )
 
-        If several do, messages must go through NATS so that all of them store them in the same order.
-        """
-        only = self._only.get(subject)
-        if only is None:
-            only = self._only[subject] = len(self.recorders(subject)) <= 1
-        return only
+    def _is_shared(self, subject: str) -> bool:
+        return len(self.recorders(subject)) > 1
+
+    def _routes_of(self, subject: str) -> Iterator[tuple[StreamRoute, int]]:
+        """Yield the route and the id of each partition that records a subject."""
+        for name, partition_id in dict.fromkeys(self._index.recorders(subject)):
+            if (route := self._routes.get(name.encode())) is not None:
+                yield route, partition_id
 
     def recorders(self, subject: str) -> list[str]:
         """Return the names of the streams that record a subject."""
@@ -81,30 +78,45 @@ class DirectPublishRegistry:
     def plain_recorders(self, subject: str) -> list[tuple[PlainNatsRoute, int]]:
         """Return (route, partition id) for each partition that stores `subject` and has `nats-plain`
         enabled."""
-        found = (
-            (self._routes.get(name.encode()), each) for name, each in set(self._index.recorders(subject))
-        )
-        return [(route.plain, each) for route, each in found if route is not None and route.plain is not None]
+        return [(route.plain, each) for route, each in self._routes_of(subject) if route.plain is not None]
 
-    def add(self, stream: StreamRecord, partition_id: int, sink: PartitionSink) -> None:
-        """Create the direct path for a new leader. The path is not used if the stream is in a load-balance
-        group, because NATS must then choose which stream gets each message."""
-        sink.path = DirectPublishState(self._copies, secrets.randbits(64) | 1)
+    def add(
+        self,
+        stream: StreamRecord,
+        partition_id: int,
+        sink: PartitionSink,
+        confirm: Callable[[Callable[[bool], None]], None],
+    ) -> PartitionIntake:
+        """Register a new leader. `confirm` tells a callback whether it still leads."""
+        is_shared = partial(self._is_shared, stream.partition_subject(partition_id))
+        intake = PartitionIntake(self._routes, sink, secrets.randbits(64) | 1, is_shared, confirm)
         route = self._routes.get(stream.name.encode())
-        if route is not None and not stream.group:
-            route.sinks[partition_id] = sink
+        if route is not None and route.stream_id == stream.stream_id.bytes:
+            route.intakes[partition_id] = intake
+        return intake
 
-    def remove(self, stream: StreamRecord, partition_id: int, sink: PartitionSink) -> None:
-        """Remove the direct publish path to a replica that is no longer the leader."""
+    def remove(self, stream: StreamRecord, partition_id: int, intake: PartitionIntake) -> None:
+        """Unregister a replica that is no longer the leader."""
         route = self._routes.get(stream.name.encode())
-        if route is not None and route.sinks.get(partition_id) is sink:
-            del route.sinks[partition_id]
+        if route is not None and route.intakes.get(partition_id) is intake:
+            del route.intakes[partition_id]
+        intake.close()
 
-    def close(self, subject: str) -> None:
-        """Stop publishes to `subject` from bypassing NATS for now, because NATS has refused a message on it
-        or one may still be in flight."""
-        for name, partition_id in self._index.recorders(subject):
-            route = self._routes.get(name.encode())
-            sink = None if route is None else route.sinks.get(partition_id)
-            if sink is not None:
-                sink.path.close()
+    def refuse_subject(self, subject: str, cause: str) -> None:
+        """Refuse the messages whose copies NATS has not permitted, as far as they are not stored yet."""
+        for route in dict(self._routes_of(subject)):
+            stream = self._streams[route.name.decode()]
+            for partition_id, intake in route.intakes.items():
+                # The plain copies of all partitions have the stream's subject.
+                if subject == stream.partition_subject(0 if route.plain else partition_id):
+                    intake.refuse_subject(cause)
+
+    def note_in_nats(self, subject: str) -> None:
+        """Keep later messages in lanes from overtaking one that was just published on a subject."""
+        for route, partition_id in self._routes_of(subject):
+            route.in_nats.add(partition_id)
+
+    def unordered_parts(self, subject: str) -> list[Part | None]:
+        """Return the parts that have to finish before a message on a subject cannot overtake any."""
+        lanes = (route.lanes.get(partition_id) for route, partition_id in self._routes_of(subject))
+        return [lane.last_unordered_part(None) for lane in lanes if lane is not None]

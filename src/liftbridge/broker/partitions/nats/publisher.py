@@ -1,9 +1,9 @@
 """The NATS connection on which this server publishes, and on which it gets the acks.
 
-Every message reaches NATS, so that other subscribers and other streams on the subject get it too. The leader
-of the partition may be on any server. It sends the ack to an inbox on NATS. All inboxes of a server have the
-prefix `<namespace>.ack.<random>`, and one wildcard subscription covers them. So a call needs no subscription
-of its own. If this server is the leader, it may store the message first (`direct_paths.py`).
+Most messages reach their leader through a lane (`broker/publishing`), and NATS gets a copy. For the others,
+the leader sends the ack to an inbox on NATS. All inboxes of a server have the prefix
+`<namespace>.ack.<random>`, and one wildcard subscription covers them, so a call needs no subscription of its
+own.
 
 Invariants:
 - The inbox of a call is active before the first message is sent.
@@ -15,7 +15,6 @@ Tests: tests/system/server/test_server_publish.py.
 from __future__ import annotations
 
 import secrets
-from contextlib import suppress
 from typing import Any, TypeVar
 
 import trio
@@ -23,14 +22,18 @@ import trio
 from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
 from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.validation import shown
-from liftbridge.native._wire import AckRouter, PublishCall, RouteTable, encode_publish_envelope
+from liftbridge.native._wire import (
+    AckRouter,
+    PublishCall,
+    PublishCallKind,
+    RouteTable,
+    encode_publish_envelope,
+)
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.connection import NatsUnavailableError as NatsUnavailableError
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.reasons import Reason
-
-ARRIVAL_TIMEOUT = 0.25
 
 Owner = TypeVar("Owner")
 
@@ -47,15 +50,12 @@ class NatsPublisher:
         paths, copies: the direct paths to local leaders, and the NATS copies of messages that take them.
     """
 
-    def __init__(
-        self, connection: NatsConnection, ingest: NatsConnection, namespace: str, read_cycle: ReadCycle
-    ) -> None:
+    def __init__(self, connection: NatsConnection, namespace: str, read_cycle: ReadCycle) -> None:
         self._read_cycle = read_cycle
         self.connection = connection
         connection.on_lost, connection.on_refused = self._on_lost, self._on_refused
-        self._ingest, ingest.on_refused = ingest, self._on_refused
         self._refused: set[str] = set()  # subjects that NATS has refused in this read cycle
-        self.copies = NatsRepublishQueue(connection, ingest, read_cycle)
+        self.copies = NatsRepublishQueue(connection, read_cycle)
         self.routes = RouteTable(self.copies)
         self.paths = DirectPublishRegistry(self.routes, self.copies)
         self._sending: set[trio.Event] = set()  # publishes that wait for space in the write buffer
@@ -77,7 +77,6 @@ class NatsPublisher:
         self.router.lose("the server lost its connection to NATS before the ack came")
 
     def _on_refused(self, subject: str) -> None:
-        self.paths.close(subject)
         self._refused.add(subject)
         if not self._read_cycle.before_end(self._answer_refused):
             self._answer_refused()
@@ -90,11 +89,12 @@ class NatsPublisher:
                 f"NATS does not permit this server to publish to {shown(subject)}; "
                 "let its NATS user publish there"
             )
+            self.paths.refuse_subject(subject, text)
             self.router.refuse_subject(subject.encode(), text)
 
-    def open(self, owner: Owner, *, unary: bool) -> PublishCall[Owner]:
+    def open(self, owner: Owner, kind: PublishCallKind) -> PublishCall[Owner]:
         """Return a publish call with its own ack inbox. The caller must release it with `router.close`."""
-        return self.router.open(owner, self.routes, self.connection.writer, unary)
+        return self.router.open(owner, self.routes, self.connection.writer, kind)
 
     async def feed(
         self, call: PublishCall[Any], frames: memoryview, failure: tuple[Reason, str] | None
@@ -103,12 +103,6 @@ class NatsPublisher:
         await self.connection.wait_room()
         with self._read_cycle:
             return call.feed(frames, failure)
-
-    async def wait_arrived(self) -> None:
-        """Give the messages that went through NATS a moment to reach the leaders on this server."""
-        with trio.move_on_after(ARRIVAL_TIMEOUT), suppress(NatsUnavailableError):
-            await self.connection.flush()
-            await self._ingest.flush()
 
     async def published(self) -> None:
         """Wait until NATS has all messages that this server has published so far.
@@ -135,7 +129,7 @@ class NatsPublisher:
         try:
             self.copies.send()
             await self.connection.send(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(payload), payload))
-            self.paths.close(subject)
+            self.paths.note_in_nats(subject)
         finally:
             self._sending.discard(left)
             left.set()

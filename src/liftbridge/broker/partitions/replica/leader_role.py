@@ -86,6 +86,7 @@ class LeaderRole(ReplicaRole):
         "_counted",
         "_ids_dropped",
         "_ingest",
+        "_intake",
         "_log",
         "_position_at_start",
         "_refused_at_hold",
@@ -123,7 +124,7 @@ class LeaderRole(ReplicaRole):
         self._begin_holding()
         self._set_readonly()
         self._subject = replica.stream.partition_subject(replica.metadata.id)
-        services.paths.add(replica.stream, replica.metadata.id, self._sink)
+        self._intake = services.paths.add(replica.stream, replica.metadata.id, self._sink, replica.confirm)
 
     def _start_replication(self) -> None:
         self._replica.begin_epoch()
@@ -391,7 +392,7 @@ class LeaderRole(ReplicaRole):
         if self.standby is not None and self.standby.subscriptions is None:
             self.standby.reset()
         self.standby = None
-        self._replica.services.paths.remove(self._replica.stream, self._replica.metadata.id, self._sink)
+        self._replica.services.paths.remove(self._replica.stream, self._replica.metadata.id, self._intake)
         if self._subscriptions is not None:
             self._subscriptions.end()
         if self.followers is not None:
@@ -503,21 +504,8 @@ class LeaderRole(ReplicaRole):
     # -- callbacks of the committer
 
     def admits(self) -> bool:
-        """Return whether publishes may bypass NATS. That is allowed only if this leader would be the only one
-        to receive them from NATS.
-
-        A leader whose lease has expired may have been replaced, and NATS would then also deliver
-        to its successor.
-        """
-        services, reception = self._replica.services, self._subscriptions
-        return (
-            reception is not None
-            and reception.active
-            and (self.standby is None or self.standby.outage is None)
-            and self._ingest.is_reading
-            and services.paths.is_only_recorder(self._subject)
-            and (self._committer.followers is None or trio.current_time() < services.replicator.lease.until)
-        )
+        """Return whether the parts of lanes may be stored now, which must not pass held messages."""
+        return self.receives and self._ingest.is_reading
 
     def delay_batch(self, seconds: float) -> None:
         """Append the current batch after `seconds`, so that more messages can join it."""
@@ -548,6 +536,8 @@ class LeaderRole(ReplicaRole):
         self._discard_batch()
         self._replica.send_refusals(self._sink)
         self._note_unwritten()
+        if self.acks_wait:  # the rest of a part may have been waiting only for this batch
+            self.commit_stored()
 
     def note_failed_append(self, error: Exception) -> None:
         """Refuse the batch that could not be written, and report why."""

@@ -130,7 +130,7 @@ class ReplicaLog(ReplicaProgress):
         "_is_torn",
         "_last_bounds",
         "_log",
-        "_refusals",
+        "_unconfirmed",
         "clean_before",
         "counts",
         "directory",
@@ -187,9 +187,8 @@ class ReplicaLog(ReplicaProgress):
         self._is_torn = False
         self._log: Log | None = None
         self._last_bounds: tuple[int, int] | None = None
-        self._refusals: list[tuple[int, bytes]] | None = (
-            None  # unsent negative acks, with their leader epochs
-        )
+        # The callbacks of `confirm`, with their leader epochs. None while no task serves them.
+        self._unconfirmed: list[tuple[int, Callable[[bool], object]]] | None = None
 
     def __str__(self) -> str:
         return f"{self.stream.name}/{self.metadata.id}"
@@ -501,26 +500,29 @@ class ReplicaLog(ReplicaProgress):
         refusals = sink.refusals()
         if not refusals or (self.metadata.readonly and self._is_stored_by_another_stream()):
             return
+        self.confirm(lambda is_leader: self.services.acks.enqueue(refusals) if is_leader else None)
+
+    def confirm(self, callback: Callable[[bool], object]) -> None:
+        """Tell `callback` whether this replica certainly still leads, as soon as that is known."""
         if self.followed_at == math.inf:
-            self.services.acks.enqueue(refusals)
+            callback(True)
             return
-        if self._refusals is None:
-            self._refusals = []
-            self.services.spawn(self._send_confirmed_refusals)
-        self._refusals.append((self.metadata.leader_epoch, refusals))
+        if self._unconfirmed is None:
+            self._unconfirmed = []
+            self.services.spawn(self._confirm_waiting)
+        self._unconfirmed.append((self.metadata.leader_epoch, callback))
 
     def _is_stored_by_another_stream(self) -> bool:
         subjects = self.stream.partition_subjects(self.metadata.id)
         return any(each in self.services.writable_subjects for each in subjects)
 
-    async def _send_confirmed_refusals(self) -> None:
-        while waiting := self._refusals:
-            self._refusals = []
-            if await self.services.confirmer.confirm([self]):
-                for epoch, refusals in waiting:
-                    if epoch == self.metadata.leader_epoch:
-                        self.services.acks.enqueue(refusals)
-        self._refusals = None
+    async def _confirm_waiting(self) -> None:
+        while waiting := self._unconfirmed:
+            self._unconfirmed = []
+            is_leader = bool(await self.services.confirmer.confirm([self]))
+            for epoch, callback in waiting:
+                callback(is_leader and epoch == self.metadata.leader_epoch)
+        self._unconfirmed = None
 
     def shrink_buffers(self) -> None:
         """Free buffers if no message has arrived since the last call. The cleaner calls this regularly."""

@@ -1,0 +1,231 @@
+"""Tells the lanes (`native/wire/lanes.pxi`) where their leaders are, and when to retry or give up.
+
+A lane uses NATS instead of its leader's server only where NATS has to choose or order:
+
+- in a load-balance group;
+- if another stream has the same subject, so that both store their messages in the same order;
+- while the cluster has a server before 0.7.0.
+
+Invariant: every part is answered or fails within `FailureDetectionTimeouts.publish_response`, unless its
+unary call has a later deadline.
+
+Tests: tests/virtual/test_virtual_forwarded_publishes.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from liftbridge.broker.cluster.fitness import FitnessService
+from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.events import AutoResetEvent
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.publishing.admission import TARGET_DELAY, AdmissionWindow
+from liftbridge.broker.publishing.transport import PartTransport
+from liftbridge.broker.requests import NOTHING, PeerRequest
+from liftbridge.broker.services import ServiceRegistry
+from liftbridge.core.metadata.features import LANES_LEVEL, MARKS_LEVEL, supported_level
+from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.native._wire import FrameWriter, PartReceiver, PublishLane
+from liftbridge.net.nats.connection import NatsUnavailableError
+from liftbridge.util.containment import contained, run_contained
+
+FLUSH_INGEST = PeerRequest("publish.flush", NOTHING, NOTHING)
+FLUSH_TIMEOUT = 5.0
+RETRY_DELAY = 0.02
+# A new leader of thousands of partitions should not spend its time on declining their parts.
+RETRY_DELAY_PER_LANE = 0.0001
+
+logger = logging.getLogger("liftbridge.streams")
+
+
+class LaneSupervisor:
+    """The supervisor of one server's lanes. Its owner runs the task `run`."""
+
+    def __init__(self, services: ServiceRegistry, window: AdmissionWindow, tasks: trio.Nursery) -> None:
+        controller = services[ClusterService].controller
+        cluster = services[ClusterService].cluster
+        self._own = controller.broker
+        self._state = controller.state
+        self._requests = cluster.requests
+        self._timeouts = cluster.timeouts
+        self._fitness = services[FitnessService]
+        self._ingest = services[ConnectionService].streams
+        self._streams = services[PartitionService].streams
+        self._publisher = services[PartitionService].publisher
+        self._read_cycle = services.read_cycle
+        self._window = window
+        self._tasks = tasks
+        self._woken = AutoResetEvent()
+        self._reported_drops = 0
+        self._is_enabled = False
+        self.on_room = window.on_room
+        lanes = self._lanes = self._publisher.router.lanes
+        own_results = FrameWriter(lanes.receive_results)
+        self._receiver = PartReceiver(self._publisher.routes, own_results, self._explain_missing_leader)
+        self._transport = PartTransport(
+            lanes, self._receiver, cluster.peers, cluster.requests, tasks, self._on_change
+        )
+        lanes.supervisor = self
+        cluster.requests.serve(FLUSH_INGEST, self._flush_ingest)
+        controller.subscribe(lambda *_: self._on_change(), self._on_change)
+        self._on_change()
+
+    # -- leaders
+
+    def _on_change(self) -> None:
+        """Make all lanes locate their leaders again, because the metadata or a link has changed."""
+        state = self._state
+        brokers = state.brokers
+        self._is_enabled = state.in_effect(MARKS_LEVEL) and supported_level(brokers.values()) >= LANES_LEVEL
+        self._publisher.routes.has_stream_numbers = state.in_effect(LANES_LEVEL)
+        self._transport.close_links(
+            lambda server: self._is_enabled and server in brokers and brokers[server].alive
+        )
+        self._lanes.version += 1
+        if self._lanes:
+            self.wake()
+
+    def _stream_of(self, lane: PublishLane) -> StreamRecord | None:
+        return self._state.stream_by_id(uuid.UUID(bytes=lane.route.stream_id))
+
+    def locate(self, lane: PublishLane) -> None:
+        """Point a lane at its current leader. If that changes its way, the parts in flight are resent."""
+        leader = ""
+        if (stream := self._stream_of(lane)) is not None:
+            partition = stream.partitions[lane.partition]
+            # A server that is shutting down still leads what no other one can take over.
+            leader = partition.leader or (self._own if lane.partition in lane.route.intakes else "")
+            lane.via_nats = not self._is_enabled or self._publisher.paths.needs_nats(stream, lane.partition)
+            lane.is_numbered = partition.replicas != (self._own,)
+        writer = self._receiver if leader == self._own else self._transport.writers.get(leader)
+        if leader != lane.leader:
+            lane.rewind(self.explain_timeout(lane))
+        elif lane.writer is not None and writer is not lane.writer:
+            lane.rewind(f"the link to the leader {leader} was lost")
+        lane.leader = leader
+        lane.writer = writer
+
+    def explain_timeout(self, lane: PublishLane) -> str:
+        """Return why the parts of a lane get no answer. Released clients would misread a stream's name."""
+        if (stream := self._stream_of(lane)) is None:
+            return "no stream has acked the message"
+        partition = stream.partitions[lane.partition]
+        if self._fitness.cut_off is not None:
+            return "this server has lost contact with its cluster"
+        if not partition.leader:
+            cause = "has no leader"
+        elif len(partition.isr) < partition.required_isr(stream.guarantees):
+            cause = "has too few in-sync replicas to commit"
+        else:
+            cause = f"is led by {partition.leader}, which has sent no ack in time"
+        return f"partition {partition.id} {cause} (see `liftbridge cluster status`)"
+
+    def _explain_missing_leader(self, stream_id: bytes, partition: int) -> tuple[bool, str]:
+        """Return whether a part that no leader here takes is refused rather than declined, and why."""
+        replica = self._streams.replica((uuid.UUID(bytes=stream_id), partition))
+        if replica is None or replica.metadata.leader != self._own:
+            return False, f"server {self._own} does not lead partition {partition}"
+        if replica.offline_role is not None:
+            return len(replica.metadata.isr) < 2, str(replica.offline_role.problem)
+        return False, replica.refusal_reason or f"the leader of partition {partition} is not ready"
+
+    # -- retries and timeouts
+
+    def wake(self) -> None:
+        self._lanes.is_watched = True
+        self._woken.set()
+
+    async def run(self) -> None:
+        """Watch the lanes whenever they are in use, until cancelled."""
+        while True:
+            self._lanes.is_watched = True
+            await self._watch_until_idle()
+            self._lanes.is_watched = False
+            await self._woken.wait()
+
+    async def _watch_until_idle(self) -> None:
+        lanes = self._lanes
+        located_version = 0
+        checked_at = trio.current_time()
+        while True:
+            if located_version != lanes.version:
+                located_version = lanes.version
+                for lane in lanes.busy_lanes():
+                    self.locate(lane)
+            if lanes.stalled:
+                delay = RETRY_DELAY + RETRY_DELAY_PER_LANE * len(lanes.stalled)
+                self._retry_stalled()
+                await trio.sleep(delay)
+            else:
+                with trio.move_on_at(checked_at + TARGET_DELAY):
+                    await self._woken.wait()
+            if (now := trio.current_time()) >= checked_at + TARGET_DELAY:
+                self._expire()
+                self._window.adjust(now - checked_at)
+                checked_at = now
+                if not (lanes or lanes.stalled):
+                    return
+
+    def _retry_stalled(self) -> None:
+        with self._read_cycle:
+            for lane in list(self._lanes.stalled):
+                with contained("publish"):
+                    self._retry(lane)
+
+    def _retry(self, lane: PublishLane) -> None:
+        stream = self._stream_of(lane)
+        if stream is None:
+            lane.fail_queued("the stream was deleted")
+        elif stream.partitions[lane.partition].paused:
+            lane.fail_queued("the partition was paused")
+        elif not self._is_enabled and lane.leader != self._own:
+            lane.fail_queued("a server of the cluster was rolled back")
+        elif lane.leader and lane.writer is None:
+            self._transport.retry_without_link(lane, self._timeouts.publish_response)
+            return
+        lane.retry(lane.writer)
+
+    def _expire(self) -> None:
+        # A server that is cut off learns of no new leader, so its clients should turn to another one soon.
+        is_cut_off = self._fitness.cut_off is not None
+        timeout = self._timeouts.session if is_cut_off else self._timeouts.publish_response
+        self._lanes.expire(timeout, spares_unary=not is_cut_off)
+        self._report_drops()
+
+    async def drain(self, seconds: float) -> None:
+        """Wait until all parts are answered, and fail the rest."""
+        with trio.move_on_after(seconds):
+            while self._lanes:  # noqa: ASYNC110 (an event would add work to every part)
+                await trio.sleep(RETRY_DELAY)
+        self._lanes.expire(0, spares_unary=False)
+        self._report_drops()
+
+    def _report_drops(self) -> None:
+        if count := self._lanes.dropped - self._reported_drops:
+            self._reported_drops += count
+            logger.warning("%d messages that were published without acks may not be stored", count)
+
+    # -- messages that are still in NATS
+
+    def flush_nats(self, lane: PublishLane) -> None:
+        """Let a lane continue once its leader has what this server has sent through NATS."""
+        self._tasks.start_soon(run_contained, "publish", partial(self._flush_nats, lane))
+
+    async def _flush_nats(self, lane: PublishLane) -> None:
+        try:
+            with trio.move_on_after(FLUSH_TIMEOUT), suppress(NatsUnavailableError):
+                await self._publisher.published()
+                await self._requests.ask(lane.leader, FLUSH_INGEST, None)
+        finally:
+            lane.end_flush()
+
+    async def _flush_ingest(self, _: None) -> None:
+        with suppress(NatsUnavailableError):
+            await self._ingest.flush()

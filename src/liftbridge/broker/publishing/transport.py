@@ -1,0 +1,120 @@
+"""Carries frames of parts to the leaders on other servers, and their results back.
+
+Frames take a link of their own, so that they delay neither Raft nor replication. Until that is open, or if it
+cannot be opened, they are sent as requests, which can take a detour through a third server. Nothing here has
+to keep their order, because each part names its predecessor.
+
+Tests: tests/virtual/test_virtual_forwarded_publishes.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import trio
+
+from liftbridge.broker.events import AutoResetEvent
+from liftbridge.broker.peers import PeerLinkManager, PublishLink
+from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest, RequestRouter
+from liftbridge.native._wire import FrameWriter, LaneTable, PartReceiver, PublishLane
+from liftbridge.util.containment import retrying, run_contained
+
+PUBLISH_PARTS = PeerRequest("publish.parts", BYTES, BYTES)
+# A control link has room for 1,024 requests, and heartbeats need some of it.
+MAX_REQUESTS = 256
+
+
+class PartTransport:
+    """The publish links of one server, in both directions. `on_change` is called when one opens or is lost.
+
+    Attributes:
+        writers: of the open outgoing links, by server.
+    """
+
+    def __init__(
+        self,
+        lanes: LaneTable,
+        receiver: PartReceiver,
+        peers: PeerLinkManager,
+        requests: RequestRouter,
+        tasks: trio.Nursery,
+        on_change: Callable[[], None],
+    ) -> None:
+        self.writers: dict[str, FrameWriter] = {}
+        self._lanes = lanes
+        self._receiver = receiver
+        self._peers = peers
+        self._requests = requests
+        self._tasks = tasks
+        self._on_change = on_change
+        self._dialing: dict[str, trio.CancelScope] = {}
+        self._open_requests = 0
+        peers.accept_publishes(self._serve_link)
+        requests.serve(PUBLISH_PARTS, self._serve_request)
+
+    def retry_without_link(self, lane: PublishLane, seconds: float) -> None:
+        """Start opening a link to the leader of a stalled lane, and send its parts as a request meanwhile."""
+        server = lane.leader
+        if server not in self._dialing:
+            scope = self._dialing[server] = trio.CancelScope()
+            self._tasks.start_soon(run_contained, "link", partial(self._keep_link, server, scope))
+        frames: list[bytes] = []
+        can_ask = self._open_requests < MAX_REQUESTS and server in self._requests.linked()
+        lane.retry(FrameWriter(frames.append) if can_ask else None)
+        if frames:
+            self._open_requests += 1
+            ask = partial(self._ask, server, lane, b"".join(frames), seconds)
+            self._tasks.start_soon(run_contained, "publish", ask)
+
+    def close_links(self, is_needed: Callable[[str], bool]) -> None:
+        for server in [server for server in self._dialing if not is_needed(server)]:
+            self._dialing.pop(server).cancel()
+
+    async def _keep_link(self, server: str, scope: trio.CancelScope) -> None:
+        with scope:
+            await retrying(
+                "link", partial(self._peers.publish_to, server, self._use_link), f"server {server}"
+            )
+
+    async def _use_link(self, link: PublishLink) -> None:
+        server = link.other.server_id
+        link.on_frame = self._lanes.receive_results
+        writer = self.writers[server] = FrameWriter(link.send, self._peers.read_cycle)
+        try:
+            self._on_change()
+            await trio.sleep_forever()
+        finally:
+            if self.writers.get(server) is writer:
+                del self.writers[server]
+            self._on_change()
+
+    async def _serve_link(self, link: PublishLink) -> None:
+        link.on_frame = partial(
+            self._receiver.receive, results=FrameWriter(link.send, self._peers.read_cycle)
+        )
+        await trio.sleep_forever()
+
+    async def _ask(self, server: str, lane: PublishLane, frame: bytes, seconds: float) -> None:
+        try:
+            results = await self._requests.ask(server, PUBLISH_PARTS, frame, seconds)
+        finally:
+            self._open_requests -= 1
+        if not isinstance(results, NoResponse):
+            self._lanes.receive_results(results)
+        elif lane.leader == server:
+            lane.rewind(f"the leader {server} has not answered: {results}")
+
+    async def _serve_request(self, frame: bytes) -> bytes:
+        results: list[bytes] = []
+        arrived = AutoResetEvent()
+
+        def collect(result: bytes) -> None:
+            results.append(result)
+            arrived.set()
+
+        with self._peers.read_cycle:
+            count = self._receiver.receive(frame, FrameWriter(collect))
+        while len(results) < count:
+            await arrived.wait()
+        return b"".join(results)

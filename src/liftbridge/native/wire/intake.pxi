@@ -1,0 +1,300 @@
+# The leader's end of the lanes: it stores their parts, and sends NATS a copy of each message.
+#
+# A part names its predecessor, and is declined unless that was the last one accepted from its lane. A partition
+# therefore stores a prefix of what a lane sends, whatever is lost or reordered on the way.
+#
+# A part is usually stored before NATS has its copies. It waits for their confirmation instead if another stream
+# records the subject, if NATS lags behind, or if NATS has not just accepted a copy of this subject and size.
+#
+# Uses: bytes, envelope, reasons, request, read_cycle, direct, incoming, parts, pending_parts, partition, batches,
+# routes, outgoing
+
+cdef enum:
+    SIZE_TOLERANCE = 64  # ack inboxes and sequence numbers grow longer over time
+    ACCEPTANCE_VALID_NS = 1000000000  # NATS does not announce changes of its permissions or limits
+
+cdef bytes PREDECESSOR_MISSING = temporary_error("the leader has not stored earlier messages to the partition")
+cdef bytes NOT_ADMITTING = temporary_error("the leader has stopped accepting messages")
+cdef bytes NATS_STALLED = temporary_error("the NATS server of the leader does not confirm messages")
+cdef bytes PARTITIONS_ADDED = temporary_error("partitions were added to the stream")
+cdef bytes MALFORMED_ENTRY = encode_error(ERROR_BAD_REQUEST, b"BAD_REQUEST", b"the leader cannot decode the message")
+
+
+@cython.final
+cdef class PartReceiver(FrameWriter):
+    """Passes parts to the partitions that this server leads.
+
+    It is also the `FrameWriter` of this server's own lanes, whose results go to `own_results`.
+
+    `explain` is called with the UUID and the partition for a part that no leader takes. It returns whether the sender
+    should give up, and the cause.
+    """
+
+    cdef RouteTable table
+    cdef FrameWriter own_results
+    cdef object explain
+
+    def __init__(self, RouteTable table not None, FrameWriter own_results not None, explain):
+        self.table = table
+        self.own_results = own_results
+        self.explain = explain
+
+    def receive(self, bytes frame not None, FrameWriter results not None) -> int:
+        """Handle a frame of another server, and return the number of its parts. Raises ValueError if it is invalid."""
+        cdef const uint8_t* p = frame
+        cdef const uint8_t* end = p + len(frame)
+        cdef const PartHeader* header
+        cdef size_t count = 0
+        while p < end:
+            header = <const PartHeader*> p
+            p = check_part(p, end)
+            if not is_utf8(<const uint8_t*> (header + 1), header.inbox_length) or header.policy > POLICY_NONE:
+                raise ValueError("a forwarded part has an invalid inbox or ack policy")
+            self.dispatch(header, <const uint8_t*> (header + 1), results)
+            count += 1
+        return count
+
+    cdef int add_part(self, const PartHeader* header, const uint8_t* body) except -1:
+        return self.dispatch(header, body, self.own_results)
+
+    cdef int dispatch(self, const PartHeader* header, const uint8_t* body, FrameWriter results) except -1:
+        cdef bytes stream_id = (<const uint8_t*> header.stream_id)[:16]
+        cdef StreamRoute route = self.table.routes_by_id.get(stream_id)
+        cdef PartitionIntake intake = None if route is None else route.intakes.get(header.partition)
+        if intake is not None and intake.sink.owner.admits():
+            return intake.accept(route, header, body, results, results is self.own_results)
+        is_final, cause = self.explain(stream_id, header.partition)
+        if not is_final:
+            return results.add_failure(header.ticket, PART_DECLINED, temporary_error(cause))
+        code, reason, text = error_of_ack(ACK_UNKNOWN, b"UNKNOWN", cause.encode())
+        return results.add_failure(header.ticket, PART_REFUSED, encode_error(code, reason, text))
+
+
+@cython.final
+cdef class PartitionIntake:
+    """Stores the parts of one partition during one leadership.
+
+    Arguments:
+        producer: a random nonzero id for the marks of the copies.
+        is_shared: returns whether another stream records the partition's subject.
+    """
+
+    cdef RouteTable table
+    cdef NatsRepublishBuffer copies
+    cdef readonly PartitionSink sink
+    cdef PendingParts pending
+    cdef CopyMark mark
+    cdef object is_shared
+    cdef uint64_t table_version  # for which the next three are valid
+    cdef StreamRoute route
+    cdef bytes subject
+    cdef bint has_other_recorders
+    # What NATS is known to accept:
+    cdef uint64_t accepted_generation
+    cdef size_t accepted_size
+    cdef int64_t copied_at
+
+    def __init__(self, RouteTable table not None, PartitionSink sink not None, uint64_t producer, is_shared, confirm):
+        self.table = table
+        self.copies = sink.copies = table.copies
+        self.sink = sink
+        self.pending = sink.parts
+        self.pending.confirm = confirm
+        self.is_shared = is_shared
+        memcpy(self.mark.start, sink.mark, MARKED_START)
+        self.mark.producer = producer
+
+    def close(self) -> None:
+        """Return all parts to their senders, because the leadership has ended."""
+        self.pending.interrupt(NOT_ADMITTING)
+
+    def refuse_subject(self, str cause) -> None:
+        """Refuse the parts that wait for NATS, because it does not permit their subject."""
+        self.accepted_generation = 0
+        self.pending.break_chains(PART_REFUSED, encode_error(ERROR_INTERNAL, b"INTERNAL", cause.encode()))
+
+    cdef int accept(
+        self, StreamRoute route, const PartHeader* header, const uint8_t* body, FrameWriter results, bint is_local,
+    ) except -1:
+        cdef ReceivedPart part = receive_part(header, results)
+        cdef int64_t now = time.time_ns()
+        cdef bint must_wait = len(self.pending.awaiting_nats) > 0
+        if self.table_version != self.table.version:
+            self.table_version = self.table.version
+            self.route = route
+            self.subject = route.subject_of(header.partition)
+            self.has_other_recorders = self.is_shared()
+        if header.previous and self.pending.last_tickets.get(header.sender) != header.previous:
+            return part.fail(PART_DECLINED, PREDECESSOR_MISSING)
+        if self.is_misplaced(header, body):
+            return part.fail(PART_REFUSED, PARTITIONS_ADDED)
+        if route.is_copied:
+            if self.copies.is_overdue and self.copies.is_full():
+                return part.fail(PART_DECLINED, NATS_STALLED)
+            if not -ACCEPTANCE_VALID_NS <= now - self.copied_at <= ACCEPTANCE_VALID_NS:
+                self.accepted_generation = 0
+            self.copied_at = now
+            must_wait |= not self.may_store_first(header, body)
+            self.copy(part, body)
+        self.pending.last_tickets[header.sender] = header.ticket
+        if not must_wait:
+            return self.store(part, body, now, is_local and is_unary(<PublishCallKind> header.kind))
+        part.body = body[:header.length]
+        part.copies_end = self.copies.total
+        self.pending.awaiting_nats.append(part)
+        return self.copies.notify_confirmation(self)
+
+    cdef bint is_misplaced(self, const PartHeader* header, const uint8_t* body) except -1:
+        """Return whether a part has new messages whose keys were placed before partitions were added."""
+        cdef const PartEntry* entry = <const PartEntry*> (body + header.inbox_length)
+        if header.numbering != NUMBERED_PER_STREAM:
+            return False
+        if header.key_partitions >= self.table.routes_by_id.get(self.route.stream_id, self.route).partitions:
+            return False
+        end = self.sink.deduplication.next_number(header.producer)
+        for _ in range(header.count):
+            if entry.number >= end:
+                return True
+            entry = next_entry(entry)
+        return False
+
+    # -- copies for NATS
+
+    cdef bint may_store_first(self, const PartHeader* header, const uint8_t* body) noexcept:
+        return (
+            not (self.has_other_recorders or self.copies.is_overdue or self.copies.is_full())
+            and self.accepted_generation == self.copies.generation
+            and largest_envelope(header, body) <= self.accepted_size + SIZE_TOLERANCE
+        )
+
+    cdef int copy(self, ReceivedPart part, const uint8_t* body) except -1:
+        cdef const PartEntry* entry = <const PartEntry*> (body + part.header.inbox_length)
+        cdef size_t size, limit = self.copies.upstream.max_message
+        cdef DecodedRequest request
+        cdef EnvelopeLayout layout
+        cdef uint32_t index
+        for index in range(part.header.count):
+            if entry.size and self.decode(&part.header, body, entry, &request, &layout):
+                size = measure_copy(&request, self.route, &layout, limit)
+                if size > limit:
+                    part.refuse(index, too_large_for_nats(size, limit))
+                else:
+                    self.mark.unconfirmed = self.copies.count
+                    self.copies.added(put_copies(&self.copies.data, &request, self.route, &layout, &self.mark))
+                    self.mark.number += 1
+            entry = next_entry(entry)
+        return self.copies.send_soon()
+
+    def on_confirmation(self) -> None:
+        """Store the parts that no longer have to wait for NATS."""
+        cdef ReceivedPart part
+        while self.pending.awaiting_nats:
+            part = self.pending.awaiting_nats[0]
+            if part.copies_end <= self.copies.total - self.copies.count:
+                self.note_accepted(part)
+            elif not self.may_store_first(&part.header, part.body):
+                self.copies.notify_confirmation(self)
+                return
+            if not self.sink.owner.admits() or self.is_misplaced(&part.header, part.body):
+                self.pending.break_chains(PART_DECLINED, NOT_ADMITTING)
+                return
+            del self.pending.awaiting_nats[0]
+            self.store(part, part.body, time.time_ns(), False)
+            part.body = None
+
+    cdef int note_accepted(self, ReceivedPart part) except -1:
+        """Record that NATS has a part's copies, and refuse those for which it has lowered its limit meanwhile."""
+        cdef const PartEntry* entry = <const PartEntry*> (<const uint8_t*> part.body + part.header.inbox_length)
+        cdef size_t limit = self.copies.upstream.max_message
+        cdef uint32_t index
+        if self.accepted_generation != self.copies.generation:
+            self.accepted_size = 0
+        for index in range(part.header.count):
+            if self.route.is_copied and entry.size and not part.outcomes[index].error:
+                if entry.size > limit:
+                    part.refuse(index, too_large_for_nats(entry.size, limit))
+                    self.copies.dropped -= min(self.copies.dropped, 1)  # subscribers miss no stored message
+                else:
+                    self.accepted_generation = self.copies.generation
+                    self.accepted_size = max(self.accepted_size, entry.size)
+            entry = next_entry(entry)
+        return 0
+
+    # -- storing
+
+    cdef inline bint decode(
+        self, const PartHeader* header, const uint8_t* body, const PartEntry* entry, DecodedRequest* request,
+        EnvelopeLayout* layout,
+    ) except -1:
+        """Restore a request as it was admitted. Returns False if it is invalid."""
+        cdef int status = decode_alone(<PublishCallKind> header.kind, <const uint8_t*> (entry + 1), entry.length, request)
+        request.stream = self.route.name
+        request.stream_length = len(self.route.name)
+        request.partition = header.partition
+        request.policy = header.policy
+        request.numbered = ProducerNumber(header.producer, entry.number, entry.unacked, entry.age + header.age)
+        if header.numbering == NUMBERED_BY_SERVER:
+            request.numbered.unacked = min(entry.number - header.oldest_number, <uint64_t> MAX_UNACKED)
+        layout[0] = EnvelopeLayout(self.subject, len(self.subject), body, header.inbox_length, entry.message, entry.size, 0)
+        return status >= 0
+
+    cdef int store(self, ReceivedPart part, const uint8_t* body, int64_t now, bint is_urgent) except -1:
+        """Add a part to the sink, whose batch is appended at the end of the read cycle.
+
+        An urgent part is appended at once if it is the first of its cycle, because a unary call that is answered
+        within the cycle needs no HTTP/2 stream object.
+        """
+        cdef const PartEntry* entry = <const PartEntry*> (body + part.header.inbox_length)
+        cdef ReadCycle read_cycle = self.copies.read_cycle
+        cdef uint32_t index
+        self.pending.current = part
+        for index in range(part.header.count):
+            if self.sink.is_full():
+                self.sink.owner.on_messages()
+                if self.pending.current is None:
+                    return 0  # the append has failed, and with it the rest of the part
+            self.store_entry(part, index, body, entry, now)
+            entry = next_entry(entry)
+        self.pending.complete_current()
+        is_urgent = is_urgent and not read_cycle.stored
+        read_cycle.stored = read_cycle.is_open
+        if is_urgent or self.sink.is_full() or not read_cycle.is_open:
+            self.sink.owner.on_messages()
+        else:
+            read_cycle.last[self.sink.owner.on_messages] = None
+        return 0
+
+    cdef inline int store_entry(
+        self, ReceivedPart part, uint32_t index, const uint8_t* body, const PartEntry* entry, int64_t now,
+    ) except -1:
+        cdef DecodedRequest request
+        cdef EnvelopeLayout layout
+        cdef DirectOutcome outcome
+        if not self.decode(&part.header, body, entry, &request, &layout):
+            return part.refuse(index, MALFORMED_ENTRY)
+        if not entry.size or part.outcomes[index].error:
+            if part.header.numbering == NUMBERED_PER_PARTITION:
+                self.sink.deduplication.pass_number(part.header.producer, number_place(&request.numbered), now)
+            return 0
+        if not part.header.is_awaited:
+            request.policy = POLICY_LEADER  # the lane keeps the message for that long
+        memset(&outcome, 0, sizeof(outcome))
+        outcome.allows_gaps = part.header.numbering != NUMBERED_PER_PARTITION
+        store_directly(self.sink, &request, &layout, now, &outcome)
+        if outcome.is_queued:
+            part.outcomes[index] = MessageOutcome(outcome.offset, outcome.timestamp, 0, outcome.is_duplicate)
+            part.end = self.sink.batch_offset + self.sink.builder.count
+            part.needs_commit |= outcome.needs_commit
+        if outcome.refusal.error != ACK_OK:
+            part.needs_confirmation |= outcome.needs_commit or outcome.refusal.error == ACK_INCORRECT_OFFSET
+            return part.refuse(index, error_of_refusal(&outcome.refusal, outcome.offset))
+        return 0 if outcome.is_queued else part.refuse(index, MALFORMED_ENTRY)
+
+
+cdef size_t largest_envelope(const PartHeader* header, const uint8_t* body) noexcept:
+    cdef const PartEntry* entry = <const PartEntry*> (body + header.inbox_length)
+    cdef size_t largest = 0
+    for _ in range(header.count):
+        largest = max(largest, entry.size)
+        entry = next_entry(entry)
+    return largest

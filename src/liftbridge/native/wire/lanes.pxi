@@ -1,0 +1,359 @@
+# Lanes take the messages that this server accepts to their leaders, here or on another server.
+#
+# Each partition has one lane, which all calls share. It keeps each part (parts.pxi) until the leader has answered,
+# and resends it if the leader or the link changes. The supervisor, broker/publishing/supervisor.py, has the timers and
+# knows the cluster.
+#
+# Invariants:
+# - A lane sends its parts in order, and each names its predecessor, so the leader stores them in order (intake.pxi).
+# - A part that may be stored is resent only if it has producer numbers, and fails only with OUTCOME_UNKNOWN.
+# - Once a part has failed for a temporary reason, the later parts of its call in this lane are not sent any more.
+#
+# Uses: bytes, envelope, reasons, request, read_cycle, parts, routes
+
+import secrets
+
+cdef enum:
+    QUIET_CALL_COST = 65536  # a call with no more than this in flight does not wait behind a burst
+    FIRST_ALLOWANCE = 65536
+    MAX_TRANSIT_MS = 30000  # the longest that a part is assumed to be on its way
+
+cdef int64_t ANY_COST = <int64_t> 1 << 60
+cdef double PARKING_SECONDS = 1.0
+cdef bytes CALL_ENDED = temporary_error("the call has ended")
+
+
+cdef class PartOwner:
+    """The base of the object that turns the results of one call's parts into responses."""
+
+    def __cinit__(self):
+        self.parts = {}
+
+    cdef bytes on_result(self, Part part, const ResultHeader* result, list errors):
+        raise NotImplementedError
+
+    cdef int on_failure(self, Part part, bytes error) except -1:
+        raise NotImplementedError
+
+    cdef int on_finished(self) except -1:
+        raise NotImplementedError
+
+
+@cython.final
+cdef class Part:
+    """Consecutive messages of one call in one lane.
+
+    Messages that go through NATS have parts too, so that they are counted and time out alike.
+    """
+
+    def __dealloc__(self):
+        bytes_free(&self.body)
+
+    cdef int add(self, const PartEntry* entry, const uint8_t* request) except -1:
+        if bytes_reserve(&self.body, sizeof(PartEntry) + entry.length) < 0:
+            raise MemoryError
+        put(&self.body, entry, sizeof(PartEntry))
+        put(&self.body, request, entry.length)
+        self.header.count += 1
+        self.lane.table.charge(self, MESSAGE_COST + max(entry.size, entry.length))
+        return 0
+
+    cdef inline const PartEntry* first_entry(self) noexcept:
+        return <const PartEntry*> (self.body.data + self.header.inbox_length)
+
+    cdef inline bint awaits_commit(self) noexcept:
+        return self.header.is_awaited and self.header.policy == POLICY_ALL
+
+    cdef bytes qualify(self, bytes error):
+        return with_unknown_outcome(error) if self.may_be_stored else error
+
+    cdef int fail(self, bytes error) except -1:
+        if self.is_finished:
+            return 0
+        self.may_be_stored |= self.via_nats or self.header.ticket in self.lane.sent
+        if self.owner.is_closed and not self.header.is_awaited:
+            self.lane.table.dropped += self.header.count
+        self.owner.on_failure(self, self.qualify(error))
+        self.lane.stop_successors(self, error)
+        self.finish()
+        return self.owner.on_finished()
+
+    cdef int finish(self) except -1:
+        cdef LaneTable table = self.lane.table
+        if self.is_finished:
+            return 0
+        self.is_finished = True
+        del table.parts[self]
+        del self.owner.parts[self]
+        if self.lane.sent.pop(self.header.ticket, None) is not None:
+            del table.tickets[self.header.ticket]
+        table.answered_cost += self.cost
+        table.charge(self, -self.cost)
+        if table.waiting_calls and table.active_cost < table.window:
+            table.supervisor.on_room()
+        return 0
+
+
+@cython.final
+cdef class PublishLane:
+    """The unanswered parts of one partition.
+
+    The supervisor's `locate` sets these attributes:
+        leader: the id of the leader's server, or "".
+        writer: the way to it, or None while there is no link.
+        via_nats: whether new messages go through NATS instead.
+        is_numbered: whether messages without a producer number get one, so that they can be resent.
+    """
+
+    def __init__(self, LaneTable table not None, StreamRoute route not None, int partition):
+        self.table = table
+        self.route = route
+        self.partition = partition
+        self.subject = route.subject_of(partition)
+        self.leader = ""
+        self.via_nats = True
+        self.sender = secrets.randbits(64) | 1
+        self.queued = []
+        self.sent = {}
+
+    cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox, bint via_nats):
+        cdef Part part = Part.__new__(Part)
+        part.header = header[0]
+        part.lane = self
+        part.owner = owner
+        part.created = time.monotonic()
+        part.lane_number = self.next_number
+        part.via_nats = via_nats
+        memcpy(part.header.stream_id, <const char*> self.route.stream_id, 16)
+        part.header.sender = self.sender
+        part.header.partition = self.partition
+        part.header.inbox_length = len(inbox)
+        if bytes_reserve(&part.body, len(inbox) + 1) < 0:
+            raise MemoryError
+        put(&part.body, <const char*> inbox, len(inbox))
+        self.table.parts[part] = owner.parts[part] = None
+        self.table.charge(part, MESSAGE_COST)
+        if not via_nats:
+            part.is_behind_nats = self.partition in self.route.in_nats
+            self.route.in_nats.discard(self.partition)
+            self.queued.append(part)
+        if not self.table.is_watched and self.table.supervisor is not None:
+            self.table.supervisor.wake()
+        return part
+
+    cpdef bint is_full(self, bint awaits_commit) noexcept:
+        """Return whether more messages have to wait, because the leader does not answer and the buffers are full."""
+        return self.parked[awaits_commit] > QUIET_CALL_COST and self.table.parked_cost > self.table.max_window
+
+    cpdef Part last_unordered_part(self, PartOwner owner):
+        """Return the last part that a message of `owner` must not overtake through NATS, or None."""
+        cdef Part part
+        if self.sent or self.queued:
+            for part in reversed([*self.sent.values(), *self.queued]):
+                if not part.is_finished and (part.owner is owner or not part.header.is_awaited):
+                    return part
+        return None
+
+    # -- sending
+
+    cdef int send_queued(self) except -1:
+        if not self.queued or self in self.table.stalled:
+            return 0
+        return self.stall() if self.writer is None else self.send_up_to(self.writer, ANY_COST)
+
+    def retry(self, FrameWriter writer) -> None:
+        """Send some parts of a stalled lane, and more each time that the leader has not declined them."""
+        cdef int64_t allowance = self.allowance
+        if writer is not None:
+            self.allowance = min(4 * allowance + FIRST_ALLOWANCE, self.table.max_window)
+        self.send_up_to(writer, allowance)
+        if not self.queued:
+            del self.table.stalled[self]
+
+    cdef int send_up_to(self, FrameWriter writer, int64_t cost) except -1:
+        cdef Part part
+        cdef list queued = self.queued
+        # A local leader answers during this loop. If it returns a part, `take_back` replaces the list.
+        while queued and queued is self.queued and cost >= 0 and not self.is_flushing:
+            part = queued[0]
+            if not part.is_finished and part.earlier_failure is not None:
+                part.fail(part.earlier_failure)
+            if part.is_finished:
+                del queued[0]
+                continue
+            if writer is None:
+                break
+            if part.is_behind_nats:
+                for part in queued:
+                    part.is_behind_nats = False
+                self.is_flushing = True
+                self.table.supervisor.flush_nats(self)
+                break
+            del queued[0]
+            cost -= part.cost
+            self.table.last_ticket += 1
+            part.header.previous = self.last_ticket if self.sent else 0
+            part.header.ticket = self.last_ticket = self.table.last_ticket
+            part.header.length = part.body.length
+            self.sent[part.header.ticket] = self.table.tickets[part.header.ticket] = part
+            part.header.oldest_number = (<Part> next(iter(self.sent.values()))).lane_number
+            if part.may_be_stored:
+                part.header.age = MAX_TRANSIT_MS + int(1000 * (time.monotonic() - part.created))
+                self.table.resent += part.header.count
+            writer.add_part(&part.header, part.body.data)
+        return 0
+
+    def end_flush(self) -> None:
+        """Continue, because the messages that went through NATS have reached the leader."""
+        self.is_flushing = False
+        self.send_queued()
+
+    # -- failures
+
+    def rewind(self, str cause) -> None:
+        """Resend the parts in flight, because their results will not come."""
+        if self.sent:
+            self.take_back(0, True, temporary_error(cause))
+
+    def fail_queued(self, str cause) -> None:
+        """Fail the parts that wait to be sent, because no leader will take them."""
+        cdef Part part
+        for part in self.queued:
+            part.fail(temporary_error(cause))
+
+    cdef int take_back(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1:
+        cdef Part part
+        cdef list parts = [self.sent.pop(ticket) for ticket in list(self.sent) if ticket >= first_ticket]
+        self.queued = parts + self.queued
+        self.last_error = error
+        self.allowance = 0
+        for part in parts:
+            del self.table.tickets[part.header.ticket]
+            part.may_be_stored |= may_be_stored
+        for part in parts:
+            if part.may_be_stored and part.header.numbering == UNNUMBERED:
+                part.fail(error)
+            elif part.owner.is_closed and part.header.is_awaited:
+                part.fail(CALL_ENDED)  # its client may have published it again elsewhere
+        return self.stall()
+
+    cdef int stall(self) except -1:
+        if not self.table.stalled:
+            self.table.supervisor.wake()
+        self.table.stalled[self] = None
+        return 0
+
+    cdef int stop_successors(self, Part part, bytes error) except -1:
+        cdef Part other
+        cdef bint is_later = False
+        if part.earlier_failure is None and part.header.is_awaited:
+            for other in part.owner.parts:
+                if is_later and other.lane is self:
+                    other.earlier_failure = error
+                is_later |= other is part
+        return 0
+
+    cdef int on_result(self, Part part, const ResultHeader* result, list errors) except -1:
+        cdef bytes error
+        if result.status == PART_ANSWERED:
+            if result.count != part.header.count:
+                raise ValueError("a result has the wrong number of messages")
+            self.answered_at[part.awaits_commit()] = time.monotonic()
+            self.last_error = None
+            self.table.answered += result.count
+            if (error := part.owner.on_result(part, result, errors)) is not None:
+                self.stop_successors(part, error)
+            part.finish()
+            return part.owner.on_finished()
+        if result.status == PART_DECLINED:
+            self.last_ticket = part.header.previous
+            return self.take_back(result.ticket, False, errors[0])
+        if result.status != PART_REFUSED:
+            return self.take_back(0, True, errors[0])
+        del self.sent[result.ticket], self.table.tickets[result.ticket]
+        return part.fail(errors[0])
+
+
+@cython.final
+cdef class LaneTable:
+    """The parts of all lanes, and the window that limits their cost. Without a `supervisor`, all lanes use NATS.
+
+    The parts of a lane that gets no answers are parked. They then no longer count towards the window, so that they do
+    not delay other partitions, and have a limit of their own.
+    """
+
+    def __cinit__(self):
+        self.parts = {}
+        self.tickets = {}
+        self.stalled = {}
+        self.version = 1
+        self.window = self.max_window = ANY_COST
+
+    def __len__(self):
+        return len(self.parts)
+
+    cdef PublishLane lane_of(self, StreamRoute route, int partition):
+        cdef PublishLane lane = route.lanes.get(partition)
+        if lane is None:
+            lane = route.lanes[partition] = PublishLane(self, route, partition)
+        if lane.route is not route:
+            lane.route = route
+            lane.subject = route.subject_of(partition)
+        if lane.version != self.version and self.supervisor is not None and route.name:
+            lane.version = self.version
+            self.supervisor.locate(lane)
+        return lane
+
+    def busy_lanes(self) -> list:
+        """Return the lanes that have unfinished parts."""
+        return list({(<Part> part).lane: None for part in self.parts})
+
+    cdef inline bint admits(self, PartOwner owner, int64_t cost) noexcept:
+        if owner.cost + cost <= QUIET_CALL_COST:
+            return self.active_cost < self.window + self.max_window
+        return self.active_cost < self.window and not self.waiting_calls
+
+    cdef inline void charge(self, Part part, int64_t cost) noexcept:
+        part.cost += cost
+        part.owner.cost += cost
+        if self.budget is not None:
+            self.budget.held += cost
+        if part.is_parked:
+            self.parked_cost += cost
+            part.lane.parked[part.awaits_commit()] += cost
+        else:
+            self.active_cost += cost
+
+    def receive_results(self, bytes frame not None) -> None:
+        """Handle a frame from a leader. Raises ValueError if it is invalid."""
+        cdef const uint8_t* p = frame
+        cdef const uint8_t* end = p + len(frame)
+        cdef const ResultHeader* result
+        cdef Part part
+        while p < end:
+            result = <const ResultHeader*> p
+            errors = []
+            p = check_result(p, end, errors)
+            if (part := self.tickets.get(result.ticket)) is not None:
+                part.lane.on_result(part, result, errors)
+
+    def expire(self, double timeout, bint spares_unary) -> None:
+        """Fail the parts that are older than `timeout`, and park those of lanes that get no answers.
+
+        With `spares_unary`, a unary call is limited only by its own deadline.
+        """
+        cdef double now = time.monotonic()
+        cdef Part part
+        cdef int64_t cost
+        for part in list(self.parts):
+            if now - part.created < min(timeout, PARKING_SECONDS):
+                break
+            if now - part.created >= timeout and not (
+                spares_unary and is_unary(<PublishCallKind> part.header.kind) and not part.owner.is_closed
+            ):
+                part.fail(part.lane.last_error or temporary_error(self.supervisor.explain_timeout(part.lane)))
+            elif not part.is_parked and now - part.lane.answered_at[part.awaits_commit()] >= PARKING_SECONDS:
+                cost = part.cost
+                self.charge(part, -cost)
+                part.is_parked = True
+                self.charge(part, cost)

@@ -1,0 +1,53 @@
+cdef int numbering_of(const DecodedRequest* request) noexcept
+
+
+cdef class CallStream:
+    cdef StreamRoute route
+    cdef bytes inbox  # the ack inbox of a message is this, followed by `-<its number>` if it expects an ack
+    cdef dict failures  # the temporary error of each partition that takes no more messages from this call
+
+
+cdef class CallResponses(PartOwner):
+    cdef public object owner
+    cdef PublishCallKind kind
+    cdef readonly bytes inbox
+    cdef public GrpcCallStream outlet
+    cdef public ConnectionFlowControl flow  # the budget of a streaming call; None for a unary one
+    cdef int64_t charged  # the bytes that `flow` counts for this call
+    cdef public bint awaited
+    cdef ByteBuffer answers
+    cdef UnackedMessages unacked
+    cdef dict streams  # by name
+    cdef list numbered_streams
+    cdef set pending_batches  # those without a response
+    cdef int64_t batch_bytes  # their memory
+    cdef PendingBatch batch  # the one whose messages are being published, or None
+    cdef readonly bint failed  # whether any response was an error
+    cdef readonly bint lost  # whether an ack can no longer arrive
+    cdef readonly bint has_unanswered  # whether a request that may have had an effect gets no response
+    cdef readonly str interruption  # why the call has to end, or None
+    cdef readonly bytes other  # the first stream that has acked a message although it was not the destination
+
+    cdef CallStream stream_of(self, StreamRoute route)
+    cpdef bint has_backlog(self) noexcept
+    cdef void update_charge(self) noexcept
+    cdef int begin_batch(self, const DecodedRequest* common, size_t count) except -1
+    cdef int end_batch(self) except -1
+    # Answer a request, or the next message of `batch`, without publishing it.
+    cdef int refuse(self, const DecodedRequest* request, bytes error) except -1
+    # Answer an unacked message with a serialized Ack or PublishAsyncError.
+    cdef int acknowledge(self, uint64_t number, const uint8_t* ack, size_t length, MessageOutcome outcome) except -1
+    cdef int fail(self, uint64_t number, bytes error) except -1
+    # Report the refusal of a message that expects no ack.
+    cdef int report(self, const uint8_t* correlation, size_t length, bytes error) except -1
+    # Send the pending responses inline if possible, otherwise notify the owner.
+    cdef int send_answers(self) except -1
+    cdef int close(self) except -1
+
+    # Internal to this part:
+    cdef inline int64_t memory(self) noexcept
+    cdef int fail_entry(self, Part part, const PartEntry* entry, bytes error) except -1
+    cdef bint keep_order(self, bytes name, int partition, int numbering, PendingBatch batch, bytes error) except -1
+    cdef int remove(self, uint64_t number) except -1
+    cdef int put_error(self, const uint8_t* correlation, size_t length, bytes error) except -1
+    cdef int answer_if_complete(self, PendingBatch batch) except -1

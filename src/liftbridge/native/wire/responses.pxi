@@ -1,0 +1,354 @@
+# The responses of a publish call, which are made from the results of its parts and from acks on NATS.
+#
+# Invariants:
+# - Each request gets exactly one response, unless the call ends with `interruption`.
+# - No message overtakes one that has failed for a temporary reason; `keep_order` has the rules.
+#
+# Uses: bytes, grpc, envelope, reasons, request, http2, stream, parts, batches, unacked, routes, outgoing, lanes
+
+cdef enum:
+    # A streaming call is not read while it exceeds one of these three.
+    OUTSTANDING_LIMIT = 65536
+    ANSWER_BYTES_LIMIT = 4194304
+    MAX_MESSAGES_AFTER_UNACKED = 1048576  # `UnackedMessages` remembers them until the oldest is answered
+    PENDING_BATCH_BYTES = 640  # an estimate of its memory, without the correlation id
+    MIN_BACKLOG_BYTES = 65536  # what a call may hold while the server is short of memory for requests
+    ACK_OVERHEAD = 128  # space for the tags, lengths and numbers of an Ack
+
+
+@cython.final
+cdef class CallStream:
+    """What a call knows about one of the streams to which it publishes."""
+
+
+@cython.final
+cdef class CallResponses(PartOwner):
+    """The unanswered messages and the unsent responses of one call.
+
+    Responses are written straight to the HTTP/2 stream `outlet` if it is set and has room, unless `awaited` is true.
+    Otherwise `owner.answered` is called.
+    """
+
+    def __init__(self, owner, PublishCallKind kind, bytes inbox):
+        self.owner = owner
+        self.kind = kind
+        self.inbox = inbox
+        self.unacked = UnackedMessages()
+        self.streams = {}
+        self.numbered_streams = []
+        self.pending_batches = set() if kind == BATCH_CALL else None
+        self.other = b""
+
+    def __dealloc__(self):
+        bytes_free(&self.answers)
+
+    @property
+    def outstanding(self) -> int:
+        """The number of messages that wait for an ack."""
+        return self.unacked.waiting
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no more responses will arise, not even refusals of messages that expect no ack."""
+        return not self.parts
+
+    cdef CallStream stream_of(self, StreamRoute route):
+        cdef CallStream stream = self.streams.get(route.name)
+        if stream is None:
+            stream = self.streams[route.name] = CallStream.__new__(CallStream)
+            stream.inbox = b"%s.%d" % (self.inbox, len(self.numbered_streams))
+            self.numbered_streams.append(stream)
+        stream.route = route
+        return stream
+
+    cdef int close(self) except -1:
+        cdef Part part
+        self.owner = self.outlet = None
+        self.is_closed = True
+        self.update_charge()
+        for part in list(self.parts):
+            # The client may publish again elsewhere, so a part that waits for a leader must not be stored much later.
+            is_stalled = part.lane in part.lane.table.stalled and part.header.ticket not in part.lane.sent
+            if part.via_nats or (part.header.is_awaited and is_stalled):
+                part.finish()
+        self.unacked.forget()
+        return 0
+
+    # -- memory
+
+    cpdef bint has_backlog(self) noexcept:
+        """Return whether the next request has to wait for acks, or until the client reads its responses."""
+        cdef int64_t size = self.memory()
+        if (
+            self.unacked.waiting > OUTSTANDING_LIMIT or self.answers.length > ANSWER_BYTES_LIMIT
+            or self.unacked.count - self.unacked.head > MAX_MESSAGES_AFTER_UNACKED
+        ):
+            return True
+        # Calls slow down at half of the budget. The rest is for what their windows still allow the clients to send.
+        return (
+            size + self.cost > MIN_BACKLOG_BYTES and self.flow is not None
+            and self.flow.account.held - self.charged + size > self.flow.account.max_held // 2
+        )
+
+    cdef inline int64_t memory(self) noexcept:
+        return (
+            self.unacked.count * sizeof(SentMessage) + self.unacked.correlations.length + self.batch_bytes
+            + self.answers.length
+        )
+
+    cdef void update_charge(self) noexcept:
+        cdef int64_t size = 0 if self.is_closed else self.memory()
+        if self.flow is not None:
+            self.flow.hold(size - self.charged)
+            self.charged = size
+
+    # -- requests
+
+    cdef int begin_batch(self, const DecodedRequest* common, size_t count) except -1:
+        self.batch = PendingBatch(common.correlation[:common.correlation_length], count)
+        self.batch.silent = common.policy == POLICY_NONE
+        self.batch.is_numbered_per_stream = numbering_of(common) == NUMBERED_PER_STREAM
+        self.pending_batches.add(self.batch)
+        self.batch_bytes += PENDING_BATCH_BYTES + len(self.batch.correlation) + count * sizeof(MessageResult)
+        return 0
+
+    cdef int end_batch(self) except -1:
+        cdef PendingBatch batch = self.batch
+        self.batch = None
+        return self.answer_if_complete(batch)
+
+    def end_requests(self, str cause) -> None:
+        """Refuse the rest of a batch that has had to wait, because it will not be submitted again."""
+        cdef bytes error = temporary_error(cause)
+        if self.batch is not None:
+            for index in range(self.batch.submitted, self.batch.count):
+                self.batch.refuse(index, error)
+            self.batch.is_abandoned = self.batch.is_numbered_per_stream
+            self.has_unanswered |= self.batch.is_abandoned
+            self.end_batch()
+
+    def interrupt(self, str cause) -> None:
+        """Make the call end with a status that tells the client to resend what is unanswered."""
+        if self.interruption is None:
+            self.interruption = cause
+            self.owner.interrupted()
+
+    def give_up(self, str cause) -> None:
+        """Fail all unanswered messages."""
+        cdef Part part
+        for part in list(self.parts):
+            part.fail(temporary_error(cause))
+
+    cdef int refuse(self, const DecodedRequest* request, bytes error) except -1:
+        cdef bytes name = request.stream[:request.stream_length]
+        cdef bint is_answered = request.policy == POLICY_NONE or self.keep_order(
+            name, request.partition, numbering_of(request), self.batch, error,
+        )
+        if self.batch is not None:
+            return self.batch.refuse(self.batch.submitted, error)
+        return self.put_error(request.correlation, request.correlation_length, error) if is_answered else 0
+
+    cdef bint keep_order(self, bytes name, int partition, int numbering, PendingBatch batch, bytes error) except -1:
+        """Keep later messages from overtaking one that has failed, and return whether that one gets a response.
+
+        - With numbers per partition, the leader refuses later messages itself.
+        - With numbers per stream, the request stays unanswered and the call ends.
+        - Without numbers, a `PublishBatches` call ends at its next message to the partition. The original API promises
+          that errors do not end `PublishAsync`, so there only the messages already in the lane fail too.
+        """
+        cdef CallStream stream
+        if is_unary(self.kind) or numbering == NUMBERED_PER_PARTITION or not is_temporary(error):
+            return True
+        if numbering == NUMBERED_PER_STREAM:
+            if batch is not None:
+                batch.is_abandoned = True
+            self.has_unanswered = True
+            self.interrupt(cause_of(error))
+            return False
+        if batch is not None:
+            stream = self.streams[name]
+            if stream.failures is None:
+                stream.failures = {}
+            stream.failures.setdefault(partition, error)
+        return True
+
+    # -- results
+
+    cdef bytes on_result(self, Part part, const ResultHeader* result, list errors):
+        cdef const MessageOutcome* outcomes = <const MessageOutcome*> (result + 1)
+        cdef const PartEntry* entry = part.first_entry()
+        cdef SentMessage* message
+        cdef ByteBuffer ack
+        cdef uint32_t index
+        bytes_init(&ack)
+        try:
+            for index in range(result.count):
+                if outcomes[index].error:
+                    self.fail_entry(part, entry, part.qualify(errors[outcomes[index].error - 1]))
+                elif (message := self.unacked.find(entry.message)) != NULL:
+                    ack.length = 0
+                    if message.batch == NULL or (<PendingBatch> message.batch).needs_ack():
+                        put_ack(&ack, part, entry.message, self.unacked, &outcomes[index], result.commit_time)
+                    self.acknowledge(entry.message, ack.data, ack.length, outcomes[index])
+                entry = next_entry(entry)
+        finally:
+            bytes_free(&ack)
+        if part.header.numbering != NUMBERED_PER_PARTITION:
+            for error in errors:
+                if is_temporary(error):
+                    return error
+        return None
+
+    cdef int on_failure(self, Part part, bytes error) except -1:
+        cdef const PartEntry* entry = part.first_entry()
+        for _ in range(part.header.count):
+            self.fail_entry(part, entry, error)
+            entry = next_entry(entry)
+        return 0
+
+    cdef int fail_entry(self, Part part, const PartEntry* entry, bytes error) except -1:
+        cdef DecodedRequest request
+        if self.unacked.find(entry.message) != NULL:
+            return self.fail(entry.message, error)
+        if part.header.is_awaited or not entry.size or is_unary(self.kind) or self.is_closed:
+            return 0
+        decode_alone(self.kind, <const uint8_t*> (entry + 1), entry.length, &request)
+        return self.report(request.correlation, request.correlation_length, error)
+
+    cdef int on_finished(self) except -1:
+        if not self.is_closed and (self.answers.length or self.awaited):
+            self.send_answers()
+        self.update_charge()
+        return 0
+
+    cdef int acknowledge(self, uint64_t number, const uint8_t* ack, size_t length, MessageOutcome outcome) except -1:
+        cdef SentMessage* message = self.unacked.find(number)
+        cdef ByteBuffer* b = &self.answers
+        # A unary response has the correlation id only inside the ack.
+        cdef size_t size, correlation_length = 0 if is_unary(self.kind) else message.length
+        cdef uint64_t chosen = (<Part> message.part).header.partition if message.by_key else 0
+        if message.batch != NULL:
+            (<PendingBatch> message.batch).acknowledge(message.index, ack, length, &outcome)
+            return self.remove(number)
+        size = 1 + varint_size(length) + length + field_size(correlation_length)
+        if chosen:
+            size += varint_size(PUBLISH_RESPONSE_PARTITION_FIELD << 3) + varint_size(chosen)
+        if bytes_reserve(b, GRPC_PREFIX + size) < 0:
+            raise MemoryError
+        put_grpc_prefix(b, size)
+        put_byte(b, (PUBLISH_RESPONSE_ACK_FIELD << 3) | 2)
+        put_varint(b, length)
+        put(b, ack, length)
+        put_field(b, PUBLISH_RESPONSE_CORRELATION_ID_FIELD, self.unacked.correlation(message), correlation_length)
+        if chosen:
+            put_varint(b, PUBLISH_RESPONSE_PARTITION_FIELD << 3)
+            put_varint(b, chosen)
+        return self.remove(number)
+
+    cdef int fail(self, uint64_t number, bytes error) except -1:
+        cdef SentMessage* message = self.unacked.find(number)
+        cdef Part part = <Part> message.part
+        cdef PendingBatch batch = None if message.batch == NULL else <PendingBatch> message.batch
+        cdef bint is_answered = self.keep_order(
+            part.lane.route.name, part.lane.partition, part.header.numbering, batch, error,
+        )
+        if batch is not None:
+            batch.refuse(message.index, error)
+        elif is_answered:
+            self.put_error(self.unacked.correlation(message), message.length, error)
+        return self.remove(number)
+
+    cdef int remove(self, uint64_t number) except -1:
+        cdef SentMessage* message = self.unacked.find(number)
+        cdef Part part = <Part> message.part
+        cdef PendingBatch batch = None if message.batch == NULL else <PendingBatch> message.batch
+        self.unacked.take(number)
+        if batch is not None:
+            self.answer_if_complete(batch)
+        if part.via_nats:
+            part.unacked -= 1
+            if not part.unacked:
+                part.finish()
+        return 0
+
+    # -- encoding and sending
+
+    cdef int report(self, const uint8_t* correlation, size_t length, bytes error) except -1:
+        cdef PendingBatch report
+        if self.kind != BATCH_CALL:
+            return self.put_error(correlation, length, error)
+        report = PendingBatch(correlation[:length], 0)
+        report.refusals[error] = []
+        return report.put_response(&self.answers)
+
+    cdef int put_error(self, const uint8_t* correlation, size_t length, bytes error) except -1:
+        """Answer a whole request. A `PublishBatchResponse` has these fields too."""
+        cdef ByteBuffer* b = &self.answers
+        cdef size_t size = 2 + field_size(len(error)) + field_size(length)
+        if bytes_reserve(b, GRPC_PREFIX + size) < 0:
+            raise MemoryError
+        put_grpc_prefix(b, size)
+        put_byte(b, (PUBLISH_RESPONSE_ACK_FIELD << 3) | 2)
+        put_byte(b, 0)  # old clients need an empty ack
+        put_field(b, PUBLISH_RESPONSE_ASYNC_ERROR_FIELD, error, len(error))
+        put_field(b, PUBLISH_RESPONSE_CORRELATION_ID_FIELD, correlation, length)
+        self.failed = True
+        return 0
+
+    cdef int answer_if_complete(self, PendingBatch batch) except -1:
+        if not batch.unanswered and batch is not self.batch:
+            if not batch.is_abandoned and (batch.refusals or not batch.silent):
+                batch.put_response(&self.answers)
+            self.pending_batches.discard(batch)
+            self.batch_bytes -= PENDING_BATCH_BYTES + len(batch.correlation) + batch.count * sizeof(MessageResult)
+        return 0
+
+    cdef int send_answers(self) except -1:
+        if (
+            not self.awaited and self.outlet is not None
+            and self.outlet.put_at_once(self.answers.data, self.answers.length)
+        ):
+            bytes_clear(&self.answers)
+        else:
+            self.owner.answered()
+        self.update_charge()
+        return 0
+
+    def take_answers(self) -> bytes:
+        """Return the responses since the last call, as gRPC messages."""
+        cdef bytes answers = bytes_take(&self.answers) if self.answers.length else b""
+        self.update_charge()
+        return answers
+
+
+cdef inline int numbering_of(const DecodedRequest* request) noexcept:
+    if not request.numbered.producer:
+        return UNNUMBERED
+    is_by_key = request.key_partitions or request.partition == PARTITION_BY_KEY
+    return NUMBERED_PER_STREAM if is_by_key else NUMBERED_PER_PARTITION
+
+
+cdef int put_ack(
+    ByteBuffer* b, Part part, uint64_t number, UnackedMessages unacked, const MessageOutcome* outcome,
+    int64_t commit_time,
+) except -1:
+    """Append the Ack that the leader would have sent through NATS."""
+    cdef SentMessage* message = unacked.find(number)
+    cdef StreamRoute route = part.lane.route
+    cdef bytes subject = part.lane.subject
+    cdef size_t most = len(route.name) + 2 * len(subject) + part.header.inbox_length + message.length
+    if bytes_reserve(b, most + ACK_OVERHEAD) < 0:
+        raise MemoryError
+    put_field(b, ACK_STREAM_FIELD, route.name, len(route.name))
+    put_field(b, ACK_PARTITION_SUBJECT_FIELD, route.subject, len(route.subject))
+    put_field(b, ACK_MSG_SUBJECT_FIELD, subject, len(subject))
+    put_number(b, ACK_OFFSET_FIELD, outcome.offset)
+    put_inbox(b, ACK_ACK_INBOX_FIELD, part.body.data, part.header.inbox_length, number)
+    put_field(b, ACK_CORRELATION_ID_FIELD, unacked.correlation(message), message.length)
+    put_number(b, ACK_ACK_POLICY_FIELD, part.header.policy)
+    put_number(b, ACK_RECEPTION_TIMESTAMP_FIELD, outcome.timestamp)
+    put_number(b, ACK_COMMIT_TIMESTAMP_FIELD, commit_time)
+    if outcome.is_duplicate:
+        put_varint(b, ACK_DUPLICATE_FIELD << 3)
+        put_byte(b, 1)
+    return 0

@@ -1,0 +1,29 @@
+cdef class CallRouting:
+    cdef CallResponses responses
+    cdef LaneTable lanes
+    cdef NatsRepublishBuffer copies
+    cdef SendBuffer upstream
+    cdef ByteBuffer publishes  # for NATS
+    cdef list filled  # the lanes with a part that is being filled
+    cdef dict earlier_numbers  # see `PublishCall.place_producer`
+
+    # Choose the partition of a message with a number per stream. Returns False if its producer is not placed yet.
+    cdef bint place_numbered(self, DecodedRequest* request, StreamRoute route) except -1
+    cdef int measure(
+        self, const DecodedRequest* request, CallStream stream, PublishLane lane, bint is_awaited,
+        EnvelopeLayout* layout,
+    ) except -1
+    cdef int send(
+        self, const DecodedRequest* request, PublishLane lane, const EnvelopeLayout* layout, bint is_awaited,
+    ) except -1
+    # Let the leader skip the number of a message that is refused here.
+    cdef int skip_number(self, const DecodedRequest* request, CallStream stream, PublishLane lane) except -1
+    # Send the messages since the last call. Their results may arrive before this returns.
+    cdef int flush(self) except -1
+
+    # Internal to this part:
+    cdef inline Part part_for(
+        self, const DecodedRequest* request, PublishLane lane, const EnvelopeLayout* layout, bint is_awaited,
+    )
+
+cdef bint goes_through_nats(const DecodedRequest* request, PublishLane lane) noexcept
