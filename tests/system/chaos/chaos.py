@@ -16,6 +16,7 @@ Two more streams have publishers that resend their messages, and a work queue wh
 frozen too (`queues.py`). Another queue is ordered (`ordered_jobs.py`), and `--no-queue` leaves out both.
 Writers compete for the keys of a keyed stream
 (`competing_writers.py`), and those of another are deleted, expire and are erased (`changing_values.py`).
+Producers without the Python client publish batches by key through any server (`stub_producers.py`).
 
 It ends at the first round with findings, and leaves the data, the logs of servers and clients, `timeline.log`
 and `findings.txt`. SIGTERM or Ctrl-C end it after a last check. The summary says what was done, what was
@@ -50,6 +51,7 @@ import harness
 from harness import Server, run_command
 from servers import described, metadata, until
 
+from chaos.balanced_calls import open_balanced_call
 from chaos.changing_values import ChangingValues
 from chaos.clients import (
     ATTEMPT_SECONDS,
@@ -72,6 +74,7 @@ from chaos.plain import check, publishing, restarts_of
 from chaos.probes import LIMITS, probes
 from chaos.queue_worker import GROUP
 from chaos.queues import Workers, produce_jobs
+from chaos.stub_producers import StubProducers
 from chaos.timed_faults import FAULTS, NAMES, TimedFaults
 from chaos.timeline import Timeline
 from liftbridge.client import LiftbridgeError
@@ -177,6 +180,7 @@ class Chaos:
         values = ChangingValues(f"values{number}", random.Random(f"{self._seed} values {number}"))
         chance = random.Random(f"{self._seed} order {number}")
         in_order = OrderedJobs(f"in-order{number}", self._network.connect_async, chance, 20 * self._pause)
+        stubs = self._stub_producers(f"batches{number}")
         with workers.running() if self._queue else nullcontext():
             with ExitStack() as stack:
                 finish_writers = stack.enter_context(writers.running_in_thread())
@@ -184,6 +188,7 @@ class Chaos:
                     values.running_in_thread(self._network.connect_async, 0.5)
                 )
                 finish_jobs = stack.enter_context(in_order.running_in_thread()) if self._queue else list
+                finish_stubs = stack.enter_context(stubs.running_in_thread())
                 # Start these clients last, because their threads would delay the setup of the others.
                 for scene, its_clients in zip(scenes, clients.values(), strict=True):
                     stack.enter_context(at_work(scene, its_clients))
@@ -191,6 +196,7 @@ class Chaos:
                 healed, check_plain = self._run_with_plain_messages(
                     f"plain{number}", scenes, seconds, timed=timed
                 )
+                self._report(finish_stubs() if healed else stubs.findings)
                 self._report(finish_writers() if healed else writers.chains.findings)
                 self._report(finish_jobs() if healed else in_order.findings)
                 if healed:
@@ -198,7 +204,7 @@ class Chaos:
                         self._report(finish_values([each.data_dir for each in self._network.all], "own"))
             if healed and self._queue:
                 self._drain_queue(scenes[-1], workers)
-        self.counts += workers.counts + writers.chains.counts + values.counts + in_order.counts
+        self.counts += workers.counts + writers.chains.counts + values.counts + in_order.counts + stubs.counts
         if healed:
             check_plain()
         for scene in scenes:
@@ -233,6 +239,11 @@ class Chaos:
         return CompetingWriters(
             stream, self._network.connect_async, chance, writers=8, pause=20 * self._pause
         )
+
+    def _stub_producers(self, stream: str) -> StubProducers:
+        chance = random.Random(f"{self._seed} {stream}")
+        open_call = partial(open_balanced_call, self._network, chance)
+        return StubProducers(stream, self._network.connect_async, open_call, chance, 20 * self._pause)
 
     def _run_random_faults(self, scenes: Sequence[Scene], seconds: float) -> bool:
         """Inject overlapping faults, and return whether the cluster has healed afterwards."""

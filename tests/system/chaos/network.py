@@ -108,9 +108,15 @@ class Network(Servers):
             with super().client(server) as api:
                 yield api
             return
-        options = [("grpc.use_local_subchannel_pool", 1)]
-        with grpc.secure_channel(self.address(server), self._credentials, options=options) as channel:
+        with self.channel(server) as channel:
             yield Api(channel)
+
+    def channel(self, server: Server, *options: tuple[str, int]) -> grpc.Channel:
+        """Return a channel with its own connection through the proxy of a server."""
+        options += (("grpc.use_local_subchannel_pool", 1),)
+        if self._credentials is None:
+            return grpc.insecure_channel(self.address(server), options)
+        return grpc.secure_channel(self.address(server), self._credentials, options)
 
     def api(self, server: Server) -> Api:
         """Stubs to a server that is up, past its proxy. They share one connection until it restarts."""

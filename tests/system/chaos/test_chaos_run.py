@@ -40,6 +40,8 @@ def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
         assert summary["counts"][what], what
     for what in ("acked appends", "conflicts", "reads of keys", "tables"):
         assert summary["counts"][what], what
+    for what in ("stubs: acked with numbers", "stubs: acked without numbers"):
+        assert summary["counts"][what], what
 
 
 def test_clients_recover_while_the_leader_is_cut_off(tmp_path):

@@ -47,7 +47,8 @@ def install() -> None:
     _replace_network()
     _replace_disk()
     logging.getLogger().addHandler(WorldLogHandler())
-    logging.getLogger("liftbridge").setLevel(logging.INFO)
+    for name in ("liftbridge", "chaos.stub_producers"):
+        logging.getLogger(name).setLevel(logging.INFO)
 
 
 def seed(number: int) -> None:

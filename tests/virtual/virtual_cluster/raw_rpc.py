@@ -1,7 +1,7 @@
 """gRPC calls to one server, which show what any client gets from that server.
 
 Invariants:
-- A call has its own connection. It is never retried or routed elsewhere, and has no deadline or keepalive.
+- A call has its own connection. It is never retried or routed elsewhere, and has no deadline.
 - No code of the product's client takes part.
 - A request must fit into one frame of HTTP/2, which is 16 kB.
 """
@@ -53,6 +53,7 @@ class RawCall:
         self._events: deque[h2.events.Event] = deque()
         self._data = bytearray()
         self._sending = trio.StrictFIFOLock()  # one task may send while another receives
+        self._awaits_ping_ack = False
 
     def begin(self, server: str, metadata: dict[str, str]) -> None:
         headers = {
@@ -72,6 +73,15 @@ class RawCall:
         frame = len(request).to_bytes(PREFIX_SIZE, "big") + request
         self._http.send_data(1, frame, end_stream=not self._method.client_streaming)
         await self._flush()
+
+    async def keep_alive(self, seconds: float) -> None:
+        """Raise ConnectionError once a ping is unanswered for `seconds`. Another task must be receiving."""
+        while not self._awaits_ping_ack:
+            self._awaits_ping_ack = True
+            self._http.ping(bytes(8))
+            await self._flush()
+            await trio.sleep(seconds)
+        raise ConnectionAbortedError("the server does not answer pings")
 
     async def _flush(self) -> None:
         if pending := self._http.data_to_send():
@@ -106,6 +116,8 @@ class RawCall:
             headers = dict(event.headers)
             if "grpc-status" in headers:
                 raise CallEndedError(headers)
+        elif isinstance(event, h2.events.PingAckReceived):
+            self._awaits_ping_ack = False
         elif isinstance(event, h2.events.StreamReset):
             raise ConnectionResetError("the server has reset the call")
 
