@@ -252,8 +252,8 @@ class CorruptBatchError(LogError):
     def __init__(self, path, position, reason, first_offset=-1, next_offset=-1):
         lost = f" with the offsets {first_offset} to {next_offset - 1}" if first_offset >= 0 else ""
         super().__init__(
-            f"{path}: damaged at byte {position}{lost}: {reason}; restore the file from a copy, or accept the "
-            "loss with `liftbridge log repair`; the rest of the log stays readable"
+            f"{path}: damaged at byte {position}{lost}: {reason}; unless another replica repairs it, restore the "
+            "file from a copy, or accept the loss with `liftbridge log repair`; the rest of the log stays readable"
         )
         self.path = path
         self.position = position

@@ -151,6 +151,7 @@ def process_cpu_ns(int pid):
     return used
 
 
+include "../native/shared/fields.pxd"
 include "_load_histogram.pxi"
 include "_load_acks.pxi"
 include "_load_stamps.pxi"

@@ -165,11 +165,11 @@ cdef int take_ack(AckTracker acks, const uint8_t* p, size_t size) noexcept nogil
         p = get_field(p, end, &field)
         if p == NULL:
             return BAD_PROTOBUF
-        if field.number == 4 and field.wire == 0:
+        if field.number == ACK_OFFSET_FIELD and field.wire == 0:
             offset = field.value
-        elif field.number == 6 and field.wire == 2:
+        elif field.number == ACK_CORRELATION_ID_FIELD and field.wire == 2:
             named = get_serial(field.data, <size_t> field.value, &serial)
-        elif field.number == 10 and field.wire == 0 and field.value:
+        elif field.number == ACK_ACK_ERROR_FIELD and field.wire == 0 and field.value:
             return REFUSED
     return acks.take(serial, <int64_t> offset) if named else NO_SERIAL
 

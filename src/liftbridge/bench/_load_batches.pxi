@@ -82,7 +82,7 @@ cdef class RecordCounter(SubscribeMessageCounter):
             p = get_field(p, end, &field)
             if p == NULL:
                 return BAD_PROTOBUF
-            if field.number == 13 and field.wire == 2:
+            if field.number == RECORD_BATCH_RECORDS_FIELD and field.wire == 2:
                 records += 1
                 if self.stamped:
                     error = SubscribeMessageCounter.take_message(self, field.data, field.value)

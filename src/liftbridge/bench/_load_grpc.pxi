@@ -25,9 +25,9 @@ cdef class AckResponseParser(GrpcReceiver):
             p = get_field(p, end, &field)
             if p == NULL:
                 return BAD_PROTOBUF
-            if field.wire == 2 and field.number == 2:
+            if field.wire == 2 and field.number == PUBLISH_RESPONSE_ASYNC_ERROR_FIELD:
                 return REFUSED  # an error response, whose ack is empty
-            if field.wire == 2 and field.number == 1:
+            if field.wire == 2 and field.number == PUBLISH_RESPONSE_ACK_FIELD:
                 ack = field.data
                 ack_size = <size_t> field.value
         # A response without an ack belongs to a call that did not request one.

@@ -26,6 +26,6 @@ cdef class SubscribeMessageCounter(GrpcReceiver):
             p = get_field(p, end, &field)
             if p == NULL:
                 return BAD_PROTOBUF
-            if field.number == 3 and field.wire == 2:
+            if field.number == MESSAGE_VALUE_FIELD and field.wire == 2:
                 return self.stamps.take(field.data, <size_t> field.value, self.now)
         return OK  # the empty message that confirms the subscription

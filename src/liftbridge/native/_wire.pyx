@@ -15,7 +15,7 @@ Invariants:
   limited length.
 - Text that is not UTF-8 is never stored, because clients could not decode the message.
 
-Numbers in comments are field numbers of proto/api.proto.
+The constants that end in _FIELD are generated from proto/api.proto. Messages that share code number their fields alike.
 """
 
 import os

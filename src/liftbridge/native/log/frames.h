@@ -13,8 +13,8 @@
 
 #include "../shared/headers.h"
 
-#define TAG_OFFSET 0x08
-#define TAG_RECORDS 0x6A /* in a RecordBatch */
+#define TAG_OFFSET (MESSAGE_OFFSET_FIELD << 3)
+#define TAG_RECORDS (RECORD_BATCH_RECORDS_FIELD << 3 | 2)
 
 typedef struct {
     const uint8_t *prefix; /* encoded fields that every Message gets */

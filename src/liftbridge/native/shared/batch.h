@@ -68,6 +68,7 @@
 
 #include <stdlib.h>
 
+#include "fields.h"
 #include "clock.h"
 #include "crc32c.h"
 #include "grpc.h"
@@ -129,12 +130,12 @@ static inline uint32_t record_header_size(uint16_t flags)
 #define PLACE_NUMBER(place) ((place) & ((1ull << PLACE_BITS) - 1))
 #define PLACE_UNACKED(place) ((place) >> PLACE_BITS)
 
-#define TAG_KEY 0x12
-#define TAG_VALUE 0x1A
-#define TAG_TIMESTAMP 0x20
-#define TAG_SUBJECT 0x3A
-#define TAG_REPLY 0x42
-#define TAG_HEADERS 0x4A
+#define TAG_KEY (MESSAGE_KEY_FIELD << 3 | 2)
+#define TAG_VALUE (MESSAGE_VALUE_FIELD << 3 | 2)
+#define TAG_TIMESTAMP (MESSAGE_TIMESTAMP_FIELD << 3)
+#define TAG_SUBJECT (MESSAGE_SUBJECT_FIELD << 3 | 2)
+#define TAG_REPLY (MESSAGE_REPLY_SUBJECT_FIELD << 3 | 2)
+#define TAG_HEADERS (MESSAGE_HEADERS_FIELD << 3 | 2)
 
 /* The start of a header entry: tag 1, length, name, and the tag of the value. */
 #define SUBJECT_ENTRY "\x0A\x07subject\x12"

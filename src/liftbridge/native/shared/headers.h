@@ -14,8 +14,8 @@
 
 #include "batch.h"
 
-#define TAG_HEADER_NAME 0x0A
-#define TAG_HEADER_VALUE 0x12
+#define TAG_HEADER_NAME (MAP_KEY_FIELD << 3 | 2)
+#define TAG_HEADER_VALUE (MAP_VALUE_FIELD << 3 | 2)
 
 enum { GROUP_START = 3, GROUP_END = 4 }; /* wire types */
 

@@ -122,13 +122,13 @@ PER_FIELD bool message_read(slice rest, message *m)
         if (!proto_next(&rest, &field))
             return false;
         switch (field.tag) {
-        case FIELD_TAG(1, WIRE_VARINT): m->offset = (int64_t)field.number; break;
-        case FIELD_TAG(2, WIRE_BYTES): m->key = field.bytes; break;
-        case FIELD_TAG(3, WIRE_BYTES): m->value = field.bytes; break;
-        case FIELD_TAG(4, WIRE_VARINT): m->timestamp = (int64_t)field.number; break;
-        case FIELD_TAG(7, WIRE_BYTES): m->subject = field.bytes; break;
-        case FIELD_TAG(8, WIRE_BYTES): m->reply = field.bytes; break;
-        case FIELD_TAG(9, WIRE_BYTES):
+        case FIELD_TAG(MESSAGE_OFFSET_FIELD, WIRE_VARINT): m->offset = (int64_t)field.number; break;
+        case FIELD_TAG(MESSAGE_KEY_FIELD, WIRE_BYTES): m->key = field.bytes; break;
+        case FIELD_TAG(MESSAGE_VALUE_FIELD, WIRE_BYTES): m->value = field.bytes; break;
+        case FIELD_TAG(MESSAGE_TIMESTAMP_FIELD, WIRE_VARINT): m->timestamp = (int64_t)field.number; break;
+        case FIELD_TAG(MESSAGE_SUBJECT_FIELD, WIRE_BYTES): m->subject = field.bytes; break;
+        case FIELD_TAG(MESSAGE_REPLY_SUBJECT_FIELD, WIRE_BYTES): m->reply = field.bytes; break;
+        case FIELD_TAG(MESSAGE_HEADERS_FIELD, WIRE_BYTES):
             /* Most messages have only the server's two headers, which `message_headers` would omit anyway. */
             if (entry_begins(field.bytes, "\x0a\x07subject\x12") || entry_begins(field.bytes, "\x0a\x05reply\x12"))
                 break;
@@ -136,7 +136,7 @@ PER_FIELD bool message_read(slice rest, message *m)
                 m->headers.at = begin;
             m->headers.size = (size_t)(rest.at - m->headers.at);
             break;
-        case FIELD_TAG(1005, WIRE_VARINT): m->skipped = field.number; break;
+        case FIELD_TAG(MESSAGE_SKIPPED_FIELD, WIRE_VARINT): m->skipped = field.number; break;
         }
     }
     return true;
@@ -162,7 +162,7 @@ static inline bool message_headers(const message *m, buffer *list)
     for (slice rest = m->headers; rest.size;) {
         if (!proto_next(&rest, &field))
             return false;
-        if (field.tag != FIELD_TAG(9, WIRE_BYTES))
+        if (field.tag != FIELD_TAG(MESSAGE_HEADERS_FIELD, WIRE_BYTES))
             continue;
         if (!header_read(field.bytes.at, field.bytes.size, &entry))
             return false;
@@ -190,9 +190,9 @@ PER_FIELD bool message_read_place(slice rest, message *m)
     while (rest.size && !(m->offset && m->timestamp)) {
         if (!proto_next(&rest, &field))
             return false;
-        if (field.tag == FIELD_TAG(1, WIRE_VARINT))
+        if (field.tag == FIELD_TAG(MESSAGE_OFFSET_FIELD, WIRE_VARINT))
             m->offset = (int64_t)field.number;
-        else if (field.tag == FIELD_TAG(4, WIRE_VARINT))
+        else if (field.tag == FIELD_TAG(MESSAGE_TIMESTAMP_FIELD, WIRE_VARINT))
             m->timestamp = (int64_t)field.number;
     }
     return true;

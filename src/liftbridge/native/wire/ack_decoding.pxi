@@ -12,25 +12,28 @@ cdef inline int decode_ack(const uint8_t* p, size_t length, DecodedAck* ack) noe
         p = get_field(p, end, &field)
         if p == NULL:
             return -1
-        if field.wire == 2 and field.number in (1, 2, 3, 5, 6, REASON_FIELD, REASON_CODE_FIELD):
+        if field.wire == 2 and field.number in (
+            ACK_STREAM_FIELD, ACK_PARTITION_SUBJECT_FIELD, ACK_MSG_SUBJECT_FIELD, ACK_ACK_INBOX_FIELD,
+            ACK_CORRELATION_ID_FIELD, ACK_REASON_FIELD, ACK_REASON_CODE_FIELD,
+        ):
             if not is_utf8(field.data, field.length):
                 return -1
-            if field.number == 1:
+            if field.number == ACK_STREAM_FIELD:
                 ack.stream = field
-            elif field.number == 6:
+            elif field.number == ACK_CORRELATION_ID_FIELD:
                 ack.correlation = field
-            elif field.number == REASON_FIELD:
+            elif field.number == ACK_REASON_FIELD:
                 ack.text = field
-            elif field.number == REASON_CODE_FIELD:
+            elif field.number == ACK_REASON_CODE_FIELD:
                 ack.reason = field
         elif field.wire == 0:
-            if field.number == 4:
+            if field.number == ACK_OFFSET_FIELD:
                 ack.offset = <int64_t> field.value
-            elif field.number == 8:
+            elif field.number == ACK_RECEPTION_TIMESTAMP_FIELD:
                 ack.reception = <int64_t> field.value
-            elif field.number == 10:
+            elif field.number == ACK_ACK_ERROR_FIELD:
                 ack.error = field.value
-            elif field.number == DUPLICATE_FIELD:
+            elif field.number == ACK_DUPLICATE_FIELD:
                 ack.duplicate = field.value != 0
     return 0
 

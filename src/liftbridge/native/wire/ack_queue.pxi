@@ -4,7 +4,7 @@
 
 cdef enum:
     INITIAL_ACKS = 8  # initial size of a queue; most partitions never have more waiting acks
-    LONG_TAG_BYTES = 2  # the size of the tags of REASON_FIELD and DUPLICATE_FIELD
+    LONG_TAG_BYTES = 2  # the size of the tags of ACK_REASON_FIELD and ACK_DUPLICATE_FIELD
     # Until the year 2262, a timestamp in ns takes nine bytes as a varint, so the commit timestamp can be patched into
     # an ack that is already encoded.
     TIMESTAMP_BYTES = 9
@@ -81,40 +81,40 @@ cdef class AckEncoder:
             return -1
         put(b, b"PUB ", 4)
         put(b, envelope.inbox, envelope.inbox_length)
-        put_byte(b, 32)
+        put_byte(b, c' ')
         put_decimal(b, length)
         put(b, b"\r\n", 2)
         entry.payload = base + b.length
         put(b, MAGIC, 4)
         put(b, b"\x00\x08\x00\x01", 4)
-        put_field(b, 1, self.stream_data, self.stream_length)
-        put_field(b, 2, self.base_data, self.base_length)
-        put_field(b, 3, message.subject, subject_length)
+        put_field(b, ACK_STREAM_FIELD, self.stream_data, self.stream_length)
+        put_field(b, ACK_PARTITION_SUBJECT_FIELD, self.base_data, self.base_length)
+        put_field(b, ACK_MSG_SUBJECT_FIELD, message.subject, subject_length)
         entry.subject = base + b.length - subject_length
         entry.subject_length = <uint32_t> subject_length
-        put_number(b, 4, <uint64_t> entry.offset)
-        put_field(b, 5, envelope.inbox, envelope.inbox_length)
+        put_number(b, ACK_OFFSET_FIELD, <uint64_t> entry.offset)
+        put_field(b, ACK_ACK_INBOX_FIELD, envelope.inbox, envelope.inbox_length)
         entry.inbox = base + b.length - envelope.inbox_length
         entry.inbox_length = <uint32_t> envelope.inbox_length
-        put_field(b, 6, envelope.correlation, envelope.correlation_length)
+        put_field(b, ACK_CORRELATION_ID_FIELD, envelope.correlation, envelope.correlation_length)
         entry.correlation = base + b.length - envelope.correlation_length
         entry.correlation_length = <uint32_t> envelope.correlation_length
-        put_number(b, 7, <uint64_t> envelope.policy)
-        put_number(b, 8, <uint64_t> reception)
+        put_number(b, ACK_ACK_POLICY_FIELD, <uint64_t> envelope.policy)
+        put_number(b, ACK_RECEPTION_TIMESTAMP_FIELD, <uint64_t> reception)
         if commit:
-            put_byte(b, 9 << 3)
+            put_byte(b, ACK_COMMIT_TIMESTAMP_FIELD << 3)
             entry.commit_position = base + b.length
             write_padded_varint(b.data + b.length, now, TIMESTAMP_BYTES)
             b.length += TIMESTAMP_BYTES
-        put_number(b, 10, <uint64_t> error)
+        put_number(b, ACK_ACK_ERROR_FIELD, <uint64_t> error)
         if refusal != NULL:
             put_reason_code(b, refusal.reason, strlen(refusal.reason))
         if text_length:
-            put_varint(b, (REASON_FIELD << 3) | 2)
+            put_varint(b, (ACK_REASON_FIELD << 3) | 2)
             put_varint(b, text_length)
             put(b, text, text_length)
         if duplicate:
-            put_varint(b, DUPLICATE_FIELD << 3)
+            put_varint(b, ACK_DUPLICATE_FIELD << 3)
             put_byte(b, 1)
         put(b, b"\r\n", 2)
         entry.end = base + b.length
@@ -140,7 +140,7 @@ cdef class AckEncoder:
         entry.inbox_length = <uint32_t> envelope.inbox_length
         entry.subject_length = entry.correlation_length = 0
         put(b, envelope.inbox, envelope.inbox_length)
-        put_byte(b, 32)
+        put_byte(b, c' ')
         put_decimal(b, self.answer.length)
         put(b, b"\r\n", 2)
         put(b, self.answer.data, self.answer.length)

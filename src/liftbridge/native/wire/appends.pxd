@@ -2,8 +2,6 @@ cdef enum:
     MAX_KEY_BYTES = 1024  # as in protocol/keys.py
     MAX_KEY_SUBJECT = 4096  # the longest result of `subject_of_key`
     MAX_EVENTS = 1000
-    EVENT_FIELD = 1120  # of AppendRequest and Message
-    AFTER_FIELD = 1121
 
 cdef struct Append:  # the fields of an append, in a request or an envelope
     const uint8_t* start  # of the protobuf message that has them

@@ -8,7 +8,6 @@
 # Uses: bytes, grpc, envelope, reasons, request, parts
 
 cdef enum:
-    BATCH_MESSAGE_FIELD = 10  # of PublishBatchRequest
     PADDED_LENGTH = 4  # the bytes of a length that is written after the content; see `end_field`
     MAX_RESULT_BYTES = 32  # what one message can add to the lists of a response
     MAX_ERROR_BYTES = 1048576  # further errors of a batch lose their texts, so that its response stays below 4 MiB
@@ -27,12 +26,16 @@ cdef Py_ssize_t decode_batch(const uint8_t* p, const uint8_t* end, DecodedReques
         p = get_field(p, end, &field)
         if p == NULL:
             return -1
-        if field.number == BATCH_MESSAGE_FIELD and field.wire == 2:
+        if field.number == PUBLISH_BATCH_REQUEST_MESSAGES_FIELD and field.wire == 2:
             count += 1
             if decode_batch_message(&field, &message) < 0:
                 return -1
-        elif (field.number in (3, 4, 7, 8) or field.number >= PRODUCER_FIELD) and get_request_field(&field, common) < 0:
-            return -1
+        elif field.number >= PUBLISH_BATCH_REQUEST_PRODUCER_FIELD or field.number in (
+            PUBLISH_BATCH_REQUEST_STREAM_FIELD, PUBLISH_BATCH_REQUEST_PARTITION_FIELD,
+            PUBLISH_BATCH_REQUEST_CORRELATION_ID_FIELD, PUBLISH_BATCH_REQUEST_ACK_POLICY_FIELD,
+        ):
+            if get_request_field(&field, common) < 0:
+                return -1
     return count
 
 
@@ -43,7 +46,12 @@ cdef inline int decode_batch_message(const ProtoField* message, DecodedRequest* 
     request.start, request.end = p, p + message.length
     while p < request.end:
         p = get_field(p, request.end, &field)
-        if p == NULL or (field.number in (1, 2, 5, 7, 9) and get_request_field(&field, request) < 0):
+        if p == NULL:
+            return -1
+        if field.number in (
+            BATCH_MESSAGE_KEY_FIELD, BATCH_MESSAGE_VALUE_FIELD, BATCH_MESSAGE_HEADERS_FIELD,
+            BATCH_MESSAGE_CORRELATION_ID_FIELD, BATCH_MESSAGE_EXPECTED_OFFSET_FIELD,
+        ) and get_request_field(&field, request) < 0:
             return -1
     return 0
 
@@ -68,7 +76,7 @@ cdef inline const uint8_t* next_message(
         p = get_field(p, common.end, &field)
         if p == NULL:
             break
-        if field.number == BATCH_MESSAGE_FIELD and field.wire == 2:
+        if field.number == PUBLISH_BATCH_REQUEST_MESSAGES_FIELD and field.wire == 2:
             request[0] = common[0]
             request.correlation_length = 0
             request.size = field.length + field_size(common.stream_length)
@@ -147,16 +155,16 @@ cdef class PendingBatch:
         if bytes_reserve(b, most + RESPONSE_OVERHEAD) < 0:
             raise MemoryError
         b.length += GRPC_PREFIX
-        put_field(b, 1, self.last_ack.data, self.last_ack.length)
-        put_field(b, 3, self.correlation, len(self.correlation))
+        put_field(b, PUBLISH_BATCH_RESPONSE_ACK_FIELD, self.last_ack.data, self.last_ack.length)
+        put_field(b, PUBLISH_BATCH_RESPONSE_CORRELATION_ID_FIELD, self.correlation, len(self.correlation))
         self.put_results(b)
         for error, refused in self.refusals.items():
-            refusal = begin_field(b, 8)
-            indexes = begin_field(b, 1)
+            refusal = begin_field(b, PUBLISH_BATCH_RESPONSE_REFUSALS_FIELD)
+            indexes = begin_field(b, BATCH_REFUSAL_INDEXES_FIELD)
             for index in sorted(refused):
                 put_varint(b, index)
             end_field(b, indexes)
-            put_field(b, 3, error, len(error))
+            put_field(b, BATCH_REFUSAL_ERROR_FIELD, error, len(error))
             end_field(b, refusal)
         end, b.length = b.length, start
         put_grpc_prefix(b, end - start - GRPC_PREFIX)
@@ -167,21 +175,21 @@ cdef class PendingBatch:
         """Append the packed lists of offsets, partitions, timestamps and duplicates."""
         cdef uint32_t i
         cdef uint64_t previous = 0, delta
-        cdef size_t content = begin_field(b, 4)
+        cdef size_t content = begin_field(b, PUBLISH_BATCH_RESPONSE_OFFSETS_FIELD)
         for i in range(self.count):
             put_varint(b, self.results[i].offset)
         end_field(b, content)
-        content = begin_field(b, 5)
+        content = begin_field(b, PUBLISH_BATCH_RESPONSE_PARTITIONS_FIELD)
         for i in range(self.count if self.by_key else 0):
             put_varint(b, self.results[i].partition)
         end_field(b, content)
-        content = begin_field(b, 6)
+        content = begin_field(b, PUBLISH_BATCH_RESPONSE_TIMESTAMP_DELTAS_FIELD)
         for i in range(self.count):
             delta = <uint64_t> self.results[i].timestamp - previous if self.results[i].offset >= 0 else 0
             previous += delta
             put_varint(b, (delta << 1) ^ <uint64_t> (<int64_t> delta >> 63))  # zigzag encoding
         end_field(b, content)
-        content = begin_field(b, 7)
+        content = begin_field(b, PUBLISH_BATCH_RESPONSE_DUPLICATES_FIELD)
         for i in range(self.count):
             if self.results[i].duplicate:
                 put_varint(b, i)

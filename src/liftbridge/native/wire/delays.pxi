@@ -20,7 +20,7 @@ cdef int timing_header(const ProtoField* entry, ProtoField* value) noexcept nogi
         p = get_field(p, end, &field)
         if p == NULL:
             return 0
-        if field.wire == 2 and field.number == 1:
+        if field.wire == 2 and field.number == MAP_KEY_FIELD:
             if is_header(field.data, field.length, b"liftbridge-deliver-at", 21):
                 kind = DELIVER_AT_HEADER
             elif is_header(field.data, field.length, b"liftbridge-delay", 16):
@@ -29,7 +29,7 @@ cdef int timing_header(const ProtoField* entry, ProtoField* value) noexcept nogi
                 kind = EXPIRY_HEADER
             else:
                 kind = 0
-        elif field.wire == 2 and field.number == 2:
+        elif field.wire == 2 and field.number == MAP_VALUE_FIELD:
             value[0] = field
     return kind
 
@@ -210,7 +210,8 @@ cdef bytes refusal_of_delay(JobDelay found, bytes stream, int64_t retention):
 def delay_refusal(bytes message not None, bytes stream not None, int64_t retention) -> str:
     """Check the delay of a serialized Message against a stream's retention (ns). Returns an error message, or ""."""
     cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(message)
-    return (refusal_of_delay(find_delay(p, p + len(message), 9, 0), stream, retention) or b"").decode()
+    cdef JobDelay delay = find_delay(p, p + len(message), MESSAGE_HEADERS_FIELD, 0)
+    return (refusal_of_delay(delay, stream, retention) or b"").decode()
 
 
 @cython.final

@@ -10,9 +10,7 @@ cdef enum:
     MAX_INBOX = 2048
     MAX_HEADER_NAME = 32767
     MAX_HEADERS = 32767
-    MARK_FIELD = 1100  # the field of Message that marks a NATS copy (direct.pxi)
-    MARK_CONTENT = 40  # the length of MARK_FIELD
-    PRODUCER_FIELD = 1001  # the first of the four fields of `ProducerNumber`, in PublishRequest and Message
+    MARK_CONTENT = 40  # the length of MESSAGE_COPY_OF_FIELD
     NUMBER_BITS = 40  # equals PLACE_BITS in batch.h
     MAX_UNACKED = 0xFFFFFF
 

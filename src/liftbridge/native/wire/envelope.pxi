@@ -33,11 +33,11 @@ cdef inline bint parse_header_entry(const uint8_t* p, size_t length, header_entr
         p = get_field(p, end, &field)
         if p == NULL:
             return False
-        if field.number == 1 and field.wire == 2:
+        if field.number == MAP_KEY_FIELD and field.wire == 2:
             if not is_utf8(field.data, field.length):
                 return False
             header.name = stored_field(TAG_HEADER_NAME, field.data, field.length)
-        elif field.number == 2 and field.wire == 2:
+        elif field.number == MAP_VALUE_FIELD and field.wire == 2:
             header.value = stored_field(TAG_HEADER_VALUE, field.data, field.length)
     return True
 
@@ -78,9 +78,9 @@ cdef int decode_event(const ProtoField* event, Envelope* envelope, ByteBuffer* h
         p = get_field(p, event.data + event.length, &field)
         if p == NULL:
             return -1
-        if field.wire == 2 and field.number == 3:
+        if field.wire == 2 and field.number == EVENT_VALUE_FIELD:
             envelope.value, envelope.value_length = field.data if field.length else NULL, field.length
-        elif field.wire == 2 and field.number == 9:
+        elif field.wire == 2 and field.number == EVENT_HEADERS_FIELD:
             status = decode_header(field.data, field.length, envelope, headers)
             if status < 0:
                 return status
@@ -133,47 +133,47 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
         p = get_field(p, end, &field)
         if p == NULL:
             return -1
-        if field.number >= EVENT_FIELD:
+        if field.number >= MESSAGE_EVENTS_FIELD:
             get_append_field(&field, &envelope.append)
         elif field.wire == 2:
-            if field.number == 3:
+            if field.number == MESSAGE_VALUE_FIELD:
                 envelope.value = field.data if field.length else NULL  # in protobuf, empty equals missing
                 envelope.value_length = field.length
-            elif field.number == 2:
+            elif field.number == MESSAGE_KEY_FIELD:
                 # An empty key is treated as a missing key.
                 envelope.key = field.data
                 envelope.key_length = <Py_ssize_t> field.length if field.length else -1
-            elif field.number == 9:
+            elif field.number == MESSAGE_HEADERS_FIELD:
                 status = decode_header(field.data, field.length, envelope, headers)
                 if status < 0:
                     return status
-            elif field.number == 10:
+            elif field.number == MESSAGE_ACK_INBOX_FIELD:
                 if not is_utf8(field.data, field.length):
                     return -1
                 envelope.inbox = field.data
                 envelope.inbox_length = field.length
-            elif field.number == 11:
+            elif field.number == MESSAGE_CORRELATION_ID_FIELD:
                 if not is_utf8(field.data, field.length):
                     return -1
                 envelope.correlation = field.data
                 envelope.correlation_length = field.length
-            elif field.number == 5 or field.number == 7 or field.number == 8:
+            elif field.number in (MESSAGE_STREAM_FIELD, MESSAGE_SUBJECT_FIELD, MESSAGE_REPLY_SUBJECT_FIELD):
                 # The subjects are not used, but invalid text makes the whole message invalid.
                 if not is_utf8(field.data, field.length):
                     return -1
-                if field.number == 5:
+                if field.number == MESSAGE_STREAM_FIELD:
                     envelope.stream = field.data
                     envelope.stream_length = field.length
-                elif field.number == 7:
+                elif field.number == MESSAGE_SUBJECT_FIELD:
                     envelope.relayed = True
-            elif field.number == MARK_FIELD and field.length == MARK_CONTENT:
+            elif field.number == MESSAGE_COPY_OF_FIELD and field.length == MARK_CONTENT:
                 envelope.mark = field.data
         elif field.wire == 0:
-            if field.number == 1:
+            if field.number == MESSAGE_OFFSET_FIELD:
                 envelope.expected_offset = <int64_t> field.value
-            elif field.number == 12:
+            elif field.number == MESSAGE_ACK_POLICY_FIELD:
                 envelope.policy = <int> <uint32_t> field.value  # protobuf uses the low 32 bits of an enum
-        elif field.number >= PRODUCER_FIELD:
+        elif field.number >= MESSAGE_PRODUCER_FIELD:
             get_numbered(&field, &envelope.numbered)
     return decode_events(envelope, headers) if envelope.append.events else 0
 
@@ -210,13 +210,13 @@ def encode_publish_envelope(message: bytes) -> bytes:
 
 
 cdef void get_numbered(const ProtoField* field, ProducerNumber* numbered) noexcept nogil:
-    if field.number == PRODUCER_FIELD and field.wire == 1:
+    if field.number == MESSAGE_PRODUCER_FIELD and field.wire == 1:
         memcpy(&numbered.producer, field.data, 8)
-    elif field.number == PRODUCER_FIELD + 1 and field.wire == 1:
+    elif field.number == MESSAGE_NUMBER_FIELD and field.wire == 1:
         memcpy(&numbered.number, field.data, 8)
-    elif field.number == PRODUCER_FIELD + 2 and field.wire == 5:
+    elif field.number == MESSAGE_UNACKED_FIELD and field.wire == 5:
         memcpy(&numbered.unacked, field.data, 4)
-    elif field.number == PRODUCER_FIELD + 3 and field.wire == 5:
+    elif field.number == MESSAGE_AGE_FIELD and field.wire == 5:
         memcpy(&numbered.age, field.data, 4)
 
 
@@ -228,15 +228,15 @@ cdef inline size_t numbered_size(const ProducerNumber* numbered) noexcept nogil:
 
 cdef inline void put_numbered(ByteBuffer* b, const ProducerNumber* numbered) noexcept nogil:
     if numbered.producer:
-        put_varint(b, (PRODUCER_FIELD << 3) | 1)
+        put_varint(b, (MESSAGE_PRODUCER_FIELD << 3) | 1)
         put(b, <const uint8_t*> &numbered.producer, 8)
-        put_varint(b, ((PRODUCER_FIELD + 1) << 3) | 1)
+        put_varint(b, (MESSAGE_NUMBER_FIELD << 3) | 1)
         put(b, <const uint8_t*> &numbered.number, 8)
         if numbered.unacked:
-            put_varint(b, ((PRODUCER_FIELD + 2) << 3) | 5)
+            put_varint(b, (MESSAGE_UNACKED_FIELD << 3) | 5)
             put(b, <const uint8_t*> &numbered.unacked, 4)
         if numbered.age:
-            put_varint(b, ((PRODUCER_FIELD + 3) << 3) | 5)
+            put_varint(b, (MESSAGE_AGE_FIELD << 3) | 5)
             put(b, <const uint8_t*> &numbered.age, 4)
 
 

@@ -42,8 +42,8 @@ def message_prefix(stream: bytes, partition: int) -> bytes:
     bytes_init(&b)
     if bytes_reserve(&b, 32 + <size_t> len(stream)) < 0:
         raise MemoryError
-    put_field(&b, 5, <const uint8_t*> PyBytes_AS_STRING(stream), len(stream))
-    put_number(&b, 6, <uint64_t> <uint32_t> partition)
+    put_field(&b, MESSAGE_STREAM_FIELD, <const uint8_t*> PyBytes_AS_STRING(stream), len(stream))
+    put_number(&b, MESSAGE_PARTITION_FIELD, <uint64_t> <uint32_t> partition)
     try:
         return PyBytes_FromStringAndSize(<char*> b.data, b.length)
     finally:

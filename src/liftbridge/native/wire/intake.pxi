@@ -227,7 +227,8 @@ cdef class PartitionIntake:
         EnvelopeLayout* layout,
     ) except -1:
         """Restore a request as it was admitted. Returns False if it is invalid."""
-        cdef int status = decode_alone(<PublishCallKind> header.kind, <const uint8_t*> (entry + 1), entry.length, request)
+        cdef PublishCallKind kind = <PublishCallKind> header.kind
+        cdef int status = decode_alone(kind, <const uint8_t*> (entry + 1), entry.length, request)
         request.stream = self.route.name
         request.stream_length = len(self.route.name)
         request.partition = header.partition
@@ -235,7 +236,9 @@ cdef class PartitionIntake:
         request.numbered = ProducerNumber(header.producer, entry.number, entry.unacked, entry.age + header.age)
         if header.numbering == NUMBERED_BY_SERVER:
             request.numbered.unacked = min(entry.number - header.oldest_number, <uint64_t> MAX_UNACKED)
-        layout[0] = EnvelopeLayout(self.subject, len(self.subject), body, header.inbox_length, entry.message, entry.size, 0)
+        layout[0] = EnvelopeLayout(
+            self.subject, len(self.subject), body, header.inbox_length, entry.message, entry.size, 0,
+        )
         return status >= 0
 
     cdef int store(self, ReceivedPart part, const uint8_t* body, int64_t now, bint is_urgent) except -1:
@@ -253,7 +256,11 @@ cdef class PartitionIntake:
                 self.sink.owner.on_messages()
                 if self.pending.current is None:
                     return 0  # the append has failed, and with it the rest of the part
-            self.store_entry(part, index, body, entry, now)
+            try:
+                self.store_entry(part, index, body, entry, now)
+            except MemoryError:
+                self.pending.interrupt(NOT_ADMITTING)  # no later part may pass the rest of this one
+                raise
             entry = next_entry(entry)
         self.pending.complete_current()
         is_urgent = is_urgent and not read_cycle.stored

@@ -42,13 +42,13 @@ def jobs_in(bytes frames not None, bint with_keys=False):
             p = get_field(p, end, &field)
             if p == NULL:
                 raise ValueError("a message is malformed")
-            if field.wire == 0 and field.number == 1:
+            if field.wire == 0 and field.number == MESSAGE_OFFSET_FIELD:
                 offset = <int64_t> field.value
-            elif field.wire == 0 and field.number == 4:
+            elif field.wire == 0 and field.number == MESSAGE_TIMESTAMP_FIELD:
                 timestamp = <int64_t> field.value
-            elif field.wire == 2 and field.number == 2 and with_keys and field.length:
+            elif field.wire == 2 and field.number == MESSAGE_KEY_FIELD and with_keys and field.length:
                 key = job_key_hash(field.data, field.length) or 1
-            elif field.wire == 2 and field.number == 9:
+            elif field.wire == 2 and field.number == MESSAGE_HEADERS_FIELD:
                 kind = timing_header(&field, &value)
                 if kind == DELIVER_AT_HEADER:
                     deliver_at = PyBytes_FromStringAndSize(<const char*> value.data, value.length)

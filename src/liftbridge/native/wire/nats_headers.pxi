@@ -54,7 +54,7 @@ cdef bint contains_header(
             inner = get_field(inner, entry.data + entry.length, &field)
             if inner == NULL:
                 break
-            if field.number == 1 and bytes_equal(field.data, field.length, name, name_length):
+            if field.number == MAP_KEY_FIELD and bytes_equal(field.data, field.length, name, name_length):
                 return True
     return False
 
@@ -94,10 +94,10 @@ cdef int add_split_headers(NatsHeader* found, int count, ByteBuffer* headers) no
         entry_length = field_size(header.name_length) + 1 + varint_size(value_length) + value_length
         if bytes_reserve(headers, 11 + entry_length) < 0:
             return -2
-        put_byte(headers, (9 << 3) | 2)
+        put_byte(headers, (MESSAGE_HEADERS_FIELD << 3) | 2)
         put_varint(headers, entry_length)
-        put_field(headers, 1, header.name, header.name_length)
-        put_byte(headers, (2 << 3) | 2)
+        put_field(headers, MAP_KEY_FIELD, header.name, header.name_length)
+        put_byte(headers, (MAP_VALUE_FIELD << 3) | 2)
         put_varint(headers, value_length)
         put(headers, header.value, header.value_length)
         for j in range(i + 1, count):

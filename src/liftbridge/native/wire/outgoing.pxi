@@ -79,7 +79,7 @@ cdef int put_envelope(
         put(b, PyBytes_AS_STRING(prefix), len(prefix))
     start = b.length
     put(b, layout.subject, layout.subject_length)
-    put_byte(b, 32)
+    put_byte(b, c' ')
     put_decimal(b, length)
     put(b, b"\r\n", 2)
     if mark == NULL:
@@ -87,15 +87,15 @@ cdef int put_envelope(
         put(b, b"\x00\x08\x00\x00", 4)
     else:
         put(b, mark, sizeof(CopyMark))
-    put_number(b, 1, <uint64_t> request.expected_offset)
-    put_field(b, 2, request.key, request.key_length)
-    put_field(b, 3, request.value, request.value_length)
-    put_field(b, 5, request.stream, request.stream_length)
-    put_field(b, 7, layout.subject, layout.subject_length)
+    put_number(b, MESSAGE_OFFSET_FIELD, <uint64_t> request.expected_offset)
+    put_field(b, MESSAGE_KEY_FIELD, request.key, request.key_length)
+    put_field(b, MESSAGE_VALUE_FIELD, request.value, request.value_length)
+    put_field(b, MESSAGE_STREAM_FIELD, request.stream, request.stream_length)
+    put_field(b, MESSAGE_SUBJECT_FIELD, layout.subject, layout.subject_length)
     put_request_headers(b, request)
     put_inbox(b, MESSAGE_ACK_INBOX_FIELD, layout.inbox, layout.inbox_length, layout.number)
-    put_field(b, 11, request.correlation, request.correlation_length)
-    put_number(b, 12, <uint64_t> request.policy)
+    put_field(b, MESSAGE_CORRELATION_ID_FIELD, request.correlation, request.correlation_length)
+    put_number(b, MESSAGE_ACK_POLICY_FIELD, <uint64_t> request.policy)
     put_numbered(b, &request.numbered)
     if request.append.events:
         put_append(b, &request.append)
@@ -132,7 +132,7 @@ cdef int store_directly(
     sink.headers.length = 0
     while request.headers_size and p < request.end:
         p = get_field(p, request.end, &field)
-        if field.number == 5 and field.wire == 2:
+        if field.number == PUBLISH_REQUEST_HEADERS_FIELD and field.wire == 2:
             if decode_header(field.data, field.length, envelope, &sink.headers) < 0:
                 raise MemoryError  # the request was checked, so nothing else can fail
     if envelope.append.events and decode_events(envelope, &sink.headers) < 0:
@@ -145,7 +145,9 @@ cdef Py_ssize_t plain_copies(ByteBuffer* b, const DecodedRequest* request, Strea
 
     Returns the size of the largest copy, or -1 if NATS cannot represent a header.
     """
-    cdef PlainMessage plain = PlainMessage(request.start, request.end, 5, request.value, request.value_length)
+    cdef PlainMessage plain = PlainMessage(
+        request.start, request.end, PUBLISH_REQUEST_HEADERS_FIELD, request.value, request.value_length,
+    )
     cdef ProtoField event, field
     cdef const uint8_t* p = request.start
     cdef const uint8_t* inner
@@ -153,9 +155,9 @@ cdef Py_ssize_t plain_copies(ByteBuffer* b, const DecodedRequest* request, Strea
     for _ in range(max(request.append.events, 1)):
         if request.append.events:
             p = next_event(&request.append, p, &event)
-            plain, inner = PlainMessage(event.data, p, 9, p, 0), event.data
+            plain, inner = PlainMessage(event.data, p, EVENT_HEADERS_FIELD, p, 0), event.data
             while inner < p and (inner := get_field(inner, p, &field)) != NULL:
-                if field.number == 3 and field.wire == 2:
+                if field.number == EVENT_VALUE_FIELD and field.wire == 2:
                     plain.value, plain.value_length = field.data, field.length
         block = plain_block_size(&plain, len(route.marks))
         if block < 0:

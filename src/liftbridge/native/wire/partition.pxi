@@ -496,7 +496,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.add_record(message, producer, place)
         self.last_timestamp = now
         if self.headers.length:
-            delay = find_delay(self.headers.data, self.headers.data + self.headers.length, 9, now)
+            delay = find_delay(self.headers.data, self.headers.data + self.headers.length, MESSAGE_HEADERS_FIELD, now)
             # Delays are tracked to warn if retention may remove a job before it is due. Skip jobs that were published
             # to another stream on the same subject, because they depend on that stream's retention.
             if delay.delay and not self.is_for_another(envelope):
@@ -613,7 +613,8 @@ cdef class PartitionSink(SubscriptionSink):
             if self.deduplication.window and self.find_id(message, 0) != NO_ID:
                 self.add_id(message)
             if self.keyed:
-                put(&self.headers, b"\x90\x46\x01", 3)  # Message.continued
+                put_varint(&self.headers, MESSAGE_CONTINUED_FIELD << 3)
+                put_byte(&self.headers, True)
             self.add_record(message, 0, 0)
             message.offset += 1
         return 0

@@ -75,9 +75,9 @@ cdef const uint8_t* next_plain_header(const PlainMessage* message, const uint8_t
         header.name_length = header.value_length = 0
         while inner != NULL and inner < p:
             inner = get_field(inner, p, &field)
-            if inner != NULL and field.wire == 2 and field.number == 1:
+            if inner != NULL and field.wire == 2 and field.number == MAP_KEY_FIELD:
                 header.name, header.name_length = field.data, field.length
-            elif inner != NULL and field.wire == 2 and field.number == 2:
+            elif inner != NULL and field.wire == 2 and field.number == MAP_VALUE_FIELD:
                 header.value, header.value_length = field.data, field.length
         if not (
             bytes_equal(header.name, header.name_length, b"subject", 7)
@@ -129,9 +129,9 @@ cdef int put_plain(ByteBuffer* b, bytes subject, bytes marks, const PlainMessage
     plain_checksum(checksum, name, len(subject), message.value, message.value_length)
     put(b, b"HPUB ", 5)
     put(b, name, len(subject))
-    put_byte(b, 32)
+    put_byte(b, c' ')
     put_decimal(b, block_size)
-    put_byte(b, 32)
+    put_byte(b, c' ')
     put_decimal(b, block_size + message.value_length)
     put(b, b"\r\nNATS/1.0", 10)
     while p != NULL:

@@ -18,9 +18,6 @@ cdef enum:
     ERROR_PERMISSION_DENIED = 7
 
 cdef enum:
-    REASON_FIELD = 1001  # of Ack
-    DUPLICATE_FIELD = 1002
-    REASON_CODE_FIELD = 1085
     REASON_CODE_TAG_BYTES = 2
 
 # Why the leader of a partition has not stored a message.

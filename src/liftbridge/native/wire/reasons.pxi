@@ -5,7 +5,6 @@
 from liftbridge.protocol.error_texts import reason_in_ack, with_advice
 
 cdef enum:
-    NEWEST_OFFSET_FIELD = 1120  # of PublishAsyncError
     ERROR_OVERHEAD = 64  # space for the tags, lengths and numbers of a PublishAsyncError
 
 
@@ -35,11 +34,11 @@ cdef tuple error_of_ack(uint64_t error, bytes reason, bytes text):
 cdef bytes encode_error(int code, bytes reason, bytes text, uint64_t newest=0):
     cdef bytearray space = bytearray(len(reason) + len(text) + ERROR_OVERHEAD)
     cdef ByteBuffer b = ByteBuffer(space, 0, len(space))
-    put_number(&b, 1, code)
-    put_field(&b, 2, text, len(text))
+    put_number(&b, PUBLISH_ASYNC_ERROR_CODE_FIELD, code)
+    put_field(&b, PUBLISH_ASYNC_ERROR_MESSAGE_FIELD, text, len(text))
     put_reason_code(&b, reason, len(reason))
     if newest:
-        put_varint(&b, NEWEST_OFFSET_FIELD << 3)
+        put_varint(&b, PUBLISH_ASYNC_ERROR_NEWEST_OFFSET_FIELD << 3)
         put_varint(&b, newest)
     return b.data[:b.length]
 
@@ -101,6 +100,6 @@ cdef inline size_t reason_code_size(size_t length) noexcept nogil:
 
 
 cdef inline void put_reason_code(ByteBuffer* b, const char* reason, size_t length) noexcept nogil:
-    put_varint(b, (REASON_CODE_FIELD << 3) | 2)
+    put_varint(b, (ACK_REASON_CODE_FIELD << 3) | 2)
     put_varint(b, length)
     put(b, <const uint8_t*> reason, length)

@@ -11,7 +11,9 @@ cdef bint is_event(const ProtoField* event) noexcept nogil:
     cdef ProtoField field
     while p < event.data + event.length:
         p = get_field(p, event.data + event.length, &field)
-        if p == NULL or (field.number == 9 and field.wire == 2 and not is_header_entry(field.data, field.length)):
+        if p == NULL:
+            return False
+        if field.number == EVENT_HEADERS_FIELD and field.wire == 2 and not is_header_entry(field.data, field.length):
             return False
     return True
 
@@ -28,8 +30,11 @@ cdef int decode_request(const uint8_t* p, const uint8_t* end, bint appends, Deco
         p = get_field(p, end, &field)
         if p == NULL:
             return -1
-        if appends and field.number not in (1, 3, 8) and not PRODUCER_FIELD <= field.number < EVENT_FIELD:
-            if field.number == EVENT_FIELD and field.wire == 2 and not is_event(&field):
+        if appends and not (
+            field.number in (APPEND_REQUEST_KEY_FIELD, APPEND_REQUEST_STREAM_FIELD, APPEND_REQUEST_ACK_POLICY_FIELD)
+            or APPEND_REQUEST_PRODUCER_FIELD <= field.number <= APPEND_REQUEST_AGE_FIELD
+        ):
+            if field.number == MESSAGE_EVENTS_FIELD and field.wire == 2 and not is_event(&field):
                 return -1
             get_append_field(&field, &request.append)
         elif get_request_field(&field, request) < 0:
@@ -39,37 +44,39 @@ cdef int decode_request(const uint8_t* p, const uint8_t* end, bint appends, Deco
 
 cdef inline int get_request_field(const ProtoField* field, DecodedRequest* request) noexcept nogil:
     if field.wire == 2:
-        if field.number == 1:
+        if field.number == PUBLISH_REQUEST_KEY_FIELD:
             request.key = field.data
             request.key_length = field.length
-        elif field.number == 2:
+        elif field.number == PUBLISH_REQUEST_VALUE_FIELD:
             request.value = field.data
             request.value_length = field.length
-        elif field.number == 5:
+        elif field.number == PUBLISH_REQUEST_HEADERS_FIELD:
             if not is_header_entry(field.data, field.length):
                 return -1
             request.headers_size += 1 + varint_size(field.length) + field.length
-        elif field.number == 3 or field.number == 6 or field.number == 7:
+        elif field.number in (
+            PUBLISH_REQUEST_STREAM_FIELD, PUBLISH_REQUEST_ACK_INBOX_FIELD, PUBLISH_REQUEST_CORRELATION_ID_FIELD,
+        ):
             if not is_utf8(field.data, field.length):
                 return -1
-            if field.number == 3:
+            if field.number == PUBLISH_REQUEST_STREAM_FIELD:
                 request.stream = field.data
                 request.stream_length = field.length
-            elif field.number == 7:
+            elif field.number == PUBLISH_REQUEST_CORRELATION_ID_FIELD:
                 request.correlation = field.data
                 request.correlation_length = field.length
             else:
                 request.inbox = field.data
                 request.inbox_length = field.length
     elif field.wire == 0:
-        if field.number == 4:
+        if field.number == PUBLISH_REQUEST_PARTITION_FIELD:
             # Protobuf uses the low 32 bits of an int32.
             request.partition = <int> <uint32_t> field.value
-        elif field.number == 8:
+        elif field.number == PUBLISH_REQUEST_ACK_POLICY_FIELD:
             request.policy = <int> <uint32_t> field.value
-        elif field.number == 9:
+        elif field.number == PUBLISH_REQUEST_EXPECTED_OFFSET_FIELD:
             request.expected_offset = <int64_t> field.value
-    elif field.number >= PRODUCER_FIELD:
+    elif field.number >= MESSAGE_PRODUCER_FIELD:
         get_numbered(field, &request.numbered)
     return 0
 
@@ -84,7 +91,7 @@ cdef void put_request_headers(ByteBuffer* b, const DecodedRequest* request) noex
     cdef ProtoField field
     while request.headers_size and p < request.end:
         p = get_field(p, request.end, &field)
-        if field.number == 5 and field.wire == 2:
-            put_byte(b, (9 << 3) | 2)
+        if field.number == PUBLISH_REQUEST_HEADERS_FIELD and field.wire == 2:
+            put_byte(b, (MESSAGE_HEADERS_FIELD << 3) | 2)
             put_varint(b, field.length)
             put(b, field.data, field.length)

@@ -26,16 +26,16 @@ cdef int put_delivery(ByteBuffer* b, const Delivery* delivery) except -1 nogil:
     if bytes_reserve(b, delivery.subject_length + delivery.reply_length + delivery.size + 64) < 0:
         return out_of_memory()
     if delivery.header_size:
-        put_byte(b, 72)
+        put_byte(b, c'H')
     put(b, b"MSG ", 4)
     put(b, delivery.subject, delivery.subject_length)
     put(b, b" 1 ", 3)
     if delivery.reply_length:
         put(b, delivery.reply, delivery.reply_length)
-        put_byte(b, 32)
+        put_byte(b, c' ')
     if delivery.header_size:
         put_decimal(b, delivery.header_size)
-        put_byte(b, 32)
+        put_byte(b, c' ')
     put_decimal(b, delivery.size)
     put(b, b"\r\n", 2)
     put(b, delivery.data, delivery.size)
