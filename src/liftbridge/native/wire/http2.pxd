@@ -64,6 +64,7 @@ cdef class ConnectionFlowControl:
     cdef readonly int64_t held  # bytes of requests that are unread, being handled, or waiting for acks
     cdef public int64_t partial_bytes  # bytes of incomplete messages whose window was returned early
     cdef public int64_t max_partial_bytes
+    cdef int64_t extra_window  # by how much the receive windows of its calls have grown
     cdef public int64_t due_updates  # how many window updates the client may send before they count as a flood
     cdef public bint answered  # set whenever a frame of a call is sent; the owner resets it
     cdef bint due_ping  # whether DATA was sent since the last PING

@@ -49,6 +49,7 @@ cdef class SendBuffer:
 cdef class SharedBufferBudget:
     cdef public int64_t held  # bytes of requests
     cdef public int64_t unsent  # bytes of responses
+    cdef readonly int64_t extra_window  # by how much the receive windows of all calls have grown
     cdef int64_t max_held
     cdef int64_t max_unsent
     cdef int64_t write_buffer

@@ -14,6 +14,7 @@ cdef class GrpcCallStream(InboundHttp2Stream):
     # An `InlineRequestHandler`, or a function that gets the requests and returns how many bytes it has handled.
     cdef public object intake
     cdef int64_t full_window
+    cdef int64_t extra_window  # the part of `full_window` that it has gained
     cdef int64_t owed
     cdef int64_t ahead  # waiting bytes whose window was already given back
     cdef int64_t kept  # see `keep`
@@ -26,6 +27,8 @@ cdef class GrpcCallStream(InboundHttp2Stream):
 
     # Internal to this part:
     cdef bint take_in(self) except -1
+    cdef int remove_consumed(self, int64_t size) except -1
+    cdef void resize_window(self, int64_t change) noexcept
     cdef int give_back(self, int64_t size) except -1
     cdef int put_frames(self, const uint8_t* data, size_t size) except -1
     cdef int64_t free_room(self) noexcept

@@ -1,6 +1,9 @@
 # HTTP/2 at the stream level: flow control, and requests and responses that are handled inline, without a task. The
 # subclass `Stream` (net/rpc/stream.py) adds the async API.
 #
+# A receive window limits a call's rate on a link with long round trips. It grows while large requests are handled as
+# they arrive, and shrinks while they have to wait for the handler's task.
+#
 # Invariants:
 # - The receive window is replenished only for bytes that the handler has read, except while the handler waits for the
 #   rest of a message, which may be longer than the window. A stream thus buffers at most one window and one message.
@@ -11,6 +14,7 @@
 cdef enum:
     # The maximum number of bytes per write, so that the streams of a connection share it fairly.
     CHUNK_BYTES = 262144
+    BUSY_READ_BYTES = 8192  # smaller reads do not make a window grow
     CHUNK_FRAMES = 16  # of the smallest size that HTTP/2 allows
 
 STREAM_CHUNK = CHUNK_BYTES
@@ -71,7 +75,9 @@ cdef class GrpcCallStream(InboundHttp2Stream):
             else:
                 used = self.intake(self.peek(found.end))
             self.take(used, used)
-            self.consumed(used)
+            if used == found.end and used >= BUSY_READ_BYTES and not self.finished:
+                self.resize_window(used)
+            self.remove_consumed(used)
             if used < found.end:
                 return False
         if found.flag or found.length > <int64_t> self.max_message:
@@ -81,14 +87,28 @@ cdef class GrpcCallStream(InboundHttp2Stream):
         return True
 
     cpdef int consumed(self, int64_t size) except -1:
-        """Record that the handler has read `size` bytes of requests."""
+        """Record that the handler's task has read `size` bytes of requests."""
+        self.resize_window(-(size // 4))
+        return self.remove_consumed(size)
+
+    cdef void resize_window(self, int64_t change) noexcept:
+        """Change the receive window, within half of the connection's and a quarter of the server's budget."""
+        cdef SharedBufferBudget account = self.flow.account
+        change = min(change, self.flow.full_window // 2 - self.flow.extra_window)
+        change = min(change, account.max_held // 4 - account.extra_window)
+        change = max(change, -self.extra_window)
+        account.extra_window += change
+        self.flow.extra_window += change
+        self.extra_window += change
+        self.full_window += change
+        self.owed += change
+
+    cdef int remove_consumed(self, int64_t size) except -1:
         cdef int64_t ahead = size if size < self.ahead else self.ahead
         self.flow.hold(-size)
         self.ahead -= ahead
         self.flow.partial_bytes -= ahead
-        if size > ahead:
-            self.give_back(size - ahead)
-        return 0
+        return self.give_back(size - ahead)
 
     cpdef bint keep(self, int64_t size) noexcept:
         """Set how many bytes of requests the handler has in memory. Returns whether that exceeds the budget."""
@@ -125,6 +145,7 @@ cdef class GrpcCallStream(InboundHttp2Stream):
         unread = dropped - self.ahead
         self.flow.hold(-dropped)
         self.keep(0)
+        self.resize_window(-self.extra_window)
         self.ahead = 0
         if unread:
             self.flow.give_back(unread)
