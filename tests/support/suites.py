@@ -120,6 +120,7 @@ PATHS = {
         "virtual/test_virtual_departures.py::test_unnoticed_bad_byte_is_repaired_before_the_other_replicas_go",
         "virtual/test_virtual_failover.py",
         "virtual/test_virtual_features.py",
+        "virtual/test_virtual_forwarded_publishes.py::test_resent_batches_keep_their_places_although_partitions_were_added",
         "virtual/test_virtual_recovery.py::test_replicas_and_min_isr_return_as_servers_join",
         "virtual/test_virtual_standby.py::test_successor_fails_before_it_has_replicated_what_it_held",
         "virtual/test_virtual_stub_producers.py::test_leader_fails",

@@ -1,0 +1,213 @@
+"""Publishing through a server that does not lead: each request is answered, and stored once and in order."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+from batch_calls import BY_KEY, results
+from virtual_cluster.calls import all_messages, all_values, create, poll_for, refused, rpc, send
+from virtual_cluster.disk import LOGS
+from virtual_cluster.raw_rpc import call as call_without_deadline
+from virtual_cluster.raw_rpc import open_call
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.servers import choose_leader, form_quiet, start, stop, wait_isr, wait_log
+from virtual_cluster.steps import STREAM, move, within
+
+from liftbridge.client import StatusCode
+
+SIZE = 20  # of a batch
+NUMBERS = pytest.mark.parametrize("producer", [0, 7])
+
+
+def values(first, end):
+    return [b"%d" % number for number in range(SIZE * first, SIZE * end)]
+
+
+def batch(index, producer=0):
+    return {
+        "stream": STREAM,
+        "partition": BY_KEY,
+        "ackPolicy": "ALL",
+        "correlationId": str(index),
+        "messages": [{"key": value, "value": value} for value in values(index, index + 1)],
+        "producer": producer,
+        "number": SIZE * index,
+    }
+
+
+@asynccontextmanager
+async def publishing(server, producer=0, first=0):
+    """Open a call whose first batch is acked."""
+    async with open_call(server, "PublishBatches", **batch(first, producer)) as call:
+        assert not (await call.receive()).refusals
+        yield call
+
+
+async def prepare(cluster, *replicas, **fields):
+    """Create a stream that s2 leads. The controller is s1."""
+    await form_quiet(cluster)
+    await create("s1", replicationFactor=len(replicas) or 3, **fields)
+    if replicas:
+        async with cluster.client() as client:
+            await move(client, *replicas)
+    await choose_leader(cluster, "s2")
+
+
+FAULTS = {
+    "killed": lambda cluster: cluster.kill("s2"),
+    "stopped": lambda cluster: cluster.stop("s2"),
+    "paused": lambda cluster: cluster.pause("s2"),
+    "without-nats": lambda cluster: cluster.lose_nats("s2"),
+    "failed-disk": lambda cluster: cluster.disks["s2"].fail(only=LOGS),
+}
+
+
+@NUMBERS
+@pytest.mark.parametrize("fault", FAULTS)
+@scenario
+async def test_client_does_not_notice_the_failure_of_a_leader(cluster, fault, producer):
+    await prepare(cluster)
+    async with publishing("s3", producer) as call:
+        cluster.disks["s1"].slow_down(0.3, only=LOGS)  # the next leader has batches that are not acked
+        for index in range(1, 9):
+            await call.send(**batch(index, producer))
+            await trio.sleep(0.1 if index < 4 else 1)
+            if index == 2:
+                FAULTS[fault](cluster)
+        with within(15, "all batches are acked"):
+            offsets = [offset for _ in range(8) for offset in results(await call.receive())]
+    assert offsets == list(range(SIZE, 9 * SIZE))
+    assert await all_values("s3") == values(0, 9)
+
+
+@scenario
+async def test_batches_take_a_detour_around_a_broken_link(cluster):
+    await prepare(cluster, "s2", "s1")
+    async with publishing("s3") as call:
+        cluster.network.cut("s3", "s2")
+        for index in range(1, 5):
+            await call.send(**batch(index))
+        with within(8, "all batches are acked"):
+            assert not any([(await call.receive()).refusals for _ in range(4)])
+    assert await all_values("s2") == values(0, 5)
+
+
+@scenario
+async def test_message_without_an_ack_survives_the_death_of_its_leader(cluster):
+    await prepare(cluster)
+    await send("s3", b"first")
+    cluster.kill("s2")
+    await call_without_deadline("s3", "Publish", stream=STREAM, value=b"second")
+    await send("s3", b"third")
+    assert await all_values("s3") == [b"first", b"second", b"third"]
+
+
+@scenario
+async def test_dropped_message_without_an_ack_is_logged(cluster):
+    await prepare(cluster, "s2")
+    cluster.kill("s2")
+    await call_without_deadline("s3", "Publish", stream=STREAM)
+    await stop(cluster, "s3")
+    await wait_log("s3", "published without acks may not be stored")
+
+
+@scenario
+async def test_batch_that_cannot_commit_is_answered_and_not_overtaken(cluster):
+    await prepare(cluster, minIsr={"value": 3})
+    async with publishing("s1") as call:
+        await stop(cluster, "s3")
+        await wait_isr(cluster, "s1", "s2")
+        await call.send(**batch(1))
+        with within(31, "the batch is answered"):
+            response = await call.receive()
+        assert set(results(response)) == {"OUTCOME_UNKNOWN"}
+        assert "too few in-sync replicas" in response.refusals[0].error.message
+        await start(cluster, "s3")
+        await call.send(**batch(2))
+        assert set(results(await call.receive())) == {"PUBLISH_AGAIN"}
+        with refused(StatusCode.UNAVAILABLE, "resend in order"):
+            await call.receive()
+    await poll_for(values(0, 2), lambda: all_values("s2"))
+
+
+@scenario
+async def test_temporary_refusal_ends_a_numbered_call_without_a_response(cluster):
+    await prepare(cluster, "s2")
+    async with publishing("s3", 7) as call:
+        cluster.disks["s2"].fill()
+        await trio.sleep(3)
+        for index in 1, 2:
+            await call.send(**batch(index, 7))
+        with refused(StatusCode.UNAVAILABLE, "disk"):
+            await call.receive()
+    cluster.disks["s2"].repair()
+    await trio.sleep(3)
+    async with publishing("s1", 7, first=1) as call:
+        await call.send(**batch(2, 7))
+        assert not (await call.receive()).refusals
+    assert await all_values("s2") == values(0, 3)
+
+
+@pytest.mark.parametrize("growth", [0, 1, 2])
+@scenario
+async def test_resent_batches_keep_their_places_although_partitions_were_added(cluster, growth):
+    async def publish(call, index):
+        await call.send(**batch(index, 7))
+        response = await call.receive()
+        assert not response.refusals
+        return list(zip(response.partitions, response.offsets, strict=True))
+
+    await form_quiet(cluster)
+    await create("s1", replicationFactor=3, partitions=2)
+    async with publishing("s3", 7) as call, cluster.client() as client:
+        places = []
+        for index in 1, 2:
+            places.append(await publish(call, index))
+            if index <= growth:
+                await client.cluster.add_partitions(STREAM, 2 + index)
+        cluster.kill("s3")
+    async with publishing("s1", 7) as call:
+        assert [await publish(call, index) for index in (1, 2)] == places
+        assert {partition for partition, _ in await publish(call, 3)} == set(range(2 + growth))
+    stored = [
+        each.value for number in range(2 + growth) for each in await all_messages("s1", partition=number)
+    ]
+    assert sorted(stored, key=int) == values(0, 4)
+
+
+@scenario
+async def test_messages_through_nats_and_through_the_lane_keep_their_order(cluster):
+    await prepare(cluster)
+    cluster.network.slow_down(0.02)
+    for number, value in enumerate(values(0, 1)):
+        if number % 2:
+            await call_without_deadline("s3", "PublishToSubject", subject=STREAM, value=value)
+        else:
+            await call_without_deadline("s3", "Publish", stream=STREAM, value=value)
+    await send("s3", b"last")
+    assert await all_values("s2") == [*values(0, 1), b"last"]
+
+
+@NUMBERS
+@scenario
+async def test_second_stream_gets_each_message_once_although_the_leader_dies(cluster, producer):
+    await prepare(cluster)
+    await create("s1", "audit", subject="*", replicationFactor=3)
+    await choose_leader(cluster, "s1", "audit")
+    async with publishing("s3", producer) as call:
+        cluster.disks["s3"].slow_down(0.3, only=LOGS)
+        await call.send(**batch(1, producer))
+        await trio.sleep(0.1)
+        cluster.kill("s2")
+        await call.send(**batch(2, producer))
+        assert not any([(await call.receive()).refusals for _ in range(2)])
+    await poll_for(values(0, 3), lambda: all_values("s1", "audit"))
+
+
+@scenario
+async def test_any_stream_of_a_load_balance_group_answers(cluster):
+    await form_quiet(cluster)
+    for name in "a", "b":
+        await create("s1", name, subject="shared", group="workers")
+    acks = [await rpc("s1", "Publish", stream="a", timeout=1) for _ in range(SIZE)]
+    assert {each.ack.stream for each in acks} == {"a", "b"}
