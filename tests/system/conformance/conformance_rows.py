@@ -149,7 +149,7 @@ PUBLISHING = _area(
         "with a deadline: an ack with the offset; without one: an empty answer at once",
         "",
         "only the ack of the named stream counts; the original accepts any stream on the subject. "
-        "A leader may [store the message before NATS gets it](../internals/data-path.md#the-direct-path)",
+        "A leader may [store the message before NATS gets it](../internals/data-path.md#copies-for-nats)",
     ),
     ("Asynchronous publish", "1.2", "1000 messages, 1000 responses by correlation id; half-close: clean end"),
     ("Asynchronous errors", "1.3", "unknown stream, then a good message on the same call: error, then ack"),

@@ -1,8 +1,8 @@
 """Carries frames of parts to the leaders on other servers, and their results back.
 
-Frames take a link of their own, so that they delay neither Raft nor replication. Until that is open, or if it
-cannot be opened, they are sent as requests, which can take a detour through a third server. Nothing here has
-to keep their order, because each part names its predecessor.
+Frames take a link of their own, so that they delay neither Raft nor replication. If that cannot be opened,
+they are sent as requests, which can take a detour through a third server. Nothing here has to keep their
+order, because each part names its predecessor.
 
 Tests: tests/virtual/test_virtual_forwarded_publishes.py.
 """
@@ -23,6 +23,8 @@ from liftbridge.util.containment import retrying, run_contained
 PUBLISH_PARTS = PeerRequest("publish.parts", BYTES, BYTES)
 # A control link has room for 1,024 requests, and heartbeats need some of it.
 MAX_REQUESTS = 256
+# How long frames wait for a link, on which their results also keep their order.
+LINK_WAIT_SECONDS = 0.5
 
 
 class PartTransport:
@@ -49,18 +51,21 @@ class PartTransport:
         self._tasks = tasks
         self._on_change = on_change
         self._dialing: dict[str, trio.CancelScope] = {}
+        self._missed_since: dict[str, float] = {}  # when a lane first found no link to each server
         self._open_requests = 0
         peers.accept_publishes(self._serve_link)
         requests.serve(PUBLISH_PARTS, self._serve_request)
 
     def retry_without_link(self, lane: PublishLane, seconds: float) -> None:
-        """Start opening a link to the leader of a stalled lane, and send its parts as a request meanwhile."""
+        """Start opening a link to the leader of a stalled lane, and use requests if that takes long."""
         server = lane.leader
         if server not in self._dialing:
             scope = self._dialing[server] = trio.CancelScope()
             self._tasks.start_soon(run_contained, "link", partial(self._keep_link, server, scope))
         frames: list[bytes] = []
-        can_ask = self._open_requests < MAX_REQUESTS and server in self._requests.linked()
+        now = trio.current_time()
+        is_overdue = now >= self._missed_since.setdefault(server, now) + LINK_WAIT_SECONDS
+        can_ask = is_overdue and self._open_requests < MAX_REQUESTS and server in self._requests.linked()
         lane.retry(FrameWriter(frames.append) if can_ask else None)
         if frames:
             self._open_requests += 1
@@ -70,6 +75,7 @@ class PartTransport:
     def close_links(self, is_needed: Callable[[str], bool]) -> None:
         for server in [server for server in self._dialing if not is_needed(server)]:
             self._dialing.pop(server).cancel()
+            self._missed_since.pop(server, None)
 
     async def _keep_link(self, server: str, scope: trio.CancelScope) -> None:
         with scope:
@@ -79,6 +85,7 @@ class PartTransport:
 
     async def _use_link(self, link: PublishLink) -> None:
         server = link.other.server_id
+        self._missed_since.pop(server, None)
         link.on_frame = self._lanes.receive_results
         writer = self.writers[server] = FrameWriter(link.send, self._peers.read_cycle)
         try:
