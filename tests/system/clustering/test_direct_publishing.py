@@ -48,7 +48,7 @@ def test_next_leader_drops_the_copies_of_the_last_one(three):
     assert values(successor.api(), name, len(sent) + 2) == [*sent, b"new leader", b"end"]
 
 
-def test_server_that_does_not_lead_sends_messages_through_nats(three):
+def test_server_that_does_not_lead_forwards_messages_and_the_leader_copies_them(three):
     name = create(three.any_api(), replicationFactor=3)
     leader = three.leader_of(name)
     api = next(server for server in three.all if server is not leader).api()
@@ -56,7 +56,7 @@ def test_server_that_does_not_lead_sends_messages_through_nats(three):
         arrived = nats.subscribe(name)
         for offset in range(20):
             assert publish(api, name, b"v", ackPolicy=api_pb2.ALL).offset == offset
-            assert not api_pb2.Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]).copyOf
+            assert api_pb2.Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]).copyOf
 
 
 def test_stream_without_copies_takes_messages_through_every_server_and_leader(three):

@@ -148,10 +148,15 @@ PUBLISHING = _area(
         "1.0",
         "with a deadline: an ack with the offset; without one: an empty answer at once",
         "",
-        "only the ack of the named stream counts; the original accepts any stream on the subject. "
-        "A leader may [store the message before NATS gets it](../internals/data-path.md#copies-for-nats)",
+        "only the ack of the named stream or its group counts; the original accepts any stream on the subject. "
+        "The leader [stores the message itself, whatever NATS maps](../internals/data-path.md#copies-for-nats)",
     ),
-    ("Asynchronous publish", "1.2", "1000 messages, 1000 responses by correlation id; half-close: clean end"),
+    (
+        "Asynchronous publish",
+        "1.2",
+        "1000 messages, 1000 responses by correlation id; half-close: clean end",
+        "a half-close waits up to 30 s for acks instead of 5 s, and a missing one becomes an error",
+    ),
     ("Asynchronous errors", "1.3", "unknown stream, then a good message on the same call: error, then ack"),
     (
         "Ack policies",

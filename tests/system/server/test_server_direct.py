@@ -65,16 +65,11 @@ def numbered(count, first=0):
     return [b"%05d" % number for number in range(first, first + count)]
 
 
-def publish_until_direct(api, arrived, stream, **fields):
-    """Publish until NATS gets a copy. Returns how many messages that were."""
-    values = iter(numbered(1000))
-
-    def is_copy():
-        publish(api, stream, next(values), **fields)
-        return seen(arrived, 1)[0].copyOf
-
-    until(is_copy)
-    return int(next(values))
+def publish_directly(api, arrived, stream, **fields):
+    """Publish the first numbered message, of which NATS must get a copy. Returns the next number."""
+    publish(api, stream, numbered(1)[0], **fields)
+    assert seen(arrived, 1)[0].copyOf
+    return 1
 
 
 def goes_through_nats(api, arrived, stream):
@@ -90,11 +85,10 @@ def test_messages_are_stored_once_and_reach_nats_in_order(api, nats):
     assert [publish(api, stream, value, key=b"k", headers={"h": b"v"}).offset for value in values] == [
         *range(50)
     ]
-    first, *others = messages = seen(arrived, 50)
+    messages = seen(arrived, 50)
     assert values_of(messages) == values
     assert {(each.key, each.headers["h"], each.subject) for each in messages} == {(b"k", b"v", stream)}
-    assert not first.copyOf, "NATS has to show first that it delivers the subject"
-    assert any(each.copyOf for each in others)
+    assert all(each.copyOf for each in messages)
     nats.publish(stream, b"behind the copies")
     stored = read(api, stream, 51)
     assert values_of(stored) == [*values, b"behind the copies"]
@@ -105,7 +99,7 @@ def test_messages_are_stored_once_and_reach_nats_in_order(api, nats):
 def test_stream_with_a_wildcard_has_a_direct_path(api, nats, suffix):
     base = fresh()
     stream = create(api, subject=base + suffix)
-    count = publish_until_direct(api, nats.subscribe(base + suffix), stream)
+    count = publish_directly(api, nats.subscribe(base + suffix), stream)
     assert values_of(read_all(api, stream)) == numbered(count)
 
 
@@ -115,7 +109,7 @@ def test_call_with_many_partitions_keeps_the_order_of_each(api, nats):
     arrived = nats.subscribe(f"{stream}.2")
     requests = RequestQueue()
     answers = api.PublishAsync(iter(requests), timeout=TIMEOUT)
-    values, messages = [], []
+    values = []
 
     def send(count):
         for number, value in enumerate(numbered(count, len(values))):
@@ -123,24 +117,18 @@ def test_call_with_many_partitions_keeps_the_order_of_each(api, nats):
             requests.send(stream=stream, partition=number % 3, value=value + bytes(1000))
         assert not any(answer.HasField("asyncError") for answer in take(answers, count))
 
-    def has_copy():
-        messages.extend(seen(arrived, len(values) // 3 - len(messages)))
-        return any(each.copyOf for each in messages)
-
     for _ in range(soak(2, 10)):
         send(900)
-    while not has_copy():  # the direct path closes if a second passes between two batches
-        send(30)
     requests.close()
     assert list(answers) == []
     for partition in range(3):
         assert [each.value[:5] for each in read_all(api, stream, partition)] == values[partition::3]
-    assert [each.value[:5] for each in messages] == values[2::3]
+    assert [each.value[:5] for each in seen(arrived, len(values) // 3)] == values[2::3]
 
 
 def test_direct_message_does_not_overtake_one_that_goes_through_nats(api, nats):
     stream = create(api)
-    count = publish_until_direct(api, nats.subscribe(stream), stream)
+    count = publish_directly(api, nats.subscribe(stream), stream)
     expected = []
     for number in range(0, 300, 12):
         by_subject, large, small = numbered(3, number)
@@ -159,22 +147,22 @@ def test_load_balance_group_is_left_to_nats(api, nats):
 
 @pytest.mark.parametrize(
     ("own", "other", "partitions"),
-    [("a", "a", 1), ("a", "*", 1), ("*", "a", 1), ("a.b", ">", 1), ("a.2", "a", 3)],
+    [("a", "a", 1), ("*", "*", 1), ("a.2", "a", 3)],
 )
-def test_subject_of_several_streams_is_left_to_nats_while_they_exist(api, nats, own, other, partitions):
+def test_identical_subjects_of_streams_are_left_to_nats_while_they_exist(api, nats, own, other, partitions):
     base = fresh()
     stream = create(api, subject=f"{base}.{own}")
     arrived = nats.subscribe(f"{base}.{own}")
-    publish_until_direct(api, arrived, stream)
+    publish_directly(api, arrived, stream)
     second = create(api, subject=f"{base}.{other}", partitions=partitions)
     assert goes_through_nats(api, arrived, stream)
     api.DeleteStream(api_pb2.DeleteStreamRequest(name=second), timeout=TIMEOUT)
-    publish_until_direct(api, arrived, stream)
+    publish_directly(api, arrived, stream)
 
 
 def test_direct_messages_are_checked_like_others(api, nats):
     stream = create(api, optimisticConcurrencyControl=nullable(True))
-    count = publish_until_direct(api, nats.subscribe(stream), stream, expectedOffset=-1)
+    count = publish_directly(api, nats.subscribe(stream), stream, expectedOffset=-1)
     with refused(grpc.StatusCode.UNKNOWN, "incorrect expected offset"):
         publish(api, stream, expectedOffset=count + 1)
     with refused(grpc.StatusCode.INVALID_ARGUMENT, "Nats-TTL"):
@@ -190,9 +178,9 @@ def test_direct_messages_are_checked_like_others(api, nats):
 def test_paused_partition_resumes_and_gets_its_direct_path_again(api, nats):
     stream = create(api)
     arrived = nats.subscribe(stream)
-    before = publish_until_direct(api, arrived, stream)
+    before = publish_directly(api, arrived, stream)
     api.PauseStream(api_pb2.PauseStreamRequest(name=stream), timeout=TIMEOUT)
-    after = publish_until_direct(api, arrived, stream)
+    after = publish_directly(api, arrived, stream)
     assert values_of(read_all(api, stream)) == numbered(before) + numbered(after)
 
 
@@ -201,7 +189,7 @@ def test_clients_with_tls_and_authorization_take_the_direct_path(tmp_path):
     files.write_policy(*(f"p, ann, s, {action}" for action in ("CreateStream", "Publish")))
     with Server(tmp_path / "server", files.config()) as server, NatsClient(server.nats_url) as nats:
         api = server.api(files.credentials("ann"))
-        publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
+        publish_directly(api, nats.subscribe("s"), create(api, "s"))
         with refused(grpc.StatusCode.PERMISSION_DENIED):
             publish(server.api(files.credentials("bob")), "s")
 
@@ -215,12 +203,12 @@ def test_stopping_server_says_how_many_copies_nats_has_not_confirmed(tmp_path):
 
             def is_stored_while_nats_is_frozen():
                 with NatsClient(shared.url) as nats:
-                    publish_until_direct(api, nats.subscribe("s"), "s")
+                    publish_directly(api, nats.subscribe("s"), "s")
                 freeze(shared.process.pid)
                 call = api.Publish.future(PublishRequest(stream="s", value=b"00000"), timeout=TIMEOUT)
                 try:
                     call.result(5)
-                except grpc.FutureTimeoutError:  # the direct path closes a second after the last delivery
+                except grpc.FutureTimeoutError:  # after an idle second, a message waits for its copy
                     os.kill(shared.process.pid, signal.SIGCONT)
                     call.result()
                     return False
@@ -244,7 +232,7 @@ def test_copies_are_sent_again_after_a_lost_connection_and_streams_store_them_on
         ):
             api, arrived = server.api(), nats.subscribe("s")
             create(other.api(), "s")
-            count = publish_until_direct(api, arrived, create(api, "s"))
+            count = publish_directly(api, arrived, create(api, "s"))
             proxies.swallow(*(("server", "nats") if lost == "copies" else ("nats", "server")))
             assert len(publish_many(api, "s", numbered(10, count))) == 10
             if lost == "confirmations":
@@ -264,7 +252,7 @@ def test_messages_wait_for_nats_again_when_it_stands_still(tmp_path):
     with Nats(tmp_path / "nats") as shared, NatsClient(shared.url) as nats:
         with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
             api, arrived = server.api(), nats.subscribe("s")
-            count = publish_until_direct(api, arrived, create(api, "s"))
+            count = publish_directly(api, arrived, create(api, "s"))
             freeze(shared.process.pid)
             sent = []
             with pytest.raises(grpc.FutureTimeoutError):
@@ -280,24 +268,12 @@ def test_messages_wait_for_nats_again_when_it_stands_still(tmp_path):
             assert values_of(read(api, "s", count + len(sent)))[count:] == sent
 
 
-def test_subject_that_nats_maps_to_another_one_closes_the_direct_path(tmp_path):
-    with Nats(tmp_path / "nats") as shared, NatsClient(shared.url) as nats:
-        with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
-            api = server.api()
-            publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
-            reload(shared, 'mappings { s: "elsewhere" }')
-            with refused(grpc.StatusCode.DEADLINE_EXCEEDED):
-                for value in numbered(3000):
-                    api.Publish(PublishRequest(stream="s", value=value), timeout=0.5)
-                    time.sleep(PACE)
-
-
 def test_subject_that_nats_refuses_later_closes_the_direct_path(tmp_path):
     users = "no_auth_user: u\nauthorization {{ users = [{{user: u, password: p, permissions: {{ {} }} }}] }}"
     with Nats(tmp_path / "nats", users.format("")) as shared, NatsClient(shared.url) as nats:
         with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
             api = server.api()
-            publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
+            publish_directly(api, nats.subscribe("s"), create(api, "s"))
             reload(shared, users.format('publish: { deny: "s" }'))
             with refused(grpc.StatusCode.UNKNOWN, "does not permit"):
                 for value in numbered(3000):

@@ -1,13 +1,11 @@
-"""Copies on NATS under load, when they avoid the way back, and streams that send none."""
+"""Copies on NATS under load, and streams that send none."""
 
-import re
-import urllib.request
 from datetime import timedelta
 
 import grpc
 import pytest
 import released
-from calls import TIMEOUT, NatsClient, create, fresh, nullable, publish, read, read_all, refused, until
+from calls import TIMEOUT, NatsClient, create, fresh, nullable, publish, read, read_all, refused
 from chaos.proxy import Proxies
 from harness import Nats, Server, run_command
 from mirroring import write_sources
@@ -15,12 +13,10 @@ from mirroring import write_sources
 from liftbridge.client import RpcError, sync
 from liftbridge.proto import api_pb2
 
-METRICS = {"http.listen": "127.0.0.1:0"}
-
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("copies"), METRICS) as running:
+    with Server(tmp_path_factory.mktemp("copies")) as running:
         yield running
         assert "Traceback" not in running.log
 
@@ -29,13 +25,6 @@ def server(tmp_path_factory):
 def nats(server):
     with NatsClient(server.nats_url) as client:
         yield client
-
-
-def metrics(server):
-    url = re.findall(r"metrics and health at (http://[\d.:]+)", server.log)[-1]
-    with urllib.request.urlopen(f"{url}/metrics", timeout=TIMEOUT) as response:
-        found = re.findall(r"^liftbridge_(\w+) (\S+)", response.read().decode(), re.MULTILINE)
-    return {name: float(value) for name, value in found}
 
 
 class Load:
@@ -63,24 +52,22 @@ class Load:
             message = api_pb2.Message.FromString(self.arrived.get(timeout=TIMEOUT).data[8:])
             self.seen.append(int(message.value[:6]))
 
-    def avoids_echo(self):
-        """Publish a burst and one message through NATS, behind which all echoes have arrived."""
-        before = metrics(self.server)
-        self.publish(40)
-        last = api_pb2.PublishToSubjectRequest(subject=self.stream, value=b"%06d" % self.count)
-        assert self.api.PublishToSubject(last, timeout=TIMEOUT).ack.offset == self.count
-        self.count += 1
-        self.receive()
-        change = {
-            name: value - before[name] for name, value in metrics(self.server).items() if name in before
-        }
-        return change["copies_returned_total"] < change["messages_direct_total"]
+
+def test_stream_behind_a_mapping_gets_all_copies_at_any_rate(tmp_path):
+    with (
+        Server(tmp_path, nats="mappings { orders: shop.orders }") as server,
+        NatsClient(server.nats_url) as nats,
+    ):
+        load = Load(server, nats, name="orders")
+        audit = create(load.api, subject="shop.>")
+        load.publish(100)
+        assert [int(each.value[:6]) for each in read(load.api, audit, load.count)] == list(range(load.count))
 
 
-def test_copies_under_load_do_not_return_and_keep_their_order(server, nats):
+def test_copies_under_load_keep_their_order(server, nats):
     load = Load(server, nats)
-    for _ in range(3):
-        until(load.avoids_echo)
+    load.publish(100)
+    load.receive()
     assert load.seen == list(range(load.count))
     assert [int(each.value[:6]) for each in read_all(load.api, load.stream)] == load.seen
 
@@ -88,10 +75,9 @@ def test_copies_under_load_do_not_return_and_keep_their_order(server, nats):
 def test_subscribers_get_every_copy_although_the_connections_break_under_load(tmp_path):
     with Nats(tmp_path / "nats") as shared, Proxies(dict) as proxies, NatsClient(shared.url) as nats:
         port = proxies.listen("nats", lambda: ("127.0.0.1", shared.port), "server")
-        config = {"nats.servers": [f"nats://127.0.0.1:{port}"], **METRICS}
+        config = {"nats.servers": [f"nats://127.0.0.1:{port}"]}
         with Server(tmp_path / "server", config, embedded=False) as server:
             load = Load(server, nats)
-            until(load.avoids_echo)
             load.publish(60)
             proxies.reset("server", "nats")
             load.receive()

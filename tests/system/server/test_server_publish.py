@@ -887,17 +887,17 @@ def test_number_of_acks_waiting_for_a_commit_is_limited(tmp_path):
     """With fewer in-sync replicas than minIsr nothing is committed. Publishers with policy ALL get an
     error."""
     with Server(tmp_path / "leader") as server:
-        _number_of_waiting_acks_is_limited(server.api(), create_uncommitted(server, tmp_path / "follower"))
+        _number_of_waiting_acks_is_limited(server, create_uncommitted(server, tmp_path / "follower"))
 
 
-def _number_of_waiting_acks_is_limited(api, lonely):
+def _number_of_waiting_acks_is_limited(server, lonely):
+    api = server.api()
     other = create(api)
-    requests = (
-        PublishRequest(stream=lonely, ackPolicy="ALL", correlationId="x" * 4000) for _ in range(10_000)
-    )
-    answers = api.PublishAsync(requests, timeout=60)
-    assert next(answers).asyncError.code == PublishAsyncError.UNKNOWN
-    answers.cancel()
+    message = api_pb2.Message(ackInbox="acks", ackPolicy="ALL", correlationId="x" * 100_000)
+    with NatsClient(server.nats_url) as nats:
+        acks = nats.subscribe("acks")
+        nats.publish(lonely, *[envelope(message)] * 400)
+        assert api_pb2.Ack.FromString(acks.get(timeout=TIMEOUT).data[8:]).reasonCode == "OUTCOME_UNKNOWN"
     assert publish(api, other).offset == 0
     assert partition_metadata(api, lonely).highWatermark == -1
 

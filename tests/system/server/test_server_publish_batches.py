@@ -2,7 +2,7 @@
 
 import random
 from contextlib import closing
-from itertools import accumulate, pairwise
+from itertools import accumulate
 
 import grpc
 import pytest
@@ -230,19 +230,6 @@ def outcomes_of_singles(api, stream, messages, fields):
     ]
 
 
-def apparently_lost(outcomes):
-    """Return how many messages at the start of a batch may get OUTCOME_UNKNOWN instead of their acks.
-
-    Behind a gap in the numbers, the leader still acks a duplicate id, but later than it refuses the next
-    message. That looks like a loss on NATS, after which a batch stops waiting for earlier acks.
-    """
-    count = 0
-    for index, (first, second) in enumerate(pairwise(outcomes), 1):
-        if isinstance(first, tuple) and first[2] and second == "EARLIER_MESSAGES_MISSING":
-            count = index
-    return count
-
-
 def log_of(api, stream):
     return [
         (
@@ -266,8 +253,5 @@ def test_batch_gives_the_same_results_and_log_as_single_messages(api, kind, seed
     for _ in range(20):
         sent = [random_message(chance) for _ in range(chance.randint(1, 12))], random_fields(chance)
         found, expected = outcomes_of_batch(api, batched, *sent), outcomes_of_singles(api, single, *sent)
-        for index in range(apparently_lost(expected)):
-            if found[index] == "OUTCOME_UNKNOWN":
-                expected[index] = "OUTCOME_UNKNOWN"
         assert found == expected
     assert log_of(api, batched) == log_of(api, single) != []
