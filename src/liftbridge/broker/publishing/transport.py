@@ -21,8 +21,9 @@ from liftbridge.native._wire import FrameWriter, LaneTable, PartReceiver, Publis
 from liftbridge.util.containment import retrying, run_contained
 
 PUBLISH_PARTS = PeerRequest("publish.parts", BYTES, BYTES)
-# A control link has room for 1,024 requests, and heartbeats need some of it.
+# A control link has room for 1,024 requests and 8 MiB, and heartbeats need some of it.
 MAX_REQUESTS = 256
+MAX_OPEN_BYTES = 4 << 20
 # How long frames wait for a link, on which their results also keep their order.
 LINK_WAIT_SECONDS = 0.5
 
@@ -53,6 +54,7 @@ class PartTransport:
         self._dialing: dict[str, trio.CancelScope] = {}
         self._missed_since: dict[str, float] = {}  # when a lane first found no link to each server
         self._open_requests = 0
+        self._open_bytes = 0
         peers.accept_publishes(self._serve_link)
         requests.serve(PUBLISH_PARTS, self._serve_request)
 
@@ -65,11 +67,13 @@ class PartTransport:
         frames: list[bytes] = []
         now = trio.current_time()
         is_overdue = now >= self._missed_since.setdefault(server, now) + LINK_WAIT_SECONDS
-        can_ask = is_overdue and self._open_requests < MAX_REQUESTS and server in self._requests.linked()
-        lane.retry(FrameWriter(frames.append) if can_ask else None)
-        if frames:
+        room = MAX_OPEN_BYTES - self._open_bytes if self._open_requests < MAX_REQUESTS else 0
+        can_ask = is_overdue and room > 0 and server in self._requests.linked()
+        lane.retry(FrameWriter(frames.append) if can_ask else None, max(room, 0))
+        if frame := b"".join(frames):
             self._open_requests += 1
-            ask = partial(self._ask, server, lane, b"".join(frames), seconds)
+            self._open_bytes += len(frame)
+            ask = partial(self._ask, server, lane, frame, seconds)
             self._tasks.start_soon(run_contained, "publish", ask)
 
     def close_links(self, is_needed: Callable[[str], bool]) -> None:
@@ -107,6 +111,7 @@ class PartTransport:
             results = await self._requests.ask(server, PUBLISH_PARTS, frame, seconds)
         finally:
             self._open_requests -= 1
+            self._open_bytes -= len(frame)
         if not isinstance(results, NoResponse):
             self._lanes.receive_results(results)
         elif lane.leader == server:

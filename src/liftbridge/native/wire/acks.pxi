@@ -47,6 +47,8 @@ cdef class AckRouter(SubscriptionSink):
         """End a call. Later acks for it are counted and ignored."""
         del self.calls[call.number]
         call.responses.close()
+        if call.subject_stream is not None:
+            call.subject_stream.route.lanes.clear()  # breaks a reference cycle
 
     def __len__(self):
         return len(self.calls)
@@ -177,6 +179,7 @@ cdef int add_ack(PublishCall call, const DecodedAck* ack, uint64_t stream, uint6
     cdef CallResponses responses = call.responses
     cdef SentMessage* message = responses.unacked.find(number)
     cdef StreamRoute route
+    cdef Part part
     # Other streams also ack the copy of a message that is in a lane.
     if stream >= <uint64_t> len(responses.numbered_streams) or (message != NULL and not (<Part> message.part).via_nats):
         return 0
@@ -188,6 +191,8 @@ cdef int add_ack(PublishCall call, const DecodedAck* ack, uint64_t stream, uint6
         return responses.report(ack.correlation.data, ack.correlation.length, error_in(ack))
     if message == NULL:
         return 0
+    part = <Part> message.part
+    part.lane.table.answered_cost += part.cost // part.header.count
     # `PublishToSubject` returns a negative ack as it is.
     if ack.error == ACK_OK or not route.name:
         outcome = MessageOutcome(ack.offset, ack.reception, 0, ack.duplicate)

@@ -228,12 +228,13 @@ cdef class PartitionIntake:
     ) except -1:
         """Restore a request as it was admitted. Returns False if it is invalid."""
         cdef PublishCallKind kind = <PublishCallKind> header.kind
+        cdef uint32_t age = entry.age + min(header.age, ~entry.age)  # at most the largest value
         cdef int status = decode_alone(kind, <const uint8_t*> (entry + 1), entry.length, request)
         request.stream = self.route.name
         request.stream_length = len(self.route.name)
         request.partition = header.partition
         request.policy = header.policy
-        request.numbered = ProducerNumber(header.producer, entry.number, entry.unacked, entry.age + header.age)
+        request.numbered = ProducerNumber(header.producer, entry.number, entry.unacked, age)
         if header.numbering == NUMBERED_BY_SERVER:
             request.numbered.unacked = min(entry.number - header.oldest_number, <uint64_t> MAX_UNACKED)
         layout[0] = EnvelopeLayout(

@@ -4,10 +4,11 @@ cdef enum:
 
 
 cdef class PartOwner:
-    cdef dict parts  # the unfinished ones, as keys
+    cdef dict parts  # for each lane, a dict with the unfinished ones as keys
     cdef int64_t cost  # theirs
     cdef bint is_closed
 
+    cdef list unfinished_parts(self)
     # Handle the leader's result. Returns the first temporary error in it, or None.
     cdef bytes on_result(self, Part part, const ResultHeader* result, list errors)
     cdef int on_failure(self, Part part, bytes error) except -1
@@ -52,8 +53,10 @@ cdef class PublishLane:
     cdef uint64_t sender  # also its producer id
     cdef uint64_t next_number
     cdef Part filling  # the part to which a call is adding messages
-    cdef list queued
-    cdef dict sent  # by ticket
+    # These two are OrderedDicts, because a dict does not find its first item in constant time after removals.
+    cdef object queued  # as keys
+    cdef object sent  # by ticket
+    cdef uint64_t take_backs  # how often parts have moved from `sent` to `queued`
     cdef uint64_t last_ticket
     cdef int64_t allowance  # the cost that the next retry may send
     cdef bint is_flushing

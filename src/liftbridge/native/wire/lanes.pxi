@@ -12,6 +12,7 @@
 # Uses: bytes, envelope, reasons, request, read_cycle, parts, routes
 
 import secrets
+from collections import OrderedDict
 
 cdef enum:
     QUIET_CALL_COST = 65536  # a call with no more than this in flight does not wait behind a burst
@@ -28,6 +29,9 @@ cdef class PartOwner:
 
     def __cinit__(self):
         self.parts = {}
+
+    cdef list unfinished_parts(self):
+        return [part for parts in self.parts.values() for part in parts]
 
     cdef bytes on_result(self, Part part, const ResultHeader* result, list errors):
         raise NotImplementedError
@@ -73,21 +77,26 @@ cdef class Part:
         self.may_be_stored |= self.via_nats or self.header.ticket in self.lane.sent
         if self.owner.is_closed and not self.header.is_awaited:
             self.lane.table.dropped += self.header.count
-        self.owner.on_failure(self, self.qualify(error))
         self.lane.stop_successors(self, error)
+        self.owner.on_failure(self, self.qualify(error))
         self.finish()
         return self.owner.on_finished()
 
     cdef int finish(self) except -1:
         cdef LaneTable table = self.lane.table
+        cdef dict siblings
         if self.is_finished:
             return 0
         self.is_finished = True
         del table.parts[self]
-        del self.owner.parts[self]
+        siblings = self.owner.parts[self.lane]
+        del siblings[self]
+        if not siblings:
+            del self.owner.parts[self.lane]
         if self.lane.sent.pop(self.header.ticket, None) is not None:
             del table.tickets[self.header.ticket]
-        table.answered_cost += self.cost
+        else:
+            self.lane.queued.pop(self, None)
         table.charge(self, -self.cost)
         if table.waiting_calls and table.active_cost < table.window:
             table.supervisor.on_room()
@@ -113,8 +122,8 @@ cdef class PublishLane:
         self.leader = ""
         self.via_nats = True
         self.sender = secrets.randbits(64) | 1
-        self.queued = []
-        self.sent = {}
+        self.queued = OrderedDict()
+        self.sent = OrderedDict()
 
     cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox, bint via_nats):
         cdef Part part = Part.__new__(Part)
@@ -131,12 +140,13 @@ cdef class PublishLane:
         if bytes_reserve(&part.body, len(inbox) + 1) < 0:
             raise MemoryError
         put(&part.body, <const char*> inbox, len(inbox))
-        self.table.parts[part] = owner.parts[part] = None
+        self.table.parts[part] = None
+        owner.parts.setdefault(self, {})[part] = None
         self.table.charge(part, MESSAGE_COST)
         if not via_nats:
             part.is_behind_nats = self.partition in self.route.in_nats
             self.route.in_nats.discard(self.partition)
-            self.queued.append(part)
+            self.queued[part] = None
         if not self.table.is_watched and self.table.supervisor is not None:
             self.table.supervisor.wake()
         return part
@@ -149,9 +159,10 @@ cdef class PublishLane:
         """Return the last part that a message of `owner` must not overtake through NATS, or None."""
         cdef Part part
         if self.sent or self.queued:
-            for part in reversed([*self.sent.values(), *self.queued]):
-                if not part.is_finished and (part.owner is owner or not part.header.is_awaited):
-                    return part
+            for parts in (self.queued, self.sent.values()):
+                for part in reversed(parts):
+                    if part.owner is owner or not part.header.is_awaited:
+                        return part
         return None
 
     # -- sending
@@ -161,35 +172,35 @@ cdef class PublishLane:
             return 0
         return self.stall() if self.writer is None else self.send_up_to(self.writer, ANY_COST)
 
-    def retry(self, FrameWriter writer) -> None:
+    def retry(self, FrameWriter writer, int64_t max_cost=ANY_COST) -> None:
         """Send some parts of a stalled lane, and more each time that the leader has not declined them."""
-        cdef int64_t allowance = self.allowance
+        cdef int64_t allowance = min(self.allowance, max_cost)
         if writer is not None:
             self.allowance = min(4 * allowance + FIRST_ALLOWANCE, self.table.max_window)
         self.send_up_to(writer, allowance)
         if not self.queued:
             del self.table.stalled[self]
+        elif writer is not None:
+            self.table.stalled[self] = self.table.stalled.pop(self)  # the other lanes come first next time
 
     cdef int send_up_to(self, FrameWriter writer, int64_t cost) except -1:
         cdef Part part
-        cdef list queued = self.queued
-        # A local leader answers during this loop. If it returns a part, `take_back` replaces the list.
-        while queued and queued is self.queued and cost >= 0 and not self.is_flushing:
-            part = queued[0]
-            if not part.is_finished and part.earlier_failure is not None:
+        cdef uint64_t take_backs = self.take_backs
+        # A local leader answers during this loop, and may return a part.
+        while self.queued and take_backs == self.take_backs and cost >= 0 and not self.is_flushing:
+            part = next(iter(self.queued))
+            if part.earlier_failure is not None:
                 part.fail(part.earlier_failure)
-            if part.is_finished:
-                del queued[0]
                 continue
             if writer is None:
                 break
             if part.is_behind_nats:
-                for part in queued:
+                for part in self.queued:
                     part.is_behind_nats = False
                 self.is_flushing = True
                 self.table.supervisor.flush_nats(self)
                 break
-            del queued[0]
+            del self.queued[part]
             cost -= part.cost
             self.table.last_ticket += 1
             part.header.previous = self.last_ticket if self.sent else 0
@@ -218,16 +229,18 @@ cdef class PublishLane:
     def fail_queued(self, str cause) -> None:
         """Fail the parts that wait to be sent, because no leader will take them."""
         cdef Part part
-        for part in self.queued:
+        for part in list(self.queued):
             part.fail(temporary_error(cause))
 
     cdef int take_back(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1:
         cdef Part part
         cdef list parts = [self.sent.pop(ticket) for ticket in list(self.sent) if ticket >= first_ticket]
-        self.queued = parts + self.queued
+        self.take_backs += 1
         self.last_error = error
         self.allowance = 0
-        for part in parts:
+        for part in reversed(parts):
+            self.queued[part] = None
+            self.queued.move_to_end(part, last=False)
             del self.table.tickets[part.header.ticket]
             part.may_be_stored |= may_be_stored
         for part in parts:
@@ -247,8 +260,8 @@ cdef class PublishLane:
         cdef Part other
         cdef bint is_later = False
         if part.earlier_failure is None and part.header.is_awaited:
-            for other in part.owner.parts:
-                if is_later and other.lane is self:
+            for other in part.owner.parts[self]:
+                if is_later:
                     other.earlier_failure = error
                 is_later |= other is part
         return 0
@@ -261,6 +274,7 @@ cdef class PublishLane:
             self.answered_at[part.awaits_commit()] = time.monotonic()
             self.last_error = None
             self.table.answered += result.count
+            self.table.answered_cost += part.cost
             if (error := part.owner.on_result(part, result, errors)) is not None:
                 self.stop_successors(part, error)
             part.finish()

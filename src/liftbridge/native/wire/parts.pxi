@@ -7,7 +7,7 @@
 #
 # A frame has either parts or results, for any number of partitions.
 #
-# Uses: bytes, read_cycle
+# Uses: bytes, reasons, read_cycle
 
 cdef enum:
     FULL_FRAME_BYTES = 131072  # a frame of this size does not wait for the end of the read cycle
@@ -48,6 +48,8 @@ cdef const uint8_t* check_result(const uint8_t* p, const uint8_t* end, list erro
         error = skip_bytes(p, end, sizeof(length))
         memcpy(&length, p, sizeof(length))
         p = skip_bytes(error, end, length)
+        if not is_valid_error(error, p):
+            raise ValueError("a result has an error that is not a PublishAsyncError")
         errors.append(error[:length])
     for index in range(header.count):
         if (<const MessageOutcome*> (header + 1))[index].error > header.errors:

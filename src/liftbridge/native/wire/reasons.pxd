@@ -32,6 +32,7 @@ cdef Refusal refusal_for(const char* reason, const char* text, int error) noexce
 cdef tuple error_of_ack(uint64_t error, bytes reason, bytes text)
 # Return a serialized PublishAsyncError.
 cdef bytes encode_error(int code, bytes reason, bytes text, uint64_t newest=*)
+cdef bint is_valid_error(const uint8_t* p, const uint8_t* end) noexcept
 # Return the code, the reason and the text of a serialized PublishAsyncError.
 cdef tuple decode_error(bytes error)
 # `offset` is the newest one of the key in a conflict.

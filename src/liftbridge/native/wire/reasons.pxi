@@ -43,6 +43,15 @@ cdef bytes encode_error(int code, bytes reason, bytes text, uint64_t newest=0):
     return b.data[:b.length]
 
 
+cdef bint is_valid_error(const uint8_t* p, const uint8_t* end) noexcept:
+    cdef ProtoField field
+    while p < end and (p := get_field(p, end, &field)) != NULL:
+        if field.number in (PUBLISH_ASYNC_ERROR_MESSAGE_FIELD, PUBLISH_ASYNC_ERROR_REASON_CODE_FIELD):
+            if field.wire == 2 and not is_utf8(field.data, field.length):
+                return False
+    return p == end
+
+
 cdef tuple decode_error(bytes error):
     cdef const uint8_t* p = error
     cdef const uint8_t* end = p + len(error)

@@ -66,7 +66,7 @@ cdef class CallResponses(PartOwner):
         self.owner = self.outlet = None
         self.is_closed = True
         self.update_charge()
-        for part in list(self.parts):
+        for part in self.unfinished_parts():
             # The client may publish again elsewhere, so a part that waits for a leader must not be stored much later.
             is_stalled = part.lane in part.lane.table.stalled and part.header.ticket not in part.lane.sent
             if part.via_nats or (part.header.is_awaited and is_stalled):
@@ -136,7 +136,7 @@ cdef class CallResponses(PartOwner):
     def give_up(self, str cause) -> None:
         """Fail all unanswered messages."""
         cdef Part part
-        for part in list(self.parts):
+        for part in self.unfinished_parts():
             part.fail(temporary_error(cause))
 
     cdef int refuse(self, const DecodedRequest* request, bytes error) except -1:
@@ -195,7 +195,7 @@ cdef class CallResponses(PartOwner):
             bytes_free(&ack)
         if part.header.numbering != NUMBERED_PER_PARTITION:
             for error in errors:
-                if is_temporary(error):
+                if is_temporary(part.qualify(error)):
                     return error
         return None
 
