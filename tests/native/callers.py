@@ -5,6 +5,21 @@ from __future__ import annotations
 from liftbridge.native._wire import ReadCycle, SendBuffer
 
 
+def frame(message):
+    data = message if isinstance(message, bytes) else message.SerializeToString()
+    return b"\0" + len(data).to_bytes(4, "big") + data
+
+
+def unframe(data, kind):
+    messages = []
+    while data:
+        assert data[0] == 0
+        length = int.from_bytes(data[1:5], "big")
+        messages.append(kind.FromString(data[5 : 5 + length]))
+        data = data[5 + length :]
+    return messages
+
+
 def upstream(max_message=1 << 20, is_open=True):
     """The way to NATS: it takes messages of so many bytes, or is closed."""
     way = SendBuffer(ReadCycle())
@@ -21,3 +36,6 @@ class Caller:
 
     def answered(self):
         self._told.append(self)
+
+    def interrupted(self):
+        pass

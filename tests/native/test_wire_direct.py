@@ -1,40 +1,39 @@
-"""Publish calls that add messages to a sink directly, and the queue of their copies."""
+"""A leader stores the messages of publish calls directly, and queues their copies for NATS."""
 
 import re
 
 import pytest
+from callers import unframe
+from lane_cluster import NOW, Cluster
 
-from liftbridge.log import BatchBuilder
-from liftbridge.native._wire import (
-    MAX_UNCONFIRMED_BYTES,
-    AckRouter,
-    DirectPublishState,
-    NatsParser,
-    NatsRepublishBuffer,
-    PartitionSink,
-    PublishWaitReason,
-    ReadCycle,
-    RouteTable,
-    SendBuffer,
-    StreamRoute,
-    copy_mark,
-)
+from liftbridge.native._wire import NatsParser, PublishCallKind, PublishWaitReason
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.grpc_messages import message_frame
 
-FUTURE = 1 << 62  # so that no path is idle
+UNCONFIRMED_LIMIT = 8 << 20
 
 
-class Wire(SendBuffer):
-    """Keeps what is sent to NATS."""
+class Leader:
+    """A single server and a call, whose first message NATS has confirmed."""
 
-    def __init__(self, read_cycle):
-        self.max_message = self.limit = 1 << 20
-        self.is_open = True
+    def __init__(self, directory, first=b"", **limits):
+        self.cluster = Cluster(directory, servers=1, **limits)
+        (self.server,) = self.cluster.servers
+        (self.partition,) = self.cluster.partitions
+        self.copies = self.server.copies
+        self.call = self.server.open()
+        self.publish(first)
+        self.cluster.settle()
+        self.call.responses.take_answers()
 
-    def take(self):
-        """Return the payloads since the last call."""
-        payloads, written = [], super().take()
+    def publish(self, *values):
+        """Return what NATS gets."""
+        for value in values:
+            self.server.feed(self.call, api_pb2.PublishRequest(stream="s", value=value))
+        return self.take_payloads()
+
+    def take_payloads(self):
+        payloads = []
+        written = self.server.nats.take()
         while line := re.match(rb"PUB \S+ (\d+)\r\n", written):
             end = line.end() + int(line[1])
             payloads.append(written[line.end() : end])
@@ -42,68 +41,16 @@ class Wire(SendBuffer):
         assert not written
         return payloads
 
+    def set_route(self, *, via_nats):
+        self.server.via_nats = via_nats
+        self.server.relocate()
 
-class Copies(NatsRepublishBuffer):
-    def wake(self):
-        pass
+    def stored(self):
+        return self.partition.values[1:]
 
-
-class Leader:
-    """A partition and a call for it, whose first message has come back from NATS."""
-
-    def __init__(self, first=b"", max_message_bytes=1 << 20):
-        read_cycle = ReadCycle()
-        self.wire, self.admitted = Wire(read_cycle), True
-        self.copies = Copies(read_cycle, self.wire)
-        self.copies.enabled = True
-        self.router = AckRouter(b"ack")
-        self.sink = PartitionSink(
-            self,
-            stream=b"s",
-            base_subject=b"s",
-            builder=BatchBuilder(),
-            next_offset=0,
-            last_timestamp=0,
-            max_message_bytes=max_message_bytes,
-            batch_max_messages=1 << 20,
-            check_offsets=False,
-            router=self.router,
-            mark=copy_mark(bytes(16), 0),
-        )
-        self.sink.path = DirectPublishState(self.copies, 7)
-        self.parser = NatsParser()
-        self.parser.attach(1, self.sink)
-        table, route = RouteTable(self.copies), StreamRoute(b"s", b"s", 1, False)
-        table.put(route)
-        route.sinks[0] = self.sink
-        self.call = self.router.open(self, table, self.wire)
-        self.batch_call = self.router.open(self, table, self.wire)
-        self.batch_call.batches = True
-        self.deliver(*self.publish(first))
-
-    def admits(self):
-        return self.admitted
-
-    def on_messages(self):
-        pass
-
-    def answered(self):
-        pass
-
-    def publish(self, *values):
-        """Return what NATS gets."""
-        requests = [api_pb2.PublishRequest(stream="s", value=value) for value in values]
-        self.call.feed(b"".join(message_frame(each.SerializeToString()) for each in requests))
-        return self.wire.take()
-
-    def is_direct(self, value=b""):
-        (payload,) = self.publish(value)
-        return is_copy(payload)
-
-    def deliver(self, *payloads, seconds=0):
-        for payload in payloads:
-            self.parser.feed(b"MSG s 1 %d\r\n%s\r\n" % (len(payload), payload))
-        assert self.parser.dispatch_messages(FUTURE + seconds * 10**9) is None
+    def reasons(self):
+        responses = unframe(self.call.responses.take_answers(), api_pb2.PublishResponse)
+        return [response.asyncError.reasonCode for response in responses]
 
 
 def is_copy(payload):
@@ -112,144 +59,121 @@ def is_copy(payload):
 
 @pytest.fixture(autouse=True)
 def _clock_stands_still(monkeypatch):
-    monkeypatch.setattr("time.time_ns", lambda: FUTURE)
+    monkeypatch.setattr("time.time_ns", lambda: NOW)
 
 
-def test_copy_that_returns_is_dropped_and_counted():
-    leader = Leader()
-    leader.deliver(*leader.publish(b"a", b"b"))
-    counts = leader.sink.counts
-    assert (leader.sink.builder.count, counts.messages_received, counts.copies_dropped) == (3, 3, 2)
+@pytest.fixture
+def leader(tmp_path):
+    return Leader(tmp_path / "log")
 
 
-def test_path_opens_when_the_last_message_through_nats_has_arrived():
-    leader = Leader()
-    leader.admitted = False
-    first, second = leader.publish(b"a", b"b")
-    leader.admitted = True
-    leader.deliver(first)
-    (third,) = leader.publish(b"c")
-    leader.deliver(second)
-    assert not is_copy(third)
-    assert not leader.sink.path.is_open
-    leader.deliver(third)
-    assert leader.is_direct()
+def test_copy_that_returns_is_dropped_and_counted(leader):
+    parser = NatsParser()
+    parser.attach(1, leader.partition.sink)
+    for payload in leader.publish(b"a", b"b"):
+        parser.feed(b"MSG s 1 %d\r\n%s\r\n" % (len(payload), payload))
+    assert parser.dispatch_messages(NOW) is None
+    counts = leader.partition.sink.counts
+    assert (leader.stored(), counts.messages_received, counts.copies_dropped) == ([b"a", b"b"], 3, 2)
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda leader: setattr(leader.copies, "enabled", False),
-        lambda leader: setattr(leader, "admitted", False),
-        lambda leader: leader.copies.lose(),
-        lambda leader: leader.sink.path.close(),
-    ],
-)
-def test_message_goes_through_nats_after_a_change(change):
-    leader = Leader()
-    change(leader)
-    assert not leader.is_direct()
+def test_lane_waits_once_for_the_messages_that_went_through_nats(leader):
+    leader.set_route(via_nats=True)
+    assert not is_copy(*leader.publish(b"a"))
+    leader.set_route(via_nats=False)
+    assert leader.publish(b"b", b"c") == leader.stored() == []
+    leader.server.flushing.pop().end_flush()
+    leader.publish(b"d")
+    assert (leader.stored(), leader.server.flushing) == ([b"b", b"c", b"d"], [])
 
 
-@pytest.mark.parametrize("returns", [True, False])
-def test_path_stays_open_while_its_copies_return(monkeypatch, returns):
-    leader = Leader()
-    copies = leader.publish(b"a")
-    if returns:
-        leader.deliver(*copies, seconds=1)
-    monkeypatch.setattr("time.time_ns", lambda: FUTURE + 2 * 10**9)
-    assert leader.is_direct() == returns
+def test_message_through_nats_waits_for_those_in_the_lane(leader):
+    leader.publish(b"a")
+    leader.set_route(via_nats=True)
+    assert (leader.publish(b"b"), leader.call.obstacle) == ([], PublishWaitReason.LANE_NOT_EMPTY)
+    leader.partition.commit()
+    assert leader.call.obstacle_detail.is_finished
+    assert not is_copy(*leader.publish(b"b"))
 
 
-def test_path_is_closed_for_a_minute_after_nats_has_left_out_a_copy():
-    leader = Leader()
-    first, _, third = leader.publish(b"a", b"b", b"c")
-    leader.deliver(first, first, third)
-    leader.deliver(*leader.publish(b"d"), seconds=59)
-    assert not leader.sink.path.is_open
-    leader.deliver(*leader.publish(b"e"), seconds=60)
-    assert leader.sink.path.is_open
+def test_message_waits_until_the_leader_admits_it(leader):
+    leader.partition.is_admitting = False
+    assert leader.publish(b"a") == leader.stored() == []
+    leader.partition.is_admitting = True
+    leader.cluster.settle()
+    assert (leader.stored(), leader.reasons()) == ([b"a"], [""])
 
 
-def test_message_that_is_larger_than_all_before_goes_through_nats_behind_the_copies():
-    leader = Leader()
-    assert [is_copy(each) for each in leader.publish(b"a", bytes(1000), b"b")] == [True, False, False]
+@pytest.mark.parametrize("change", ["reconnected", "overdue", "shared", "idle", "larger"])
+def test_messages_wait_for_their_copies_after_a_change(leader, monkeypatch, change):
+    leader.copies.is_overdue = change == "overdue"
+    leader.partition.is_shared = change == "shared"
+    leader.server.table.touch()
+    if change == "reconnected":
+        leader.copies.lose()
+    elif change == "idle":
+        monkeypatch.setattr("time.time_ns", lambda: NOW + 2 * 10**9)
+    values = [bytes(1000 if change == "larger" else 1), b"b"]
+    assert [is_copy(each) for each in leader.publish(*values)] == [True, True]
+    assert leader.stored() == []
+    leader.server.confirm_copies()
+    assert leader.stored() == values
 
 
-def test_mark_does_not_count_for_the_limit_of_the_stream():
-    leader = Leader()
-    leader.admitted = False
-    (plain,) = leader.publish(b"")
-    leader = Leader(max_message_bytes=len(plain))
-    assert leader.is_direct()
-    assert leader.sink.counts.messages_refused == 0
+def test_nothing_more_is_stored_after_nats_has_refused_a_copy(leader):
+    leader.partition.intake.refuse_subject("not permitted")
+    leader.publish(b"a")
+    leader.partition.intake.refuse_subject("not permitted")
+    leader.cluster.settle()
+    assert (leader.stored(), leader.reasons()) == ([], ["INTERNAL"])
 
 
-def test_copies_take_limited_memory():
+def test_mark_does_not_count_for_the_limit_of_the_stream(leader, tmp_path):
+    leader.set_route(via_nats=True)
+    (plain,) = leader.publish(b"a")
+    limited = Leader(tmp_path / "limited", max_message_bytes=len(plain))
+    limited.publish(b"a", b"ab")
+    assert (limited.stored(), limited.reasons()) == ([b"a"], ["MESSAGE_TOO_LARGE"])
+
+
+def test_copies_take_limited_memory_while_nats_confirms_none(leader):
     value = bytes(500_000)
-    leader = Leader(value)
+    leader.copies.is_overdue = True
     assert len(leader.publish(*[value] * 20)) < 20
-    assert leader.call.obstacle is PublishWaitReason.COPIES_UNCONFIRMED
-    assert MAX_UNCONFIRMED_BYTES - len(value) < leader.copies.size <= MAX_UNCONFIRMED_BYTES
+    assert UNCONFIRMED_LIMIT < leader.copies.size <= UNCONFIRMED_LIMIT + len(value)
+    leader.cluster.settle()
+    assert leader.reasons() == [""] * 20
 
 
-def test_only_unconfirmed_copies_are_sent_again():
-    leader = Leader()
+def test_only_unconfirmed_copies_are_sent_again(leader):
     leader.publish(b"confirmed")
     size, count = leader.copies.size, leader.copies.count
     unconfirmed = leader.publish(b"a", b"b")
     leader.copies.confirm(size, count)
     leader.copies.lose()
     leader.copies.send()
-    assert (leader.wire.take(), leader.copies.repeated) == (unconfirmed, 2)
+    assert (leader.take_payloads(), leader.copies.repeated) == (unconfirmed, 2)
 
 
-def test_copy_above_a_lowered_limit_is_not_sent_again():
-    leader = Leader(bytes(1000))
+def test_copy_above_a_lowered_limit_is_not_sent_again(tmp_path):
+    leader = Leader(tmp_path, bytes(1000))
     first, _, last = leader.publish(b"a", bytes(1000), b"b")
-    leader.wire.max_message = 500
+    leader.server.nats.max_message = 500
     leader.copies.lose()
     leader.copies.send()
-    assert (leader.wire.take(), leader.copies.dropped, leader.copies.count) == ([first, last], 1, 2)
-
-
-def test_pipelining_publisher_waits_once_for_the_path_to_open():
-    leader = Leader()
-    in_flight = leader.publish(*[bytes(100_000)] * 5)
-    assert (len(in_flight), leader.call.obstacle) == (3, PublishWaitReason.MESSAGES_IN_FLIGHT)
-    leader.call.arrival_awaited = True
-    in_flight += leader.publish(b"a", b"b")
-    assert len(in_flight) == 5
-    leader.deliver(*in_flight)
-    assert leader.is_direct(bytes(100_000))
-
-
-def test_copies_without_an_echo_are_neither_overtaken_nor_missed():
-    leader, ingest = Leader(), Wire(ReadCycle())
-    leader.copies.use(ingest, is_echoed=False)
-    assert leader.publish(b"a", bytes(1000)) == []
-    assert (len(ingest.take()), leader.call.obstacle) == (1, PublishWaitReason.COPIES_UNCONFIRMED)
-    leader.copies.use(leader.wire, is_echoed=True)
-    leader.deliver(*leader.publish(b"b"))
-    assert leader.is_direct()
+    assert (leader.take_payloads(), leader.copies.dropped, leader.copies.count) == ([first, last], 1, 2)
 
 
 @pytest.mark.parametrize("is_appended", [True, False])
-def test_shared_ack_answers_each_message_of_a_batch(is_appended):
-    leader = Leader()
-    request = api_pb2.PublishBatchRequest(stream="s", messages=[{}] * 120)
-    leader.batch_call.feed(message_frame(request.SerializeToString()))
-    assert len(leader.sink.leader_acks) == 121
+def test_one_result_answers_each_message_of_a_batch(leader, is_appended):
+    call = leader.server.open(PublishCallKind.BATCH_CALL)
+    leader.partition.append_fails = lambda: not is_appended
+    leader.server.feed(call, api_pb2.PublishBatchRequest(stream="s", messages=[{}] * 120, ackPolicy="ALL"))
     if is_appended:
-        leader.sink.release(120, 0, FUTURE)
-        assert not leader.batch_call.take_answers()
-        leader.sink.release(121, 0, FUTURE)
-    else:
-        leader.sink.refuse(FUTURE)
-        leader.parser.attach(2, leader.router)
-        leader.parser.feed(re.sub(rb"PUB (\S+)", rb"MSG \1 2", leader.sink.refusals()))
-        leader.parser.dispatch_messages(FUTURE)
-    response = api_pb2.PublishBatchResponse.FromString(leader.batch_call.take_answers()[5:])
+        leader.partition.commit(120)
+        assert not call.responses.take_answers()
+        leader.partition.commit(121)
+    (response,) = unframe(call.responses.take_answers(), api_pb2.PublishBatchResponse)
     assert list(response.offsets) == (list(range(1, 121)) if is_appended else [-1] * 120)
     assert [list(each.indexes) for each in response.refusals] == ([] if is_appended else [list(range(120))])
-    assert not leader.sink.acks_wait
+    assert not leader.partition.sink.acks_wait

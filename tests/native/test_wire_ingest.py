@@ -17,7 +17,9 @@ from liftbridge.native._wire import (
     NatsParser,
     PartitionSink,
     ProtocolError,
+    PublishCallKind,
     RouteTable,
+    StreamRoute,
     decode_ack_envelope,
     encode_publish_envelope,
     message_prefix,
@@ -391,16 +393,20 @@ def router():
     return AckRouter(b"ns.ack.x")
 
 
-def open_call(router, told=None, **options):
-    return router.open(Caller([] if told is None else told), RouteTable(), upstream(), **options)
+def open_call(router, told=None):
+    """Return a call that has sent a message through NATS, and the inbox of that message."""
+    table = RouteTable()
+    table.put(StreamRoute(b"orders", b"foo", 1, False))
+    call = router.open(Caller([] if told is None else told), table, upstream(), PublishCallKind.UNARY_CALL)
+    assert call.offer(api_pb2.PublishRequest(stream="orders").SerializeToString())
+    return call, f"{call.responses.inbox.decode()}.0-0"
 
 
 @pytest.mark.parametrize("policy", ["LEADER", "ALL"])
 def test_ack_for_a_local_call_does_not_pass_nats(tmp_path, router, policy):
     receiver = Receiver(tmp_path, router=router)
     told = []
-    call = open_call(router, told, unary=True)
-    inbox = call.inbox.decode()
+    call, inbox = open_call(router, told)
     receiver.receive(msg(envelope(value=b"v", ackInbox=inbox, correlationId="c", ackPolicy=policy)))
     queue = receiver.sink.leader_acks if policy == "LEADER" else receiver.sink.commit_acks
     assert queue.release(0, NOW) == b""
@@ -408,8 +414,8 @@ def test_ack_for_a_local_call_does_not_pass_nats(tmp_path, router, policy):
     assert told == [], "the ack must wait for its offset"
     assert queue.release(1, NOW + 5) == b""
     router.on_messages()
-    assert told == [call.owner]
-    ack = api_pb2.PublishResponse.FromString(call.take_answers()[5:]).ack
+    assert told == [call.responses.owner]
+    ack = api_pb2.PublishResponse.FromString(call.responses.take_answers()[5:]).ack
     assert ack == api_pb2.Ack(
         stream="orders", partitionSubject="foo", msgSubject="foo", ackInbox=inbox, correlationId="c",
         ackPolicy=policy, receptionTimestamp=NOW, commitTimestamp=NOW + 5,
@@ -419,8 +425,8 @@ def test_ack_for_a_local_call_does_not_pass_nats(tmp_path, router, policy):
 
 def test_remote_acks_keep_their_order_beside_local_ones(tmp_path, router):
     receiver = Receiver(tmp_path, router=router)
-    call = open_call(router)
-    inboxes = ["in.0", call.inbox.decode(), "in.1", "in.2", call.inbox.decode(), "ns.ack.y.0.1"]
+    _, local = open_call(router)
+    inboxes = ["in.0", local, "in.1", "in.2", local, "ns.ack.y.0.1"]
     data = b"".join(msg(envelope(value=b"v", ackInbox=inbox)) for inbox in inboxes)
     receiver.receive(data)
     assert published_acks(receiver.sink.leader_acks.release(3, NOW + 5)) == [
@@ -440,6 +446,7 @@ def test_remote_acks_keep_their_order_beside_local_ones(tmp_path, router):
         "in.2",
         "ns.ack.y.0.1",
     ]
+    router.on_messages()
     assert router.acks_received == 4
     assert router.acks_malformed == router.acks_late == 0
 
@@ -447,24 +454,24 @@ def test_remote_acks_keep_their_order_beside_local_ones(tmp_path, router):
 def test_late_ack_for_a_local_call_is_dropped_and_counted(tmp_path, router):
     receiver = Receiver(tmp_path, router=router)
     told = []
-    call = open_call(router, told)
-    receiver.receive(msg(envelope(value=b"v", ackInbox=call.inbox.decode())))
+    call, inbox = open_call(router, told)
+    receiver.receive(msg(envelope(value=b"v", ackInbox=inbox)))
     receiver.receive(msg(envelope(value=b"v", ackInbox="ns.ack.x.not-a-call")))
     router.close(call)
     assert receiver.acks() == []
-    assert (router.acks_late, router.acks_malformed) == (1, 1)
     router.on_messages()
+    assert (router.acks_late, router.acks_malformed) == (1, 1)
     assert told == []
 
 
 def test_refused_append_answers_local_calls(tmp_path, router):
     receiver = Receiver(tmp_path, router=router)
-    call = open_call(router)
-    receiver.parser.feed(msg(envelope(value=b"v", ackInbox=call.inbox.decode())))
+    _, local = open_call(router)
+    receiver.parser.feed(msg(envelope(value=b"v", ackInbox=local)))
     receiver.parser.parse(NOW)
     receiver.sink.refuse(NOW)
     [(inbox, ack)] = receiver.acks()
-    assert (inbox, ack.ackError) == (call.inbox.decode(), api_pb2.Ack.UNKNOWN)
+    assert (inbox, ack.ackError) == (local, api_pb2.Ack.UNKNOWN)
 
 
 def test_sink_works_after_releasing_its_memory(receiver):

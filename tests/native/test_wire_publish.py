@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from callers import Caller, upstream
+from callers import Caller, frame, unframe, upstream
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rounds import soak
@@ -12,6 +12,7 @@ from liftbridge.native._wire import (
     AckRouter,
     NatsParser,
     PermittedRoutes,
+    PublishCallKind,
     PublishWaitReason,
     QuotaMeter,
     QuotaRateLimiter,
@@ -22,21 +23,6 @@ from liftbridge.native._wire import (
 from liftbridge.proto import api_pb2
 
 NOW = 1_790_000_000_000_000_000
-
-
-def frame(message):
-    data = message if isinstance(message, bytes) else message.SerializeToString()
-    return b"\0" + len(data).to_bytes(4, "big") + data
-
-
-def unframe(data, kind):
-    messages = []
-    while data:
-        assert data[0] == 0
-        length = int.from_bytes(data[1:5], "big")
-        messages.append(kind.FromString(data[5 : 5 + length]))
-        data = data[5 + length :]
-    return messages
 
 
 def publishes(data):
@@ -69,7 +55,8 @@ class Owner:
 
     def open(self, max_payload=1 << 20, unary=False, connected=True):
         self.told = []
-        return self.router.open(Caller(self.told), self.table, upstream(max_payload, connected), unary)
+        kind = PublishCallKind.UNARY_CALL if unary else PublishCallKind.STREAM_CALL
+        return self.router.open(Caller(self.told), self.table, upstream(max_payload, connected), kind)
 
     def deliver(self, inbox, payload):
         self.parser.feed(b"MSG %s 1 %d\r\n%s\r\n" % (inbox, len(payload), payload))
@@ -95,14 +82,14 @@ def test_calls_share_permissions_until_the_table_changes(owner):
     for call in owner.open(), owner.open():
         call.restrict(checked.append, permitted)
         call.feed(requests * 2)
-        assert call.outstanding == 2 * len(names)
+        assert call.responses.outstanding == 2 * len(names)
     assert checked == names
 
     owner.table.touch()
     later = owner.open()
     later.restrict(lambda name: b"denied", permitted)
     later.feed(requests)
-    assert (later.denied, later.outstanding) == (len(names), 0)
+    assert (later.denied, later.responses.outstanding) == (len(names), 0)
 
 
 @pytest.mark.parametrize("stream", [b"orders", b"missing"])
@@ -123,20 +110,20 @@ def test_requests_become_envelopes(owner):
     )  # fmt: skip
     call.feed(frame(request) + frame(api_pb2.PublishRequest(stream="orders", ackPolicy="NONE")))
     first, second = publishes(call.upstream.take())
-    inbox = call.inbox.decode()
+    inbox = call.responses.inbox.decode()
     assert first == (
         "shop.orders.2",
         api_pb2.Message(
             offset=-1, key=b"k", value=b"v", stream="orders", subject="shop.orders.2",
-            headers={"a": b"1", "b": b""}, ackInbox=f"{inbox}-0-0", correlationId="c", ackPolicy="ALL",
+            headers={"a": b"1", "b": b""}, ackInbox=f"{inbox}.0-0", correlationId="c", ackPolicy="ALL",
         ),
     )  # fmt: skip
     assert second == (
         "shop.orders",
-        api_pb2.Message(stream="orders", subject="shop.orders", ackInbox=f"{inbox}-0", ackPolicy="NONE"),
+        api_pb2.Message(stream="orders", subject="shop.orders", ackInbox=f"{inbox}.0", ackPolicy="NONE"),
     )
-    assert call.outstanding == 1
-    assert call.take_answers() == b""
+    assert call.responses.outstanding == 1
+    assert call.responses.take_answers() == b""
 
 
 @pytest.mark.parametrize(
@@ -155,7 +142,7 @@ def test_requests_become_envelopes(owner):
         (
             {"stream": "orders", "value": b"x" * 2000},
             "INTERNAL",
-            "the message is larger than NATS max_payload: it takes 2053 bytes with its envelope, "
+            "the message is larger than NATS max_payload: it takes 2051 bytes with its envelope, "
             "and NATS accepts 1500",
             "MESSAGE_TOO_LARGE",
         ),
@@ -166,12 +153,12 @@ def test_refused_requests_are_answered(owner, fields, code, text, reason):
     call.limit_checked = True
     call.feed(frame(api_pb2.PublishRequest(correlationId="c", **fields)))
     assert call.upstream.take() == b""
-    (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
+    (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.HasField("ack")
     assert answer.ack == api_pb2.Ack()
     assert answer.asyncError == api_pb2.PublishAsyncError(code=code, message=text, reasonCode=reason)
     assert answer.correlationId == "c"
-    assert call.outstanding == 0
+    assert call.responses.outstanding == 0
 
 
 def test_limit_of_nats_is_checked_before_a_message_is_refused(owner):
@@ -181,16 +168,20 @@ def test_limit_of_nats_is_checked_before_a_message_is_refused(owner):
         for size in (1, 2000)
     )
     assert call.feed(small + large + small) == len(small)
-    assert (call.obstacle, call.outstanding) == (PublishWaitReason.PAYLOAD_LIMIT, 1)
+    assert (call.obstacle, call.responses.outstanding) == (PublishWaitReason.PAYLOAD_LIMIT, 1)
     call.upstream.max_message = 5000  # it was raised
     assert call.feed(large + small) == len(large + small)
-    assert (call.obstacle, call.outstanding, call.take_answers()) == (PublishWaitReason.NO_OBSTACLE, 3, b"")
+    assert (call.obstacle, call.responses.outstanding, call.responses.take_answers()) == (
+        PublishWaitReason.NO_OBSTACLE,
+        3,
+        b"",
+    )
 
 
 def test_requests_without_nats_get_errors(owner):
     call = owner.open(connected=False)
     call.feed(frame(api_pb2.PublishRequest(stream="orders", correlationId="c")))
-    (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
+    (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.asyncError.code == api_pb2.PublishAsyncError.INTERNAL
     assert answer.asyncError.reasonCode == "NATS_UNAVAILABLE"
 
@@ -233,7 +224,7 @@ def test_request_to_a_readonly_partition_is_refused(owner):
             route.mark(partition, readonly=partition in readonly, waiting=False)
         assert call.feed(b"".join(data)) == len(b"".join(data))
         assert call.obstacle is PublishWaitReason.NO_OBSTACLE
-        answers = unframe(call.take_answers(), api_pb2.PublishResponse)
+        answers = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
         assert [answer.correlationId for answer in answers] == [f"{partition}" for partition in readonly]
         for answer in answers:
             assert answer.asyncError.code == api_pb2.PublishAsyncError.READONLY
@@ -258,11 +249,11 @@ def test_requests_wait_for_a_resuming_partition(owner):
     assert call.blocked == ("orders", 1, "1")
     # Nothing has changed: it stops at the same place, and nothing is sent twice.
     assert (call.feed(whole[taken:]), call.obstacle) == (0, PublishWaitReason.PARTITION_NOT_READY)
-    assert (call.upstream.take(), call.take_answers()) == (b"", b"")
+    assert (call.upstream.take(), call.responses.take_answers()) == (b"", b"")
     # Waiting was in vain for the first one; the next one waits anew.
     more = call.feed(whole[taken:], ("INTERNAL", "the disk is gone"))
     assert (more, call.obstacle) == (len(data[1]) + len(data[2]), PublishWaitReason.PARTITION_NOT_READY)
-    (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
+    (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.asyncError == api_pb2.PublishAsyncError(
         code="INTERNAL", message="the disk is gone", reasonCode="INTERNAL"
     )
@@ -273,7 +264,7 @@ def test_requests_wait_for_a_resuming_partition(owner):
     assert call.feed(whole[taken + more :], ("INTERNAL", "the disk is gone")) == len(data[3])
     assert call.obstacle is PublishWaitReason.NO_OBSTACLE
     assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders.1"]
-    assert call.take_answers() == b""
+    assert call.responses.take_answers() == b""
 
 
 def test_requests_do_not_wait_for_a_readonly_partition(owner):
@@ -281,7 +272,7 @@ def test_requests_do_not_wait_for_a_readonly_partition(owner):
     owner.table.get(b"strict").mark(0, readonly=True, waiting=True)
     call.feed(frame(api_pb2.PublishRequest(stream="strict", ackPolicy="NONE")))
     assert call.obstacle is PublishWaitReason.NO_OBSTACLE
-    (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
+    (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.asyncError.code == api_pb2.PublishAsyncError.READONLY
 
 
@@ -300,14 +291,24 @@ def test_request_to_a_deleted_stream_is_refused(owner):
     owner.table.put(StreamRoute(b"orders", b"new.orders", 1, False))
     call.feed(request)
     assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders", "new.orders"]
-    assert len(unframe(call.take_answers(), api_pb2.PublishResponse)) == 1
+    assert len(unframe(call.responses.take_answers(), api_pb2.PublishResponse)) == 1
+
+
+def awaited_inbox(call):
+    """Publish a message with the correlation id `c`, and return its inbox."""
+    call.feed(frame(api_pb2.PublishRequest(stream="orders", correlationId="c")))
+    [(_, message)] = publishes(call.upstream.take())
+    return message.ackInbox.encode()
 
 
 def test_acks_become_responses_of_their_call(owner):
     one, two = owner.open(), owner.open()
-    assert owner.deliver(two.inbox, ack_envelope(stream="orders", offset=7, correlationId="c")) == [two.owner]
-    assert one.take_answers() == b""
-    (answer,) = unframe(two.take_answers(), api_pb2.PublishResponse)
+    _, inbox = map(awaited_inbox, (one, two))
+    assert owner.deliver(inbox, ack_envelope(stream="orders", offset=7, correlationId="c")) == [
+        two.responses.owner
+    ]
+    assert one.responses.take_answers() == b""
+    (answer,) = unframe(two.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.ack == api_pb2.Ack(stream="orders", offset=7, correlationId="c")
     assert answer.correlationId == "c"
     assert not answer.HasField("asyncError")
@@ -325,8 +326,8 @@ def test_acks_become_responses_of_their_call(owner):
 )
 def test_negative_acks_become_errors(owner, error, code):
     call = owner.open()
-    owner.deliver(call.inbox, ack_envelope(correlationId="c", ackError=error))
-    (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
+    owner.deliver(awaited_inbox(call), ack_envelope(stream="orders", correlationId="c", ackError=error))
+    (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.HasField("ack")
     assert answer.asyncError.code == api_pb2.PublishAsyncError.Code.Value(code)
     assert answer.correlationId == "c"
@@ -334,7 +335,7 @@ def test_negative_acks_become_errors(owner, error, code):
 
 def test_late_and_malformed_acks_are_counted_and_dropped(owner):
     call = owner.open()
-    inbox = call.inbox
+    inbox = awaited_inbox(call)
     owner.deliver(inbox, b"garbage")
     owner.deliver(inbox, ack_envelope() + b"\xff")
     owner.deliver(inbox, ack_envelope() + b"\x32\x01\xff")  # a correlation id that is not UTF-8
@@ -342,11 +343,11 @@ def test_late_and_malformed_acks_are_counted_and_dropped(owner):
     owner.deliver(b"ns.ack.x.900.1", ack_envelope())
     owner.router.close(call)
     successor = owner.open()
-    assert successor.slot == call.slot
-    owner.deliver(inbox, ack_envelope())
+    awaited_inbox(successor)
+    owner.deliver(inbox, ack_envelope(stream="orders"))
     assert owner.router.acks_malformed == 4
     assert owner.router.acks_late == 2
-    assert successor.take_answers() == b""
+    assert successor.responses.take_answers() == b""
 
 
 def test_many_calls_share_the_router(owner):
@@ -355,8 +356,8 @@ def test_many_calls_share_the_router(owner):
         owner.router.close(call)
     assert len(owner.router) == 100
     for number, call in enumerate(calls[1::2]):
-        owner.deliver(call.inbox, ack_envelope(offset=number))
-        (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
+        owner.deliver(awaited_inbox(call), ack_envelope(stream="orders", offset=number))
+        (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
         assert answer.ack.offset == number
 
 
@@ -375,7 +376,7 @@ def test_random_requests_are_refused_or_published(data):
         return
     assert request is not None
     sent = publishes(call.upstream.take())
-    answers = unframe(call.take_answers(), api_pb2.PublishResponse)
+    answers = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert len(sent) + len(answers) == 1
     if sent:
         assert (sent[0][1].key, sent[0][1].value) == (request.key, request.value)
@@ -406,7 +407,7 @@ def test_unary_publish_equals_a_streamed_one(owner):
     assert one.offer(request.SerializeToString())
     many.feed(frame(request))
     [(subject, message)] = publishes(one.upstream.take())
-    message.ackInbox = message.ackInbox.replace(one.inbox.decode(), many.inbox.decode())
+    message.ackInbox = message.ackInbox.replace(one.responses.inbox.decode(), many.responses.inbox.decode())
     assert publishes(many.upstream.take()) == [(subject, message)]
 
 
@@ -417,8 +418,8 @@ def test_offer_of_a_request_that_has_to_wait_has_no_effect(owner, fields):
     call.meter = QuotaMeter((quota,), "ann", lambda: 0)
     assert not call.offer(api_pb2.PublishRequest(stream="orders", **fields).SerializeToString())
     assert not call.offer(b"\xff")
-    assert call.upstream.take() == call.take_answers() == b""
-    assert (call.outstanding, call.published, quota.buckets) == (0, False, {})
+    assert call.upstream.take() == call.responses.take_answers() == b""
+    assert (call.responses.outstanding, call.published, quota.buckets) == (0, False, {})
     assert call.offer(api_pb2.PublishRequest(stream="orders").SerializeToString())
 
 
@@ -450,24 +451,24 @@ def test_each_message_gets_one_answer_in_any_order_of_acks(owner):
     for message in acked:
         ack = ack_envelope(stream="orders", correlationId=message.correlationId)
         owner.deliver(message.ackInbox.encode(), ack)
-    answers = unframe(call.take_answers(), api_pb2.PublishResponse)
+    answers = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert [answer.correlationId for answer in answers] == [message.correlationId for message in acked]
-    assert call.outstanding == 33
+    assert call.responses.outstanding == 33
     owner.router.lose("no NATS")
-    lost = unframe(call.take_answers(), api_pb2.PublishResponse)
+    lost = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert [answer.correlationId for answer in lost] == [message.correlationId for message in sent[2::3]]
     assert {answer.asyncError.message for answer in lost} == {
         "no NATS: the message may have been stored or not"
     }
-    assert call.outstanding == 0
+    assert call.responses.outstanding == 0
     for message in sent[2::3]:  # NATS has them after all
         owner.deliver(message.ackInbox.encode(), ack_envelope(stream="orders"))
-    assert call.take_answers() == b""
+    assert call.responses.take_answers() == b""
     call.feed(frame(api_pb2.PublishRequest(stream="orders", correlationId="next")))
     [(_, message)] = publishes(call.upstream.take())
     owner.deliver(message.ackInbox.encode(), ack_envelope(stream="orders", correlationId="next"))
-    (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
-    assert (answer.correlationId, call.outstanding) == ("next", 0)
+    (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
+    assert (answer.correlationId, call.responses.outstanding) == ("next", 0)
 
 
 def send(owner, call, *requests):
@@ -484,7 +485,7 @@ def send(owner, call, *requests):
 
 
 def failures(call):
-    answers = unframe(call.take_answers(), api_pb2.PublishResponse)
+    answers = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     return [(answer.correlationId, answer.asyncError.reasonCode) for answer in answers]
 
 
@@ -499,7 +500,7 @@ def test_messages_to_a_refused_subject_fail_and_others_wait(owner):
     assert failures(call) == []
     owner.router.refuse_subject(b"shop.orders.2", "refused")
     assert sorted(failures(call)) == [("1", "INTERNAL"), ("3", "INTERNAL"), ("4", "INTERNAL")]
-    assert call.outstanding == 2
+    assert call.responses.outstanding == 2
     owner.deliver(sent[1].ackInbox.encode(), ack_envelope(stream="orders"))
     assert failures(call) == [], "it had its answer"
     owner.deliver(sent[0].ackInbox.encode(), ack_envelope(stream="orders", correlationId="0"))
@@ -512,7 +513,7 @@ def test_refusal_leaves_a_doubt_if_messages_were_acked_before(owner):
     call = owner.open()
     (message,) = send(owner, call, ("orders", 0, 1))
     owner.deliver(message.ackInbox.encode(), ack_envelope(stream="orders"))
-    call.take_answers()
+    call.responses.take_answers()
     for expected in ("OUTCOME_UNKNOWN", "INTERNAL"):
         send(owner, call, ("orders", 0, 1))
         owner.router.refuse_subject(b"shop.orders", "refused")
@@ -526,11 +527,11 @@ def test_only_messages_above_a_new_limit_are_refused(owner):
     assert other.offer(api_pb2.PublishRequest(stream="orders", value=bytes(3000)).SerializeToString())
     owner.router.refuse_larger(4000, "too large", "again")
     assert failures(call) == [("1", "MESSAGE_TOO_LARGE"), ("2", "PUBLISH_AGAIN")]
-    assert (call.outstanding, other.outstanding, other.failed) == (1, 1, False)
+    assert (call.responses.outstanding, other.responses.outstanding, other.responses.failed) == (1, 1, False)
     send(owner, call, ("orders", 0, 3000), ("orders", 0, 1))
     owner.router.refuse_larger(2000, "too large", "again")
     assert failures(call) == [("0", "OUTCOME_UNKNOWN")]
-    assert (call.outstanding, other.outstanding) == (2, False)
+    assert (call.responses.outstanding, other.responses.outstanding) == (2, False)
     assert failures(other) == [("", "OUTCOME_UNKNOWN")]
 
 
@@ -541,8 +542,8 @@ def test_refusal_without_ack_does_not_answer_another_message(owner):
     refused, _ = (message for _, message in publishes(call.upstream.take()))
     refusal = ack_envelope(stream="orders", correlationId="NONE", ackError="UNKNOWN")
     owner.deliver(refused.ackInbox.encode(), refusal)
-    (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
-    assert (answer.correlationId, call.outstanding) == ("NONE", 1)
+    (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
+    assert (answer.correlationId, call.responses.outstanding) == ("NONE", 1)
 
 
 @pytest.mark.parametrize("policy, wait", [("NONE", True), ("LEADER", False), ("ALL", False)])
@@ -551,7 +552,7 @@ def test_unary_publish_without_ack_has_no_inbox(owner, policy, wait):
     request = api_pb2.PublishRequest(stream="orders", value=b"v", ackPolicy=policy)
     call.silent = not wait
     assert call.offer(request.SerializeToString())
-    assert call.outstanding == 0
+    assert call.responses.outstanding == 0
     assert publishes(call.upstream.take()) == [
         (
             "shop.orders",
@@ -576,29 +577,31 @@ def test_first_ack_of_a_unary_publish_is_its_response(owner):
     owner.deliver(inbox, ack_envelope(stream="orders", offset=3, correlationId="c"))
     owner.deliver(inbox, ack_envelope(stream="orders", ackError="TOO_LARGE"))
     ack = api_pb2.Ack(stream="orders", offset=3, correlationId="c")
-    assert unframe(call.take_answers(), api_pb2.PublishResponse) == [api_pb2.PublishResponse(ack=ack)]
-    assert not call.failed
+    assert unframe(call.responses.take_answers(), api_pb2.PublishResponse) == [
+        api_pb2.PublishResponse(ack=ack)
+    ]
+    assert not call.responses.failed
 
 
 def test_negative_first_ack_fails_a_unary_publish(owner):
     call, inbox = open_unary(owner, stream="orders")
     owner.deliver(inbox, ack_envelope(stream="orders", ackError="INCORRECT_OFFSET"))
     owner.deliver(inbox, ack_envelope(stream="orders"))
-    assert (call.failed, failures(call)) == (True, [("", "INCORRECT_OFFSET")])
+    assert (call.responses.failed, failures(call)) == (True, [("", "INCORRECT_OFFSET")])
 
 
 def test_publish_to_a_subject_returns_a_negative_ack_of_any_stream(owner):
     call, inbox = open_unary(owner, b"anywhere")
     owner.deliver(inbox, ack_envelope(stream="other", ackError="TOO_LARGE"))
-    (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
+    (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer == api_pb2.PublishResponse(ack=api_pb2.Ack(stream="other", ackError="TOO_LARGE"))
 
 
 def test_ack_on_the_inbox_of_a_client_has_to_be_of_the_stream(owner):
     call, inbox = open_unary(owner, stream="orders", ackInbox="mine")
-    call.deliver(ack_envelope(stream="other"))
-    assert (inbox, call.outstanding) == (b"mine", 1)
-    call.deliver(b"garbage")
+    owner.router.deliver(call, ack_envelope(stream="other"))
+    assert (inbox, call.responses.outstanding) == (b"mine", 1)
+    owner.router.deliver(call, b"garbage")
     assert failures(call) == [("", "INTERNAL")]
 
 
@@ -607,10 +610,10 @@ def test_ack_of_another_stream_does_not_answer_a_publish(owner, error):
     call, inbox = open_unary(owner, stream="orders")
     for other in ("order", "orders2", "ORDERS", ""):
         assert owner.deliver(inbox, ack_envelope(stream=other, ackError=error)) == []
-    assert (call.outstanding, call.take_answers()) == (1, b"")
-    assert (call.acks_of_others, call.other) == (4, b"order")
-    assert owner.deliver(inbox, ack_envelope(stream="orders", offset=7)) == [call.owner]
-    assert call.outstanding == 0
+    assert (call.responses.outstanding, call.responses.take_answers()) == (1, b"")
+    assert call.responses.other == b"order"
+    assert owner.deliver(inbox, ack_envelope(stream="orders", offset=7)) == [call.responses.owner]
+    assert call.responses.outstanding == 0
 
 
 def test_message_is_acked_only_by_its_own_stream(owner):
@@ -628,14 +631,14 @@ def test_message_is_acked_only_by_its_own_stream(owner):
         for name in reversed(names):
             envelope = ack_envelope(stream=name, correlationId=message.correlationId)
             owner.deliver(message.ackInbox.encode(), envelope)
-    answers = unframe(call.take_answers(), api_pb2.PublishResponse)
+    answers = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert [answer.correlationId for answer in answers] == [f"{turn} {n}" for turn in range(2) for n in names]
     assert all(answer.ack.stream == answer.correlationId.split()[1] for answer in answers)
-    assert call.outstanding == 0
+    assert call.responses.outstanding == 0
     assert len(set().union(*inboxes.values())) == len(inboxes) == 20
-    owner.deliver(f"{call.inbox.decode()}-999".encode(), ack_envelope(stream="s0"))
-    owner.deliver(f"{call.inbox.decode()}-".encode(), ack_envelope(stream="s0"))
-    assert call.take_answers() == b""
+    owner.deliver(f"{call.responses.inbox.decode()}.999-0".encode(), ack_envelope(stream="s0"))
+    owner.deliver(f"{call.responses.inbox.decode()}.0-".encode(), ack_envelope(stream="s0"))
+    assert call.responses.take_answers() == b""
 
 
 @pytest.mark.parametrize(
@@ -669,8 +672,8 @@ def test_message_is_acked_only_by_its_own_stream(owner):
 )
 def test_refusal_has_a_reason(owner, fields, code, text):
     call = owner.open()
-    owner.deliver(call.inbox, ack_envelope(stream="orders", correlationId="c", **fields))
-    (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
+    owner.deliver(awaited_inbox(call), ack_envelope(stream="orders", correlationId="c", **fields))
+    (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert (answer.asyncError, answer.correlationId) == (
         api_pb2.PublishAsyncError(code=code, message=text, reasonCode=code),
         "c",

@@ -18,6 +18,7 @@ NAMES = (
     "batches",
     "roundtrip",
     "acks",
+    "parts",
     "http2",
     "headers",
     "config",

@@ -1,9 +1,8 @@
 """Acks that NATS brings to a server's inboxes, on their way to the gRPC call that waits for them.
 
-Checked: each is counted once, as given to a call, late, malformed, or from a stream that the call did not
-publish to; what counts as an ack is what protobuf takes for one; a call gets responses that protobuf takes,
-in order, with the ack as it came or the error it names; nothing grows but by what arrived, and no call gets
-what belongs to another.
+Checked: late and malformed ones are counted; what counts as an ack is what protobuf takes for one; a message
+gets one response, with the first ack of its stream as it came or the error it names; no call gets what
+belongs to another.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ INSTRUMENTED = ()
 MAX_LENGTH = 1024
 MAGIC = b"\xb9\x0e\x43\xb4"
 WORDS = (
-    MAGIC + b"\0\x08\0\1", b"ns.ack.x.0.1", b"ns.ack.x.1.2", b".0.1", b".1.2", b".2.3", b"\x32\1c", b"\x50\1",
+    MAGIC + b"\0\x08\0\1", b"ns.ack.x.1.0", b"ns.ack.x.2.0", b".1.0", b".3.1", b"-2", b"\x32\1c", b"\x50\1",
     b"\x50\2", b"\x50\3", b"\x50\4", b"\x20\5", b"\x0b\x0c",
 )  # fmt: skip
 
@@ -41,8 +40,10 @@ def seeds() -> Iterator[bytes]:
         for error in (1, 2, 3, 4)
     ]
     yield written(*(part for call in range(4) for part in (call, ENVELOPE, good)))
-    yield written(*(part for n in b"2003" for part in (4, b"ns.ack.x.0.1-0-%c" % n, ENVELOPE, good)))
-    yield written(*(part for ack in bad for part in (0, ENVELOPE, ack)), 1, ENVELOPE, b"")
+    yield written(*(part for n in b"2003" for part in (4, b"ns.ack.x.1.0-%c" % n, ENVELOPE, good)))
+    yield written(
+        *(part for ack in bad for part in (0, ENVELOPE, ack, 4, b"x.1.0", ENVELOPE, ack)), 1, ENVELOPE, b""
+    )
     yield written(4, b"ns.ack.x.7.1", ENVELOPE, good, 4, b"x", RAW, b"", 0, RAW, MAGIC + b"\0\x08\0\1" + good)
 
 
@@ -55,37 +56,38 @@ def run(data: bytes) -> None:
     table.put(StreamRoute(b"s", b"s", 1, False))
     told: set[int] = set()
     calls = [router.open(Caller(n, told), table, upstream(1 << 20)) for n in range(3)]
-    calls[0].feed(frame(b"\x1a\1s") * 3)
+    calls[0].feed(frame(b"\x1a\1s\x3a\4sent") * 3)
     router.close(calls[2])
-    received, others, given, waiting = 0, 0, {n: [] for n in range(3)}, {0, 1, 2}
+    received = late = malformed = 0
+    expected = []  # the correlation id and the ack of each response
+    waiting = {0, 1, 2}
     while script:
         subject, payload = subject_of(script, calls), payload_of(script)
         parser.feed(b"MSG %b 1 %d\r\n%b\r\n" % (subject, len(payload), payload))
         assert parser.parse(NOW) is None
         parser.take_touched()
         received += 1
-        ack = ack_of(payload)
-        numbers = re.fullmatch(
-            rb"(?:.*\.)?(\d{1,18})\.(\d{1,18})(?:-(\d{1,18}))?(?:-(\d{1,18}))?", subject, re.DOTALL
-        )
-        wanted = (int(numbers[1]), int(numbers[2])) if numbers else None
-        if ack is not None and wanted in ((0, 1), (1, 2)):
-            # Call 0 has published to the stream `s`, which has number 0 there; call 1 to none.
-            if wanted[0] == 0 and (int(numbers[3] or 0), api_pb2.Ack.FromString(ack).stream) != (0, "s"):
-                others += 1
-            else:
-                given[wanted[0]].append(ack)
-                if wanted[0] == 0 and numbers[4]:
-                    waiting.discard(int(numbers[4]))
-    assert router.acks_received == received
-    assert received == router.acks_late + router.acks_malformed + others + len(given[0]) + len(given[1])
-    assert others == calls[0].acks_of_others
+        body = body_of(payload)
+        numbers = re.fullmatch(rb".*\.(\d{1,18})\.(\d{1,18})(?:-(\d{1,18}))?", subject, re.DOTALL)
+        if body is None or numbers is None:
+            malformed += 1
+        elif int(numbers[1]) not in (1, 2):
+            late += 1
+        elif (ack := ack_of(body)) is None:
+            malformed += 1
+        # Only the first call has published, and the stream `s` has number 0 there.
+        elif (int(numbers[1]), int(numbers[2]), ack.stream) == (1, 0, "s"):
+            if numbers[3] is None and ack.ackError:
+                expected.append((ack.correlationId, ack))
+            elif numbers[3] is not None and int(numbers[3]) in waiting:
+                waiting.remove(int(numbers[3]))
+                expected.append(("sent", ack))
     router.on_messages()
-    assert told == {n for n in (0, 1) if given[n]}
-    assert calls[0].outstanding == len(waiting) and calls[1].outstanding == 0
-    check_answers(answers_of(calls[0].take_answers()), given[0])
-    check_answers(answers_of(calls[1].take_answers()), given[1])
-    assert calls[2].take_answers() == b""
+    assert (router.acks_received, router.acks_late, router.acks_malformed) == (received, late, malformed)
+    assert told == ({0} if expected else set())
+    assert calls[0].responses.outstanding == len(waiting) and calls[1].responses.outstanding == 0
+    check_answers(answers_of(calls[0].responses.take_answers()), expected)
+    assert calls[1].responses.take_answers() == calls[2].responses.take_answers() == b""
 
 
 class Caller:
@@ -103,7 +105,7 @@ class Caller:
 def subject_of(script: Script, calls: list) -> bytes:
     choice = script.number() % 5
     if choice < 3:
-        return calls[choice].inbox
+        return calls[choice].responses.inbox + b".0-0"
     text = script.string()
     return bytes(byte for byte in text if byte not in b" \t\r\n") or b"x"
 
@@ -113,24 +115,25 @@ def payload_of(script: Script) -> bytes:
     return MAGIC + b"\0\x08\0\1" + text if kind == ENVELOPE else text
 
 
-def ack_of(payload: bytes) -> bytes | None:
-    """The ack in an envelope, serialized; None when it is none."""
+def body_of(payload: bytes) -> bytes | None:
+    """The content of an ack envelope, or None if the payload is something else."""
     if len(payload) < 8 or payload[:5] != MAGIC + b"\0" or payload[7] != 1 or payload[6] & 1:
         return None
     if not 8 <= payload[5] <= len(payload):
         return None
-    try:
-        parse(api_pb2.Ack, payload[payload[5] :])
-    except DecodeError:
-        return None
     return payload[payload[5] :]
 
 
-def check_answers(answers: list[api_pb2.PublishResponse], acks: list[bytes]) -> None:
-    assert len(answers) == len(acks)
-    for answer, serialized in zip(answers, acks, strict=True):
-        ack = api_pb2.Ack.FromString(serialized)
-        assert answer.correlationId == ack.correlationId
+def ack_of(body: bytes) -> api_pb2.Ack | None:
+    try:
+        return parse(api_pb2.Ack, body)
+    except DecodeError:
+        return None
+
+
+def check_answers(answers: list[api_pb2.PublishResponse], expected: list[tuple[str, api_pb2.Ack]]) -> None:
+    for answer, (correlation, ack) in zip(answers, expected, strict=True):
+        assert answer.correlationId == correlation
         if ack.ackError == api_pb2.Ack.OK:
             assert answer.ack == ack and not answer.HasField("asyncError")
         else:

@@ -16,7 +16,7 @@ from google.protobuf.wrappers_pb2 import BytesValue
 from fuzz_targets import publish
 from fuzz_targets.script import Script, written
 from fuzz_targets.strict_protobuf import parse
-from liftbridge.native._wire import AckRouter, PermittedRoutes
+from liftbridge.native._wire import AckRouter, PermittedRoutes, PublishCallKind
 from liftbridge.proto import api_pb2
 
 INSTRUMENTED = ()
@@ -51,9 +51,10 @@ def seeds() -> Iterator[bytes]:
 def run(data: bytes) -> None:
     script = Script(data)
     options, cuts = script.number(), script.string()
-    batched, single = open_call(options), open_call(options)
-    batched.batches = True
     while script:
+        # A call would end at the next batch after `outcome` has failed its messages.
+        batched = open_call(options, PublishCallKind.BATCH_CALL)
+        single = open_call(options, PublishCallKind.STREAM_CALL)
         raw = script.string()
         is_malformed = publish.feed(batched, publish.frame(raw), cuts)
         sent, answer = outcome(batched)
@@ -66,10 +67,12 @@ def run(data: bytes) -> None:
         check(request, sent, answer, single)
 
 
-def open_call(options: int):
+def open_call(options: int, kind: PublishCallKind):
     limit = 1 if options & SMALL_PAYLOADS else publish.MAX_MESSAGE
     upstream = publish.upstream(limit, is_open=not options & NO_NATS)
-    call = AckRouter(b"ns.ack.x").open(SimpleNamespace(answered=lambda: None), publish.routes(), upstream)
+    call = AckRouter(b"ns.ack.x").open(
+        SimpleNamespace(answered=lambda: None), publish.routes(), upstream, kind
+    )
     if options & RESTRICTED:
         call.restrict(lambda stream: b"not allowed" if stream == b"strict" else None, PermittedRoutes())
     return call
@@ -77,9 +80,9 @@ def open_call(options: int):
 
 def outcome(call) -> tuple[list, bytes]:
     """Give up the acks, so that every message is answered. Return the publishes and the answers."""
-    call.lose(LOST)
-    assert not call.outstanding
-    return publish.publishes(call.upstream.take()), call.take_answers()
+    call.responses.give_up(LOST)
+    assert not call.responses.outstanding
+    return publish.publishes(call.upstream.take()), call.responses.take_answers()
 
 
 def singles_of(batch: api_pb2.PublishBatchRequest) -> Iterator[api_pb2.PublishRequest]:

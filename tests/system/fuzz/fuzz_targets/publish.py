@@ -101,8 +101,8 @@ def run(data: bytes) -> None:
     if options & 4:
         call.restrict(lambda stream: b"not allowed" if stream == b"strict" else None, PermittedRoutes())
     refused = feed(call, bytes(wire), cuts)
-    sent, answers = publishes(call.upstream.take()), answers_of(call.take_answers())
-    check(bytes(wire), options, refused, sent, answers, call.outstanding)
+    sent, answers = publishes(call.upstream.take()), answers_of(call.responses.take_answers())
+    check(bytes(wire), options, refused, sent, answers, call.responses.outstanding)
     router.close(call)
     assert len(router) == 0
 
@@ -151,12 +151,12 @@ def publishes(data: bytes) -> list[tuple[str, api_pb2.Message]]:
     return found
 
 
-def answers_of(data: bytes) -> list[api_pb2.PublishResponse]:
+def answers_of(data: bytes, kind: type = api_pb2.PublishResponse) -> list:
     found = []
     while data:
         length = int.from_bytes(data[1:5], "big")
         assert data[0] == 0
-        found.append(api_pb2.PublishResponse.FromString(data[5 : 5 + length]))
+        found.append(kind.FromString(data[5 : 5 + length]))
         data = data[5 + length :]
     return found
 

@@ -45,6 +45,11 @@ WORDS = (
 
 LIMIT = 1 << 20
 DESTINATION = field(3, b"s") + b"\x20\0"  # overrides the stream and the partition of a request
+CALL_KINDS = {
+    "PublishRequest": wire.PublishCallKind.STREAM_CALL,
+    "PublishBatchRequest": wire.PublishCallKind.BATCH_CALL,
+    "AppendRequest": wire.PublishCallKind.APPEND_CALL,
+}
 Content = tuple[bytes, bytes, dict[str, bytes]]  # key, value, headers
 
 
@@ -115,13 +120,15 @@ class Copies(wire.NatsRepublishBuffer):
 
 
 class Leader:
-    """The partition of a keyed stream and a publish call, connected as if by NATS."""
+    """The partition of a keyed stream and a publish call, connected by a lane or as if by NATS."""
 
-    def __init__(self, *, direct: bool = False) -> None:
+    def __init__(
+        self, kind: wire.PublishCallKind = wire.PublishCallKind.STREAM_CALL, *, direct: bool = False
+    ) -> None:
         owner = SimpleNamespace(admits=lambda: True, on_messages=lambda: None, answered=lambda: None)
         self.upstream = publish.upstream(LIMIT)
         self.upstream.limit = LIMIT
-        copies = Copies(wire.ReadCycle(), self.upstream)
+        copies = self.copies = Copies(wire.ReadCycle(), self.upstream)
         copies.enabled = True
         self.sink = wire.PartitionSink(
             owner, stream=b"s", base_subject=b"s", builder=BatchBuilder(), next_offset=0, last_timestamp=0,
@@ -134,23 +141,34 @@ class Leader:
         routes = wire.RouteTable(copies)
         route = wire.StreamRoute(b"s", b"s", 1, False, keyed=True)
         routes.put(route)
-        self.call = wire.AckRouter(b"ack").open(owner, routes, self.upstream)
+        router = wire.AckRouter(b"ack")
+        self.lanes = router.lanes
+        self.call = router.open(owner, routes, self.upstream, kind)
+        self.intake = route.intakes[0] = wire.PartitionIntake(
+            routes, self.sink, 7, lambda: False, lambda callback: callback(True)
+        )
+        own_results = wire.FrameWriter(self.lanes.receive_results)
+        self.receiver = wire.PartReceiver(routes, own_results, lambda *_: (False, "it does not lead"))
+        self.writer: wire.FrameWriter = self.receiver
         if direct:
-            self.sink.path = wire.DirectPublishState(copies, 7)
-            route.sinks[0] = self.sink
-            # The path opens for messages up to the size of one that has come back from NATS.
-            self.call.offer(field(3, b"s") + field(2, bytes(8192)))
-            self.relay()
-            self.sink.appended(1)
+            self.lanes.supervisor = SimpleNamespace(locate=self._locate, wake=lambda: None)
+
+    def _locate(self, lane: wire.PublishLane) -> None:
+        lane.writer = self.writer
+        lane.via_nats = False
+        lane.is_numbered = True
 
     def deliver(self, payload: bytes, subjects: bytes = b"s 1", headers: bytes = b"") -> None:
         parser = wire.NatsParser(chunk=4096)
         parser.attach(1, self.sink)
         line = b"HMSG %b %d" % (subjects, len(headers)) if headers else b"MSG " + subjects
         parser.feed(b"%b %d\r\n%b\r\n" % (line, len(headers + payload), headers + payload))
-        assert parser.dispatch_messages(time.time_ns()) is None  # the direct path needs a recent delivery
+        assert parser.dispatch_messages(time.time_ns()) is None
 
     def relay(self) -> None:
+        """Do the work of NATS: confirm the copies, and deliver all that was sent."""
+        self.copies.confirm(self.copies.size, self.copies.count)
+        self.intake.on_confirmation()
         sent = self.upstream.take()
         while sent:
             line, _, rest = sent.partition(b"\r\n")
@@ -192,16 +210,13 @@ def by_plain_message(script: Script) -> list[Content]:
 
 def by_request(kind: str, script: Script, *, direct: bool, unary: bool = False) -> list[Content]:
     data = field(1, b"k") + Encoder(script).message(getattr(api_pb2, kind).DESCRIPTOR) + DESTINATION
-    leader = Leader(direct=direct)
-    leader.call.batches = kind == "PublishBatchRequest"
-    leader.call.appends = kind == "AppendRequest"
+    leader = Leader(CALL_KINDS[kind], direct=direct)
     is_accepted = (
         leader.call.offer(data) if unary else not publish.feed(leader.call, publish.frame(data), b"")
     )
     request = decoded(kind, data)
     assert is_accepted == (request is not None)
-    if not direct:
-        leader.relay()
+    leader.relay()
     stored = read_back(leader.sink.builder)
     # Valid protobuf may still be refused. The targets `publish` and `batches` check that.
     expected = iter(contents_of(request) if is_accepted else ())

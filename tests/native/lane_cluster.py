@@ -1,0 +1,192 @@
+"""Servers made of real lanes, intakes and sinks. The test plays the network, NATS and the replicas."""
+
+from __future__ import annotations
+
+import uuid
+from functools import partial
+
+from callers import Caller, frame, unframe, upstream
+
+from liftbridge._log import BatchBuilder, DeduplicationState
+from liftbridge.log import Log, LogOptions
+from liftbridge.native import _wire as wire
+from liftbridge.proto import api_pb2
+
+STREAM_ID = bytes(range(16))
+NOW = 1_790_000_000_000_000_000
+
+
+class Copies(wire.NatsRepublishBuffer):
+    def wake(self):
+        pass
+
+
+class Server:
+    """One server with the stream `s`. It is also the supervisor of its lanes."""
+
+    def __init__(self, cluster, name, partitions):
+        self.cluster = cluster
+        self.name = name
+        self.read_cycle = wire.ReadCycle()
+        self.nats = upstream()
+        self.copies = Copies(self.read_cycle, self.nats)
+        self.copies.enabled = True
+        self.route = wire.StreamRoute(b"s", b"s", partitions, False, stream_id=STREAM_ID)
+        self.table = wire.RouteTable(self.copies)
+        self.table.has_stream_numbers = True
+        self.table.put(self.route)
+        self.router = wire.AckRouter(b"ack")
+        self.lanes = self.router.lanes
+        self.lanes.supervisor = self
+        self.lanes.budget = wire.SharedBufferBudget(1 << 30, 1 << 30, 1 << 20)
+        own_results = wire.FrameWriter(self.lanes.receive_results)
+        self.receiver = wire.PartReceiver(self.table, own_results, lambda *_: (False, "it does not lead"))
+        self.via_nats = False
+        self.flushing = []
+
+    def open(self, kind=wire.PublishCallKind.STREAM_CALL):
+        return self.router.open(Caller([]), self.table, self.nats, kind)
+
+    def feed(self, call, *requests):
+        with self.read_cycle:
+            return call.feed(b"".join(map(frame, requests)))
+
+    def confirm_copies(self):
+        self.copies.send()
+        self.copies.confirm(self.copies.size, self.copies.count)
+        waiters = self.copies.waiters
+        self.copies.waiters = {}
+        with self.read_cycle:
+            for intake in waiters:
+                intake.on_confirmation()
+
+    def receive_parts(self, sender, data):
+        results = wire.FrameWriter(partial(self.cluster.post, sender, sender.lanes.receive_results))
+        with self.read_cycle:
+            self.receiver.receive(data, results)
+
+    def relocate(self):
+        for lane in self.route.lanes.values():
+            self.locate(lane)
+
+    def retry(self):
+        with self.read_cycle:
+            for lane in list(self.lanes.stalled):
+                lane.retry(lane.writer)
+
+    def rewind(self):
+        for lane in self.lanes.busy_lanes():
+            lane.rewind("the link was lost")
+
+    # -- what the lanes call
+
+    def locate(self, lane):
+        leader = self.cluster.partitions[lane.partition].leader
+        if leader.name != lane.leader:
+            lane.rewind("the leader has changed")
+        lane.leader = leader.name
+        lane.via_nats = self.via_nats
+        lane.is_numbered = len(self.cluster.servers) > 1
+        send = partial(self.cluster.post, self, partial(leader.receive_parts, self))
+        lane.writer = self.receiver if leader is self else wire.FrameWriter(send, self.read_cycle)
+
+    def flush_nats(self, lane):
+        self.flushing.append(lane)
+
+    def explain_timeout(self, lane):
+        return "the leader has sent no ack"
+
+    def wake(self):
+        pass
+
+
+class Partition:
+    """The owner of the current leader's sink. `values` is the partition's log."""
+
+    def __init__(self, number, scratch_log, leader, limits):
+        self.number = number
+        self.values = []
+        self.committed = 0
+        self.is_admitting = True
+        self.is_shared = False
+        self.append_fails = lambda: False
+        self._scratch_log = scratch_log
+        self._limits = {"max_message_bytes": 1 << 20, "batch_max_messages": 1024} | limits
+        self.deduplication = DeduplicationState()
+        self._lead(leader)
+
+    def _lead(self, leader):
+        self.leader = leader
+        self.sink = wire.PartitionSink(
+            self, stream=b"s", base_subject=b"s", builder=BatchBuilder(), next_offset=len(self.values),
+            last_timestamp=0, check_offsets=False, deduplication=self.deduplication,
+            mark=wire.copy_mark(STREAM_ID, self.number), **self._limits,
+        )  # fmt: skip
+        self.sink.refusal = "UNKNOWN", "the disk is full"
+        self.intake = leader.route.intakes[self.number] = wire.PartitionIntake(
+            leader.table, self.sink, 7, lambda: self.is_shared, lambda callback: callback(True)
+        )
+
+    def elect(self, leader, kept):
+        """Change to a leader that has the first `kept` messages."""
+        self.leader.route.intakes.pop(self.number).close()
+        del self.values[kept:]
+        self.deduplication.truncate(kept)
+        self._lead(leader)
+
+    def commit(self, end=None):
+        self.committed = len(self.values) if end is None else end
+        self.sink.release(len(self.values), self.committed, NOW)
+
+    def admits(self):
+        return self.is_admitting
+
+    def on_messages(self):
+        if not self.sink.builder.count:
+            return
+        if self.append_fails():
+            self.sink.refuse(NOW)
+            return
+        log = self._scratch_log
+        offset = log.next_offset
+        log.writer.append(self.sink.builder)
+        while offset < log.next_offset:
+            data, offset = log.reader.read_frames(offset, log.next_offset, b"")
+            self.values += [message.value for message in unframe(data, api_pb2.Message)]
+        self.sink.appended(len(self.values))
+
+
+class Cluster:
+    """At first, the last server leads all partitions. `limits` are arguments of their sinks.
+
+    Attributes:
+        in_transit: for each frame, the server whose lanes wait for it, its receiver, and its bytes.
+    """
+
+    def __init__(self, directory, servers=2, partitions=1, **limits):
+        self.log = Log.open(directory, stream_id=uuid.uuid4(), partition=0, options=LogOptions())
+        self.servers = [Server(self, f"server-{number}", partitions) for number in range(servers)]
+        self.partitions = [Partition(each, self.log, self.servers[-1], limits) for each in range(partitions)]
+        self.in_transit = []
+
+    def post(self, origin, receive, data):
+        self.in_transit.append((origin, receive, data))
+
+    def deliver(self, index=0):
+        _, receive, data = self.in_transit.pop(index)
+        receive(data)
+
+    def settle(self):
+        """Run without faults until all parts are answered."""
+        for _ in range(100):
+            while self.in_transit:
+                self.deliver()
+            for server in self.servers:
+                server.relocate()
+                server.retry()
+                server.confirm_copies()
+            for partition in self.partitions:
+                partition.commit()
+            if not (self.in_transit or any(server.lanes for server in self.servers)):
+                return
+        raise AssertionError("some parts get no answer")

@@ -1,0 +1,92 @@
+"""The frames between servers: parts on their way into a leader's log, and results on their way to a call.
+
+Checked: a frame is handled or raises ValueError. Each part of a valid frame gets one result, and protobuf
+reads what was stored and copied. Whatever results arrive, each request gets one response that protobuf reads,
+and no cost remains.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+from fuzz_targets import publish, roundtrip
+from fuzz_targets.script import Script
+from liftbridge.native._wire import FrameWriter, LaneTable, PublishCallKind
+from liftbridge.proto import api_pb2
+
+INSTRUMENTED = ()
+MAX_LENGTH = 2048
+WORDS = (*publish.WORDS, b"\1\0\0\0", b"\xff\xff\xff\xff", bytes(16), b"PUBLISH_AGAIN", b"READONLY")
+
+PARTS, RESULTS = range(2)
+VALID = {"value": b"v", "headers": {"a": b"1"}}
+REFUSED = {"value": b"v", "headers": {"Nats-TTL": b"soon"}}
+COMMON = {"stream": "s", "ackPolicy": "ALL", "producer": 5}
+CALLS = (
+    (
+        PublishCallKind.STREAM_CALL,
+        [api_pb2.PublishRequest(**COMMON, **VALID), api_pb2.PublishRequest(stream="s", **REFUSED)],
+    ),
+    (
+        PublishCallKind.BATCH_CALL,
+        [api_pb2.PublishBatchRequest(stream="s", messages=[VALID, REFUSED, {}])] * 2,
+    ),
+    (PublishCallKind.APPEND_CALL, [api_pb2.AppendRequest(**COMMON, key=b"k", events=[VALID] * 2)]),
+)
+
+
+def seeds() -> Iterator[bytes]:
+    """The parts of each kind of call, and their results from a leader that commits or resigns."""
+    for number, (kind, requests) in enumerate(CALLS):
+        _, frame = send(kind, requests)
+        yield bytes([PARTS]) + frame
+        yield bytes([RESULTS, number]) + store(frame)
+        yield bytes([RESULTS, number]) + store(frame, commits=False)
+
+
+def run(data: bytes) -> None:
+    script = Script(data)
+    if script.number() % 2 == PARTS:
+        LaneTable().receive_results(store(script.rest()))
+    else:
+        answer(*CALLS[script.number() % len(CALLS)], script.rest())
+
+
+def send(kind: PublishCallKind, requests: list) -> tuple[roundtrip.Leader, bytes]:
+    """Return a server that has forwarded the requests, and its frame."""
+    frames: list[bytes] = []
+    server = roundtrip.Leader(kind, direct=True)
+    server.writer = FrameWriter(frames.append)
+    for request in requests:
+        server.call.feed(publish.frame(request.SerializeToString()))
+    return server, b"".join(frames)
+
+
+def store(frame: bytes, *, commits: bool = True) -> bytes:
+    """Give a frame to a leader, and return its results."""
+    results: list[bytes] = []
+    leader = roundtrip.Leader()
+    count = None
+    with suppress(ValueError):
+        count = leader.receiver.receive(frame, FrameWriter(results.append))
+    leader.relay()
+    end = len(roundtrip.read_back(leader.sink.builder))
+    if commits:
+        leader.sink.release(end, end, 1)
+    else:
+        leader.intake.close()
+    assert count in (None, len(results))
+    assert not leader.sink.acks_wait
+    return b"".join(results)
+
+
+def answer(kind: PublishCallKind, requests: list, frame: bytes) -> None:
+    server, _ = send(kind, requests)
+    responses = server.call.responses
+    with suppress(ValueError):
+        server.lanes.receive_results(frame)
+    responses.give_up("no result has come")
+    assert (responses.outstanding, len(server.lanes), server.lanes.active_cost) == (0, 0, 0)
+    response = api_pb2.PublishBatchResponse if kind is PublishCallKind.BATCH_CALL else api_pb2.PublishResponse
+    assert len(publish.answers_of(responses.take_answers(), response)) == len(requests)
