@@ -94,10 +94,10 @@ REPEATED_MESSAGES = (
         [
             Edit(
                 "client/_publish/responses.py",
-                "            leader = self._outbox.queues[future.partition].leader\n",
-                "            leader = self._outbox.queues[future.partition].leader\n"
+                "            queue = self._outbox.queues[future.partition]\n",
+                "            queue = self._outbox.queues[future.partition]\n"
                 "            if refusal.reason == Reason.EARLIER_MESSAGES_MISSING:\n"
-                "                self._outbox.queues[future.partition]._early.add(-1)\n",
+                "                queue._early.add(-1)\n",
             ),
             Edit(
                 "client/_publish/producers.py",

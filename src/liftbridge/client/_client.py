@@ -543,7 +543,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             partitioner: Chooses the partition of messages that do not specify one, as in `publish`.
             max_in_flight: The maximum number of unacknowledged messages. At the limit, `send` waits.
             max_bytes: The maximum total size of unacknowledged messages.
-            ack_timeout: Seconds to wait for each ack. Defaults to `Options.ack_timeout`.
+            ack_timeout: Seconds to wait for each ack, once neither the message nor an earlier one makes
+                progress. Defaults to `Options.ack_timeout`.
             at_least_once: Resend unacknowledged messages even to older servers, which may store them twice.
         """
         ack_policy = ack_policy_of(ack_policy)

@@ -8,6 +8,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
+import trio
+import trio.testing
 from calls import create, fresh, read_all
 from client_support import both_backends, run
 from harness import Server, run_command
@@ -18,7 +20,10 @@ from liftbridge.client import sync
 from liftbridge.client._publish import dispatcher
 from liftbridge.client._publish.calls import PublishCall
 from liftbridge.client._publish.encoding import RequestEncoder
+from liftbridge.client._publish.outbox import Outbox
 from liftbridge.client._publish.producers import PartitionSendQueue
+from liftbridge.client._publish.state import PublisherSettings
+from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 
@@ -130,3 +135,41 @@ def test_batch_without_a_response_is_forgotten_when_its_messages_have_results():
         future.settle(None)
     call.forget_settled()
     assert list(call.unanswered.values()) == [futures[2:]]
+
+
+@pytest.mark.parametrize("size", [0, 1, 120, 127, 128, 16_384])
+def test_message_is_serialized_as_protobuf_would(size):
+    data = b"x" * size
+    headers = {"é" * size: data}
+    expected = api_pb2.BatchMessage(
+        key=data, value=data, headers=headers, correlationId="1", expectedOffset=size
+    )
+    future = RequestEncoder("s", lc.AckPolicy.ALL).message(data, data, headers, 0, size)
+    assert future.frame == expected.SerializeToString()
+
+
+def test_headers_may_change_between_messages():
+    encoder = RequestEncoder("s", lc.AckPolicy.ALL)
+    reused = {}
+    for headers in (reused, reused, None, reused, {}):
+        reused[f"h{len(reused)}"] = b"x"
+        frame = encoder.message(b"", b"", headers, 0, -1).frame
+        assert dict(api_pb2.BatchMessage.FromString(frame).headers) == (headers or {})
+
+
+def test_slow_ack_postpones_only_the_timeouts_of_later_messages():
+    """An overloaded server has received all requests, and answers them slowly."""
+    _, futures = messages(1, 1, 1)
+
+    async def scenario():
+        outbox = Outbox(PublisherSettings("s", lc.Options(), lc.AckPolicy.ALL, 5, 30, False), numbered=False)
+        timeouts = AckTimeouts("s", 5, 30)
+        outbox.put_in_flight(futures)
+        for future in futures:
+            timeouts.start([future], 0)
+        await trio.sleep(4)
+        outbox.acknowledge([(0, futures[1])], lc.Ack("s", 3, 0, "s", "2", 0, 0))
+        timeouts.extend(outbox.in_flight.values())
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert [(each.deadline, each.give_up) for each in futures[::2]] == [(5, 30), (9, 34)]

@@ -52,6 +52,7 @@ from liftbridge.client._connections.socket_errors import (
     words,
 )
 from liftbridge.client._connections.transport import ByteTransport, SocketTransport, connect_socket
+from liftbridge.client._connections.uplink import PROBE_PING, UplinkMonitor, Upload
 from liftbridge.client._util.background import current_clock, current_event_class, protected
 from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
@@ -89,6 +90,7 @@ _RECEIVE_BATCH_BYTES = 64 * 1024  # bytes of messages that `GrpcClientCall.recei
 # If more than this is buffered, the messages are left for `receive` instead of passed to `on_messages`.
 _MAX_INLINE_BYTES = 32 * 1024
 _WINDOW_UPDATE_THRESHOLD = 1 << 20  # send a connection WINDOW_UPDATE after receiving this many bytes
+_MAX_UPLOAD_SECONDS = 3600.0  # added to the server's timeout if a call's own one excludes the upload
 _LENGTH = struct.Struct(">L")
 
 _STATUS_OF_RESET: dict[int, StatusCode] = {
@@ -115,6 +117,7 @@ class GrpcClientCall:
         "_precredited",
         "_window_owed",
         "deadline",
+        "extended_deadline",
         "id",
         "is_idle",
         "leading",
@@ -156,6 +159,8 @@ class GrpcClientCall:
         self.silence = SilenceTimer()
         self.deadline = math.inf
         """When a unary call is given up, on the event loop's clock."""
+        self.extended_deadline: Callable[[], float] | None = None
+        """An optional callback that may return a later deadline when `deadline` has passed."""
         self._arrived: anyio.Event | None = None
         self._needed = 0  # bytes that `receive` is waiting for, or 0 if it is not waiting
         self._finished = False
@@ -175,12 +180,15 @@ class GrpcClientCall:
 
     # Sending.
 
-    async def send(self, data: bytes | memoryview, *, last: bool = False) -> None:
+    async def send(
+        self, data: bytes | memoryview, *, last: bool = False, upload: Upload | None = None
+    ) -> None:
         """Send complete length-prefixed messages, waiting while flow control or the socket blocks.
 
         Args:
             data: The messages. May be empty if `last` is set.
             last: Close the sending side of the call afterwards.
+            upload: Tracks the progress of the messages.
 
         Raises:
             RpcError: The call has ended.
@@ -189,7 +197,11 @@ class GrpcClientCall:
         position, size = 0, len(view)
         if last and not size and not self._finished:
             self._connection.write_data(self.id, view, last=True)
-        while position < size:
+        while True:
+            if upload is not None:
+                self._connection.track(upload)
+            if position == size:
+                return
             count = await self._reserve(min(size - position, _SEND_CHUNK_BYTES))
             end = position + count
             self._connection.write_data(self.id, view[position:end], last=last and end == size)
@@ -460,6 +472,7 @@ class GrpcClientConnection:
         self._block_flags = 0
         self._window_owed = 0
         self._written = 0
+        self._uplink = UplinkMonitor()
         self._handshake_done = anyio.Event()
         self._has_settings = False
         self._slot_freed = ReusableEvent()
@@ -619,7 +632,10 @@ class GrpcClientConnection:
                 await anyio.sleep_forever()
             now = self._now()
             for call in [each for each in self._calls.values() if each.deadline <= now]:
-                call.cancel(_OverdueCallError.of(Reason.DEADLINE_EXCEEDED, ""))
+                if call.extended_deadline is not None:
+                    call.deadline = call.extended_deadline()
+                if call.deadline <= now:
+                    call.cancel(_OverdueCallError.of(Reason.DEADLINE_EXCEEDED, ""))
             due = min((each.deadline for each in self._calls.values()), default=math.inf)
             self._alarm = anyio.CancelScope(deadline=due)
 
@@ -704,18 +720,20 @@ class GrpcClientConnection:
         *,
         margin: float = 0.0,
         retries: int | None = None,
+        excludes_upload: bool = False,
     ) -> bytes:
         """Make a call with one serialized request and return its serialized response. Raises RpcError.
 
         The timeout sent to the server is `margin` seconds shorter than `timeout`, so that the server's
-        explanation of a timeout still arrives.
+        explanation of a timeout still arrives. With `excludes_upload`, the timeout restarts whenever the
+        request makes progress.
         """
         attempt = method, message_frame(request), timeout - margin, metadata, retries, self._now() + timeout
         try:
             try:
-                return await self._unary_attempt(*attempt)
+                return await self._unary_attempt(*attempt, excludes_upload)
             except TokenRefusedError:
-                return await self._unary_attempt(*attempt)
+                return await self._unary_attempt(*attempt, excludes_upload)
         except _OverdueCallError:
             pass
         reason, text = Reason.DEADLINE_EXCEEDED, f"{method}: no answer from {self.address} in {timeout:g} s"
@@ -735,19 +753,25 @@ class GrpcClientConnection:
         metadata: Mapping[str, str],
         retries: int | None,
         deadline: float,
+        excludes_upload: bool,
     ) -> bytes:
+        server_timeout = timeout + _MAX_UPLOAD_SECONDS if excludes_upload else timeout
         if len(self._calls) < self._max_calls and (self._credentials is None or self._credentials.is_ready):
-            call = await self.call(method, timeout, metadata, retries=retries)  # this cannot wait
+            call = await self.call(method, server_timeout, metadata, retries=retries)  # this cannot wait
         else:
             with anyio.CancelScope(deadline=deadline) as waiting:
-                call = await self.call(method, timeout, metadata, retries=retries)
+                call = await self.call(method, server_timeout, metadata, retries=retries)
             if waiting.cancelled_caught:
                 raise _OverdueCallError.of(Reason.DEADLINE_EXCEEDED, "")
         call.deadline = deadline
         if deadline < self._alarm.deadline:
             self._alarm.deadline = deadline
         with call:
-            if not call.send_at_once(frame, last=True):
+            if excludes_upload:
+                upload = Upload(self._now())
+                call.extended_deadline = lambda: upload.last_progress() + timeout
+                await call.send(frame, last=True, upload=upload)
+            elif not call.send_at_once(frame, last=True):
                 await call.send(frame, last=True)
             return await call.response()
 
@@ -789,12 +813,26 @@ class GrpcClientConnection:
         """Queue DATA frames. The caller must have reserved the flow control window."""
         if self._unanswered_since == math.inf:
             self._unanswered_since = self._now()
-        size, step = len(data), self._peer_frame_size
+        uplink = self._uplink
         position = 0
-        while size - position > step:
-            self.write(http2.frame(http2.DATA, 0, call_id, bytes(data[position : position + step])))
-            position += step
-        self.write(http2.frame(http2.DATA, http2.END_STREAM if last else 0, call_id, bytes(data[position:])))
+        is_complete = False
+        while not is_complete:
+            size = min(len(data) - position, self._peer_frame_size)
+            if self._allows_pings:
+                size = min(size, uplink.bytes_until_probe)
+                uplink.bytes_until_probe -= size
+            end = position + size
+            is_complete = end == len(data)
+            flags = http2.END_STREAM if last and is_complete else 0
+            self.write(http2.frame(http2.DATA, flags, call_id, bytes(data[position:end])))
+            position = end
+            if not uplink.bytes_until_probe:
+                uplink.add_probe(self._now())
+                self.write(http2.frame(http2.PING, 0, 0, PROBE_PING))
+
+    def track(self, upload: Upload) -> None:
+        """Count the delivery of all that is written so far as progress of `upload`."""
+        upload.extend(self._uplink, self._now())
 
     def send_room(self) -> int:
         """Return how many bytes of DATA both the connection's window and its send buffer allow."""
@@ -922,6 +960,8 @@ class GrpcClientConnection:
         if not flags & http2.ACK:
             self._allows_pings = self._allows_pings or payload == http2.LIVE_PING
             self.write(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
+        elif payload == PROBE_PING:
+            self._uplink.on_answer(self._now())
 
     def _on_goaway(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if len(payload) < 8:

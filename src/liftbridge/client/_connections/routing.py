@@ -142,6 +142,7 @@ class RpcRouter:
     def leader_failed(self, connection: GrpcClientConnection) -> None:
         """Avoid a partition leader for a while, because a publish on `connection` got no ack."""
         self.leaders.failed(connection.address)
+        self._leave(connection)
         self._addresses.avoid(connection.address)
 
     async def find_first(self) -> None:

@@ -18,7 +18,7 @@ from liftbridge.client._connections.connection import GrpcClientCall, GrpcClient
 from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client._publish.producers import PartitionSendQueue
-from liftbridge.client._publish.quota_delays import REPORT_DELAYS
+from liftbridge.client._publish.timeouts import REPORT_DELAYS
 from liftbridge.client.errors import Reason, RpcError, StatusCode
 
 _BATCH_METHOD = "PublishBatches"

@@ -27,9 +27,9 @@ from liftbridge.client._publish.leader_calls import LeaderPublishCallPool
 from liftbridge.client._publish.outbox import Outbox
 from liftbridge.client._publish.partition_choice import PartitionChooser
 from liftbridge.client._publish.producers import PartitionSendQueue
-from liftbridge.client._publish.quota_delays import QuotaDelayTracker
 from liftbridge.client._publish.single import publish_one
 from liftbridge.client._publish.state import MainCallState, PublisherSettings
+from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.client.errors import Reason, RpcError
 from liftbridge.client.values import AckPolicy
 
@@ -51,7 +51,7 @@ class Dispatcher:
         outbox: Outbox,
         main: MainCallState,
         partitions: PartitionChooser,
-        delays: QuotaDelayTracker,
+        timeouts: AckTimeouts,
         leaders: LeaderPublishCallPool,
         encoder: RequestEncoder,
     ) -> None:
@@ -60,7 +60,7 @@ class Dispatcher:
         self._outbox = outbox
         self._main = main
         self._partitions = partitions
-        self._delays = delays
+        self._timeouts = timeouts
         self._leaders = leaders
         self._encoder = encoder
         self._safe_bytes = _SAFE_MESSAGE_BYTES
@@ -83,7 +83,7 @@ class Dispatcher:
             while self._main.is_renewing or not unsent:
                 if self._main.is_ending or self._main.is_renewing:
                     await call.rpc.send(b"", last=True)
-                    await self._delays.wait(anyio.sleep_forever)
+                    await self._timeouts.wait(anyio.sleep_forever)
                     raise RpcError.of(Reason.UNAVAILABLE, "the server did not end the publish call in time")
                 await self._outbox.wait_for_work()
             if not self._outbox.numbered and anyio.current_time() >= self._next_numbers_check:
@@ -97,7 +97,7 @@ class Dispatcher:
             if self._outbox.numbered:
                 await self._send_numbered(call, max_size)
             else:
-                await call.rpc.send(self._take_unnumbered(max_size))
+                await self._send_unnumbered(call, max_size)
             if unsent:
                 await anyio.lowlevel.checkpoint()
 
@@ -121,23 +121,29 @@ class Dispatcher:
             size += future.bytes + _REQUEST_OVERHEAD
         return futures
 
-    def _take_unnumbered(self, largest: int) -> bytes:
-        """Dequeue the next unnumbered messages, mark them as sent, and return their requests."""
-        outbox, futures = self._outbox, self._take(largest)
+    async def _send_unnumbered(self, main: PublishCall, largest: int) -> None:
+        """Send the next messages singly on the main call."""
+        futures = self._take(largest)
         data = b"".join(self._encoder.singly(futures, repeat(b"")))
-        if self._settings.policy is not AckPolicy.NONE:
-            outbox.note_sent(futures, self._router.tasks.now())
-            return data
+        upload = self._timeouts.start(futures, self._router.tasks.now())
+        if self._settings.policy is AckPolicy.NONE:
+            self._settle_without_acks(futures)
+        else:
+            self._outbox.put_in_flight(futures)
+        await main.rpc.send(data, upload=upload)
+
+    def _settle_without_acks(self, futures: list[PublishFuture]) -> None:
+        outbox = self._outbox
         remembering = self._router.renews_token
         for future in futures:
             if remembering:
                 outbox.fire_and_forget.remember(future)
             outbox.bytes -= future.bytes
             future.settle(None)
+        outbox.outstanding -= len(futures)
         outbox.fire_and_forget.note_sent(len(futures))
         self._router.leaders.avoid(self._settings.stream)
         outbox.settled.wake()
-        return data
 
     async def _send_numbered(self, main: PublishCall, largest: int) -> None:
         """Send the next messages, each to the leader of its partition or on the main call."""
@@ -149,23 +155,29 @@ class Dispatcher:
             by_partition[future.partition].append(future)
         now = self._router.tasks.now()
         # Under a quota, the first ack of a batch would have to wait for its last message.
-        batch_size = 1 if self._delays.is_throttled(now) else _BATCH_MESSAGES
+        batch_size = 1 if self._timeouts.is_throttled(now) else _BATCH_MESSAGES
         # Encode everything before the first wait, during which a message could get its result.
         requests: dict[PublishCall, list[bytes]] = defaultdict(list)
         sent: list[PublishFuture] = []
-        for futures in by_partition.values():
-            queue = self._route(futures[0])
+        for taken in by_partition.values():
+            queue = self._route(taken[0])
+            futures = queue.hold_behind_gap(taken, now)
             if queue.stopped:
                 queue.held += futures
                 outbox.held += len(futures)
-            else:
+            elif futures:
                 call = main if queue.leader is None else self._leaders.call_to(queue.leader)
                 requests[call] += call.encode(queue, futures, now, batch_size)
                 sent += futures
-        outbox.note_sent(sent, now)
+        if not sent:
+            return
+        outbox.put_in_flight(sent)
+        upload = self._timeouts.start(sent, now)
         for call, parts in requests.items():
             data = b"".join(parts)
-            await (main.rpc.send(data) if call is main else self._leaders.send(call, data))
+            await (
+                main.rpc.send(data, upload=upload) if call is main else self._leaders.send(call, data, upload)
+            )
 
     def _route(self, future: PublishFuture) -> PartitionSendQueue:
         """Return the send queue of a message's partition.
@@ -186,10 +198,9 @@ class Dispatcher:
 
     async def _send_alone(self) -> None:
         """Publish the next message in a separate call, because it may exceed the server's size limit."""
-        while self._outbox.in_flight or self._outbox.held:
+        if self._outbox.in_flight or self._outbox.held:
             await self._outbox.settled.wait()
-        if not self._outbox.unsent:  # the publisher was closed
-            return
+            return  # another message may be the next one now
         future = self._outbox.unsent.popleft()
         future.give_up = min(future.give_up, anyio.current_time() + self._settings.retry_timeout)
         self._outbox.in_flight[future.correlation_id] = future
@@ -214,6 +225,7 @@ class Dispatcher:
                 fields=fields,
                 may_be_stored=future.number >= 0 or future.may_be_stored,
                 stream=self._settings.stream,
+                excludes_upload=True,
             )
         except RpcError as error:
             self._outbox.settle(future, None, error)

@@ -2,7 +2,8 @@
 
 `BatchMessage` and `PublishBatchRequest` number their fields like `PublishRequest`. A message is therefore
 serialized only once, and either kind of request is a concatenation: the fields that a partition's messages
-share, the messages, and their sequence number fields.
+share, the messages, and their sequence number fields. Messages are serialized here, from cached field
+prefixes, because filling a protobuf object with a header takes several times as long.
 
 Invariant: invalid arguments raise in `message`, in the caller's task. Building a request cannot fail.
 """
@@ -17,11 +18,41 @@ from liftbridge.client.values import AckPolicy, wrong_type
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_prefix
 
-_REUSE_BYTES = 1 << 20  # replace the reused message after this many bytes, to free its memory
+_MAX_CACHED = 4096  # prefixes of one kind
 # In a PublishRequest, no expected offset means 0. A message's own one comes later, and so overrides this.
 _ANY_OFFSET = api_pb2.PublishRequest(expectedOffset=-1).SerializeToString()
-_CORRELATION_ID_TAG = 7 << 3 | 2
-_MESSAGES_TAG = 10 << 3 | 2
+_NOT_BYTES = "the parts of a message must be bytes"
+
+
+class _FieldPrefixes(dict[int, bytes]):
+    """The tag and the varint length that precede a protobuf field below number 16, by the field's size."""
+
+    def __init__(self, number: int) -> None:
+        self._tag = number << 3 | 2
+
+    def __missing__(self, size: int) -> bytes:
+        if len(self) >= _MAX_CACHED:
+            self.clear()
+        prefix = [self._tag]
+        rest = size
+        while rest > 0x7F:
+            prefix.append(rest & 0x7F | 0x80)
+            rest >>= 7
+        encoded = self[size] = bytes([*prefix, rest])
+        return encoded
+
+
+_KEY = _FieldPrefixes(api_pb2.BatchMessage.KEY_FIELD_NUMBER)
+_VALUE = _FieldPrefixes(api_pb2.BatchMessage.VALUE_FIELD_NUMBER)
+_CORRELATION_ID = _FieldPrefixes(api_pb2.BatchMessage.CORRELATIONID_FIELD_NUMBER)
+_MESSAGE = _FieldPrefixes(api_pb2.PublishBatchRequest.MESSAGES_FIELD_NUMBER)
+
+
+@lru_cache(maxsize=_MAX_CACHED)
+def _header_prefix(name: str, size: int) -> bytes:
+    """Return what precedes a header's value of `size` bytes. Raises TypeError and ValueError."""
+    encoded = api_pb2.BatchMessage(headers={name: bytes(size)}).SerializeToString()
+    return encoded[: len(encoded) - size]
 
 
 class RequestEncoder:
@@ -33,8 +64,8 @@ class RequestEncoder:
             ackPolicy=int(policy),  # type: ignore[arg-type]
         )
         self._heads: dict[int, bytes] = {}  # the serialized shared fields, by partition
-        self._message = api_pb2.BatchMessage()
-        self._reused_bytes = 0
+        self._headers: Mapping[str, bytes] | None = None  # of the last message; the next often has the same
+        self._encoded_headers = b""
         self._count = 0
 
     def message(
@@ -44,30 +75,38 @@ class RequestEncoder:
         if partition not in self._heads:
             self._shared.partition = partition
             self._heads[partition] = self._shared.SerializeToString()
-        # Reusing the object is three times as fast as creating one. It is replaced periodically, because
-        # protobuf frees overwritten field values only together with the object.
-        if self._reused_bytes > _REUSE_BYTES:
-            self._message, self._reused_bytes = api_pb2.BatchMessage(), 0
-        message = self._message
+        if not (isinstance(value, bytes) and isinstance(key, bytes)):
+            raise wrong_type(TypeError(_NOT_BYTES), value, key, headers)
+        if headers != self._headers:
+            self._encode_headers(headers)
         self._count += 1
-        try:
-            message.key = key
-            message.value = value
-            message.correlationId = correlation_id = str(self._count)
-            if expected != -1:
-                message.expectedOffset = expected
-            if headers:
-                message.headers.update(headers)
-            encoded = message.SerializeToString()
-        except TypeError as error:
-            raise wrong_type(error, value, key, headers) from None
-        finally:
-            if headers:
-                message.headers.clear()
-            if expected != -1:
-                message.ClearField("expectedOffset")
-        self._reused_bytes += len(encoded)
-        return PublishFuture(correlation_id, encoded, partition)
+        correlation_id = f"{self._count}"
+        frame = b"".join(
+            (
+                _KEY[len(key)] if key else b"",
+                key,
+                _VALUE[len(value)] if value else b"",
+                value,
+                self._encoded_headers,
+                _CORRELATION_ID[len(correlation_id)],
+                correlation_id.encode(),
+            )
+        )
+        if expected != -1:
+            condition = api_pb2.BatchMessage()
+            condition.expectedOffset = expected
+            frame += condition.SerializeToString()
+        return PublishFuture(correlation_id, frame, partition)
+
+    def _encode_headers(self, headers: Mapping[str, bytes] | None) -> None:
+        copy = dict(headers or ())  # the caller may change its mapping for the next message
+        parts: list[bytes] = []
+        for name, content in copy.items():
+            if not isinstance(content, bytes):
+                raise wrong_type(TypeError(_NOT_BYTES), b"", b"", copy)
+            parts += _header_prefix(name, len(content)), content
+        self._headers = None if headers is None else copy
+        self._encoded_headers = b"".join(parts)
 
     def request(self, future: PublishFuture) -> bytes:
         """Return the PublishRequest of a message, for a unary call."""
@@ -84,27 +123,9 @@ class RequestEncoder:
     def batch(self, batch_id: int, futures: list[PublishFuture], fields: bytes) -> list[bytes]:
         """Return the parts of a framed PublishBatchRequest, for consecutive messages of one partition."""
         name = b"%d" % batch_id
-        head = b"%b%c%c%b%b" % (
-            self._heads[futures[0].partition],
-            _CORRELATION_ID_TAG,
-            len(name),
-            name,
-            fields,
-        )
-        parts, size = [b"", head], len(head)
+        parts = [self._heads[futures[0].partition], _CORRELATION_ID[len(name)], name, fields]
         for future in futures:
-            prefix = _entry_prefix(future.bytes)
-            parts += prefix, future.frame
-            size += len(prefix) + future.bytes
-        parts[0] = message_prefix(size)
-        return parts
-
-
-@lru_cache(maxsize=4096)
-def _entry_prefix(size: int) -> bytes:
-    """Return the tag and the varint length that precede a message of `size` bytes in a batch."""
-    prefix = [_MESSAGES_TAG]
-    while size > 0x7F:
-        prefix.append(size & 0x7F | 0x80)
-        size >>= 7
-    return bytes([*prefix, size])
+            parts.append(_MESSAGE[future.bytes])
+            parts.append(future.frame)
+        request = b"".join(parts)
+        return [message_prefix(len(request)), request]

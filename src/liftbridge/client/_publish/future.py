@@ -4,16 +4,47 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator
+from itertools import accumulate
 from typing import Any, TypeAlias
 
 import anyio
 
+from liftbridge.client._connections.uplink import Upload
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.values import Ack
+from liftbridge.proto import api_pb2
 
 Result: TypeAlias = "Ack | Any"
 """An `Ack`, or None with `AckPolicy.NONE`. The alias uses `Any` instead of None, so that type checkers accept
 both `ack.offset` and `ack is None`."""
+
+
+class BatchAcks:
+    """The acks in the response to a batch. Most programs read few of them, so each is built on demand."""
+
+    __slots__ = ("_committed", "_duplicates", "_received", "_stream", "_subject", "offsets")
+
+    def __init__(self, response: api_pb2.PublishBatchResponse) -> None:
+        last = response.ack
+        self._stream = last.stream
+        self._subject = last.msgSubject
+        self._committed = last.commitTimestamp
+        # Slices are lists, which are much faster to read than repeated fields.
+        self.offsets = response.offsets[:]
+        self._received = list(accumulate(response.timestampDeltas[:]))
+        self._duplicates = response.duplicates[:]
+
+    def ack(self, index: int, future: PublishFuture) -> Ack:
+        return Ack(
+            self._stream,
+            future.partition,
+            self.offsets[index],
+            self._subject,
+            future.correlation_id,
+            self._received[index],
+            self._committed,
+            index in self._duplicates,
+        )
 
 
 class PublishFuture:
@@ -26,6 +57,7 @@ class PublishFuture:
         "_ack",
         "_error",
         "_event",
+        "_index",
         "bytes",
         "correlation_id",
         "deadline",
@@ -37,6 +69,7 @@ class PublishFuture:
         "refused",
         "seen",
         "sent",
+        "upload",
     )
 
     def __init__(self, correlation_id: str, frame: bytes, partition: int) -> None:
@@ -51,7 +84,8 @@ class PublishFuture:
         self.refused = False  # the server rejected the message, and it will be resent
         self.may_be_stored = False  # an earlier attempt may have stored the message
         self.seen = False
-        self._ack: Ack | None = None
+        self.upload: Upload | None = None  # of the latest attempt
+        self._ack: Ack | BatchAcks | None = None
         self._error: LiftbridgeError | None = None
         # The event that waiters block on; replaced by True once the future has a result.
         self._event: anyio.Event | None | bool = None
@@ -73,6 +107,11 @@ class PublishFuture:
         self.seen = True
         if self._error is not None:
             raise self._error
+        return self._built_ack()
+
+    def _built_ack(self) -> Ack | None:
+        if isinstance(self._ack, BatchAcks):
+            self._ack = self._ack.ack(self._index, self)
         return self._ack
 
     @property
@@ -80,10 +119,16 @@ class PublishFuture:
         """The error of a failed message, or None if it succeeded or is still pending."""
         return self._error
 
-    def settle(self, ack: Ack | None, error: LiftbridgeError | None = None) -> None:
+    def settle(
+        self, ack: Ack | BatchAcks | None, error: LiftbridgeError | None = None, index: int = 0
+    ) -> None:
         """Set the result and wake the waiting tasks. Only the publisher calls this."""
-        event, self._event = self._event, True
-        self._ack, self._error = ack, error
+        event = self._event
+        self._event = True
+        self._ack = ack
+        self._index: int = index  # in the batch
+        self._error = error
         self.frame = b""
-        if isinstance(event, anyio.Event):
+        self.upload = None
+        if event is not None and isinstance(event, anyio.Event):
             event.set()

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import anyio.abc
 
 from liftbridge.client._connections.connection import GrpcClientConnection
+from liftbridge.client._connections.uplink import Upload
 from liftbridge.client._publish.calls import PublishCall
 from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.producers import PartitionSendQueue
@@ -56,13 +57,13 @@ class LeaderPublishCallPool:
             call = self._calls[leader] = PublishCall(leader, self._encoder, numbered=True, to_leader=True)
         return call
 
-    async def send(self, call: PublishCall, data: bytes) -> None:
+    async def send(self, call: PublishCall, data: bytes, upload: Upload) -> None:
         """Send encoded messages on a call, unless it has ended and they are resent anyway."""
         try:
             if not call.is_open and self._is_current(call):
                 await self._open(call)
             if self._is_current(call):
-                await call.rpc.send(data)
+                await call.rpc.send(data, upload=upload)
         except RpcError as error:
             self._on_error(call, error)
 
@@ -72,6 +73,12 @@ class LeaderPublishCallPool:
         if call is not None and call.is_open:
             call.rpc.cancel()
         self._leave(leader, is_at_fault)
+
+    def end_retired(self) -> None:
+        """End the unused calls that keep retired connections open."""
+        for leader in [each for each in self._calls if each.draining]:
+            if not any(queue.leader is leader for queue in self._queues.values()):
+                self.end(leader, is_at_fault=False)
 
     def _is_current(self, call: PublishCall) -> bool:
         return self._calls.get(call.connection) is call

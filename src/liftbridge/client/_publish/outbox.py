@@ -1,7 +1,7 @@
 """The messages of a publisher that have no result yet.
 
 Invariants:
-- Each message is in exactly one place: `unsent`, `in_flight`, or the `held` of its partition's send queue.
+- Each message is in exactly one place: `unsent`, `in_flight`, or its partition's send queue.
 - Messages that must be resent return to the front of `unsent`, in the order in which they were sent.
 """
 
@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Iterable
+from itertools import chain
 
 from liftbridge.client._publish.fire_and_forget import FireAndForgetTracker
-from liftbridge.client._publish.future import PublishFuture
+from liftbridge.client._publish.future import BatchAcks, PublishFuture
 from liftbridge.client._publish.producers import PartitionSendQueue
 from liftbridge.client._publish.single import lost_ack, unknown_outcome
 from liftbridge.client._publish.state import PublisherSettings
+from liftbridge.client._util.background import current_clock
 from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import LiftbridgeError, RpcError
 from liftbridge.client.values import Ack
@@ -27,6 +30,7 @@ class Outbox:
 
     def __init__(self, settings: PublisherSettings, *, numbered: bool) -> None:
         self._settings = settings
+        self._now = current_clock()
         self.numbered = numbered  # whether messages get sequence numbers
         self.unsent: deque[PublishFuture] = deque()
         self.in_flight: dict[str, PublishFuture] = {}  # by correlation id, in sending order
@@ -35,7 +39,10 @@ class Outbox:
         self.held = 0  # the number of messages waiting in stopped send queues
         self.moving: set[int] = set()  # partitions whose send queues are stopped for a change of server
         self.fire_and_forget = FireAndForgetTracker(settings.stream)
-        self.bytes = 0
+        self.outstanding = 0  # the number of messages that are neither acknowledged nor failed
+        self.bytes = 0  # their size
+        self.stranded = 0  # how many of them were for skipped partitions at the last count
+        self.stranded_bytes = 0
         self.largest_acked = 0  # in bytes
         self.last_refusal = ""  # why the server last rejected a message; cleared by the next ack
         self.work = ReusableEvent()  # woken when there is something to send
@@ -43,10 +50,16 @@ class Outbox:
         self.refusal = ReusableEvent()  # woken when `has_refused` becomes true
         self._failed: list[PublishFuture] = []
 
-    @property
-    def outstanding(self) -> int:
-        """The number of messages that are neither acknowledged nor failed."""
-        return len(self.in_flight) + len(self.unsent) + self.held
+    def count_stranded(self, skipped: set[int]) -> None:
+        """Count the messages for offline partitions, so that they leave room for the other partitions."""
+        sizes = []
+        if skipped:
+            queued = (chain(each.held, each.behind_gap) for each in self.queues.values())
+            futures = chain(self.unsent, self.in_flight.values(), *queued)
+            sizes = [each.bytes for each in futures if each.partition in skipped]
+            self.settled.wake()
+        self.stranded = len(sizes)
+        self.stranded_bytes = sum(sizes)
 
     async def wait_for_work(self) -> None:
         if not self.unsent:
@@ -58,13 +71,8 @@ class Outbox:
             queue = self.queues[future.partition] = PartitionSendQueue()
         return queue
 
-    def note_sent(self, futures: list[PublishFuture], now: float) -> None:
-        """Put dequeued messages in flight, and start their timeouts."""
-        deadline, give_up = now + self._settings.ack_timeout, now + self._settings.retry_timeout
+    def put_in_flight(self, futures: list[PublishFuture]) -> None:
         for future in futures:
-            future.deadline = deadline
-            if future.give_up > give_up:
-                future.give_up = give_up
             self.in_flight[future.correlation_id] = future
 
     # Resending.
@@ -128,23 +136,47 @@ class Outbox:
 
     # Results.
 
-    def acknowledge(self, future: PublishFuture, ack: Ack) -> None:
-        """Settle a message with its ack, unless the message is no longer in flight."""
-        if self.in_flight.pop(future.correlation_id, None) is None:
+    def acknowledge(self, batch: Iterable[tuple[int, PublishFuture]], acks: Ack | BatchAcks) -> None:
+        """Settle stored messages of one partition, given with their indexes, if they are still in flight."""
+        in_flight = self.in_flight
+        futures = []
+        upload = None
+        for index, future in batch:
+            if in_flight.pop(future.correlation_id, None) is not None:
+                upload = future.upload
+                futures.append(future)
+                self.bytes -= future.bytes
+                if future.bytes > self.largest_acked:
+                    self.largest_acked = future.bytes
+                future.settle(acks, None, index)
+        if not futures:
             return
+        now = self._now()
+        if upload is not None:
+            upload.moved_at = now
         self.last_refusal = ""
-        self.bytes -= future.bytes
-        if future.bytes > self.largest_acked:
-            self.largest_acked = future.bytes
+        self.outstanding -= len(futures)
         if self.numbered:
-            self.queues[future.partition].settle(future)
-        future.settle(ack)
+            queue = self.queues[futures[0].partition]
+            queue.retry_until = now + self._settings.retry_timeout
+            queue.settle_all(futures)
+            self._pass_gap(queue)
+
+    def _pass_gap(self, queue: PartitionSendQueue) -> None:
+        if queue.behind_gap:
+            self.unsent.extendleft(reversed(queue.pass_gap(self._now())))
+            self.work.wake()
 
     def settle(self, future: PublishFuture, ack: Ack | None, error: LiftbridgeError | None = None) -> None:
+        if future.done:  # the publisher was closed while the message had a call of its own
+            return
         self.in_flight.pop(future.correlation_id, None)
+        self.outstanding -= 1
         self.bytes -= future.bytes
         if future.number >= 0:
-            self.queues[future.partition].settle(future)
+            queue = self.queues[future.partition]
+            queue.settle(future)
+            self._pass_gap(queue)
         future.settle(ack, error)
         if error is not None:
             if len(self._failed) >= _MAX_KEPT_FAILURES:
@@ -165,6 +197,8 @@ class Outbox:
             self.settle(future, None, lost_ack(error))
         for queue in self.queues.values():
             self.unsent.extend(queue.restart([]))
+            self.unsent.extend(queue.behind_gap)
+            queue.behind_gap.clear()
         self.held = 0
         self.moving.clear()
         for future in self.unsent:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Protocol
 
-from liftbridge.client.values import StreamInfo
+from liftbridge.client.values import PartitionInfo, StreamInfo
 from liftbridge.protocol.keys import partition_of_key
 
 
@@ -33,10 +33,22 @@ def partition_for(
     count = len(stream.partitions)
     if key and stream.keyed and isinstance(key, bytes):  # the publish reports a key of another type
         return partition_of_key(key, count)
-    chosen = 0 if partitioner is None else partitioner(stream.name, key, value, count)
+    if partitioner is None:
+        return 0
+    chosen = partitioner(stream.name, key, value, count)
     if not 0 <= chosen < count:
         raise ValueError(f"the partitioner chose {chosen}; there are {count} partitions, numbered from 0")
+    if type(partitioner) is RoundRobin and is_offline(stream.partitions[chosen]):
+        for _ in range(count):  # if all are offline, this returns to the first choice
+            chosen = partitioner(stream.name, key, value, count)
+            if not is_offline(stream.partitions[chosen]):
+                break
     return chosen
+
+
+def is_offline(partition: PartitionInfo) -> bool:
+    """Return whether a partition has no leader, and a message would not resume it either."""
+    return not (partition.leader or partition.paused)
 
 
 def by_key(stream: str, key: bytes, value: bytes, partitions: int) -> int:
@@ -45,7 +57,7 @@ def by_key(stream: str, key: bytes, value: bytes, partitions: int) -> int:
 
 
 class RoundRobin:
-    """A partitioner that cycles through the partitions of each stream."""
+    """A partitioner that cycles through the partitions of each stream. Those without a leader are skipped."""
 
     def __init__(self) -> None:
         self._counts: defaultdict[str, int] = defaultdict(int)

@@ -23,10 +23,10 @@ from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.leader_calls import LeaderPublishCallPool
 from liftbridge.client._publish.outbox import Outbox
 from liftbridge.client._publish.partition_choice import PartitionChooser
-from liftbridge.client._publish.quota_delays import QuotaDelayTracker
 from liftbridge.client._publish.responses import ResponseHandler
 from liftbridge.client._publish.single import lost_ack
 from liftbridge.client._publish.state import MainCallState, PublisherSettings
+from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import (
     AckTimeoutError,
@@ -40,6 +40,7 @@ from liftbridge.client.values import AckPolicy
 from liftbridge.util.backoff import ExponentialBackoff
 
 _MAX_RESEND_DELAY = 1.0  # maximum seconds before rejected messages are resent
+_MAX_WATCH_INTERVAL = 2.0  # maximum seconds between checks of the timeouts and the offline partitions
 _BROKEN_CALLS_BEFORE_WARNING = 3  # a proxy that keeps resetting calls makes publishing very slow
 # Statuses with which the server would reject any further call of this client.
 _FATAL_STATUSES = (StatusCode.UNAUTHENTICATED, StatusCode.PERMISSION_DENIED, StatusCode.UNIMPLEMENTED)
@@ -62,16 +63,16 @@ class PublishPipeline:
         self._settings = settings
         self._outbox = outbox
         self._encoder = encoder
+        self._partitions = partitions
+        self._resend_backoff = ExponentialBackoff(settings.options.retry_pause, _MAX_RESEND_DELAY)
         self._main = main = MainCallState()
-        self._delays = delays = QuotaDelayTracker(
-            settings.stream, settings.ack_timeout, settings.retry_timeout
-        )
-        self._responses = ResponseHandler(router, settings, outbox, main, partitions, delays)
+        self._timeouts = timeouts = AckTimeouts(settings.stream, settings.ack_timeout, settings.retry_timeout)
+        self._responses = ResponseHandler(router, settings, outbox, main, partitions, timeouts)
         self._leaders = LeaderPublishCallPool(
             outbox.queues, encoder, self._responses.receive, self._on_leader_call_ended
         )
         self._dispatcher = Dispatcher(
-            router, settings, outbox, main, partitions, delays, self._leaders, encoder
+            router, settings, outbox, main, partitions, timeouts, self._leaders, encoder
         )
         self._broken_calls = 0  # calls that ended with an error on a connection that may pass through a proxy
         self._ended = anyio.Event()
@@ -90,7 +91,7 @@ class PublishPipeline:
         self._ended = anyio.Event()
         self._main.is_ending = True
         self._outbox.work.wake()
-        await self._delays.wait(self._ended.wait)
+        await self._timeouts.wait(self._ended.wait)
         self._main.is_ending = False
 
     async def run(self) -> None:
@@ -134,7 +135,7 @@ class PublishPipeline:
         except TimeoutError as error:
             raise RpcError.of(Reason.UNAVAILABLE, "timed out opening a publish call to a server") from error
         self._outbox.requeue_in_flight()
-        self._main.has_ack = self._main.is_renewing = False
+        self._main.has_ack = self._main.is_renewing = self._main.lacks_nats = False
         self._outbox.fire_and_forget.forget_all()
         lost: list[RpcError] = []
         self._main.is_open = True
@@ -178,25 +179,37 @@ class PublishPipeline:
 
     async def _resend(self, call: PublishCall) -> None:
         """Resend rejected messages, with exponential backoff while the server keeps rejecting them."""
-        backoff = ExponentialBackoff(self._settings.options.retry_pause, _MAX_RESEND_DELAY)
-        pause = backoff.next_delay()
+        outbox = self._outbox
         while True:
-            while not self._outbox.has_refused():
-                backoff.reset()
-                pause = backoff.next_delay()
-                await self._outbox.refusal.wait()
+            while not outbox.has_refused():
+                await outbox.refusal.wait()
+                if not outbox.last_refusal or self._main.has_ack:
+                    self._resend_backoff.reset()
+            recent = anyio.current_time() + self._settings.retry_timeout - _MAX_RESEND_DELAY
+            if any(each.stopped and each.retry_until > recent for each in outbox.queues.values()):
+                self._resend_backoff.reset()  # that partition has just had an ack, so it has only met a gap
+            pause = self._resend_backoff.next_delay()
             await anyio.sleep(pause)
-            pause = backoff.next_delay()
-            self._outbox.requeue_refused()
+            if self._main.lacks_nats and (outbox.numbered or self._settings.at_least_once):
+                # The next call goes to another server, also behind a balancer.
+                raise RpcError.of(
+                    Reason.NATS_UNAVAILABLE, "the server has no connection to NATS", may_have_run=True
+                )
+            outbox.requeue_refused()
             await anyio.sleep(pause)  # give the server time to respond to the resent messages
 
     async def _watch_timeouts(self, call: PublishCall) -> None:
-        """Fail or resend messages whose acks time out."""
+        """Fail or resend messages whose acks time out, and notice changes of the leaders."""
         while True:
             now = anyio.current_time()
+            self._leaders.end_retired()
+            if self._outbox.outstanding or self._partitions.skipped:
+                self._partitions.update_skipped()
+                self._outbox.count_stranded(self._partitions.skipped)
+            self._timeouts.extend(self._outbox.in_flight.values())
             due = min((future.deadline for future in self._outbox.in_flight.values()), default=math.inf)
             if due > now:
-                await anyio.sleep(min(due - now, self._settings.ack_timeout / 4))
+                await anyio.sleep(min(due - now, self._settings.ack_timeout / 4, _MAX_WATCH_INTERVAL))
             else:
                 self._on_overdue(now)
                 self._outbox.settled.wake()

@@ -110,9 +110,22 @@ class PartitionSendQueue:
         leader: The leader connection that its messages use, or None for the connection to any server.
         stopped: Whether the queue is waiting to resend a message or to switch servers.
         held: The messages that are held back while the queue is stopped.
+        behind_gap: The messages from the first gap in the numbers on, which a failed message has left. The
+            leader accepts a gap only if no earlier message may be resent, so they wait for those results.
+        retry_until: One retry timeout after the last ack. Until then no message fails because of a gap.
     """
 
-    __slots__ = ("_acked", "_early", "_last", "_producer", "held", "leader", "stopped")
+    __slots__ = (
+        "_acked",
+        "_early",
+        "_last",
+        "_producer",
+        "behind_gap",
+        "held",
+        "leader",
+        "retry_until",
+        "stopped",
+    )
 
     def __init__(self) -> None:
         self._producer = ProducerSequenceCounter()
@@ -122,6 +135,35 @@ class PartitionSendQueue:
         self.leader: GrpcClientConnection | None = None
         self.stopped = False
         self.held: deque[PublishFuture] = deque()
+        self.behind_gap: deque[PublishFuture] = deque()
+        self.retry_until = -math.inf
+
+    def hold_behind_gap(self, futures: list[PublishFuture], now: float) -> list[PublishFuture]:
+        """Move the messages that have to wait to `behind_gap`, and return the others."""
+        waiting = self.behind_gap
+        if not waiting and futures[0].number < 0:  # nothing is being resent
+            return futures
+        for index, future in enumerate(futures):
+            is_ahead = (
+                0 <= future.number < waiting[0].number if waiting else not self._follows_gap(future, now)
+            )
+            if not is_ahead:
+                waiting += futures[index:]
+                return futures[:index]
+        return futures
+
+    def pass_gap(self, now: float) -> list[PublishFuture]:
+        """Dequeue the messages between this gap and the next, if all earlier ones have their results."""
+        waiting = self.behind_gap
+        futures = []
+        if waiting[0].number == self._acked:
+            while waiting and not self._follows_gap(waiting[0], now):
+                futures.append(waiting.popleft())
+        return futures
+
+    def _follows_gap(self, future: PublishFuture, now: float) -> bool:
+        # Expired messages make their last attempt together, instead of waiting for a timeout at each gap.
+        return future.number - 1 in self._early and now < max(future.give_up, self.retry_until)
 
     def fields(self, future: PublishFuture, now: float) -> bytes:
         """Return the sequence number fields for a message that is being sent, numbering it if necessary."""
@@ -171,7 +213,18 @@ class PartitionSendQueue:
             if number > self._acked:
                 self._early.add(number)
             return
-        number += 1
+        self._advance_to(number + 1)
+
+    def settle_all(self, futures: list[PublishFuture]) -> None:
+        """Like `settle` for messages in the order of their numbers."""
+        end = self._acked + len(futures)
+        if futures[-1].number == end - 1:
+            self._advance_to(end)
+        else:
+            for future in futures:
+                self.settle(future)
+
+    def _advance_to(self, number: int) -> None:
         while number in self._early:
             self._early.remove(number)
             number += 1

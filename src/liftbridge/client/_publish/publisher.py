@@ -9,7 +9,8 @@ Invariants:
 - A rejection affects only the rejected message.
 - Every future gets a result: an ack, a rejection, an ack timeout, or an error after no server was
   reachable for `Options.retry_timeout`.
-- At most `max_in_flight` messages and `max_bytes` bytes await acks. `send` waits at these limits.
+- At most `max_in_flight` messages and `max_bytes` bytes await acks. `send` waits at these limits. Messages
+  for offline partitions that round robin skips may take as much again.
 """
 
 from __future__ import annotations
@@ -95,7 +96,11 @@ class Publisher:
         if self._is_full():
             await self._wait_for_room()
         if partition is None:
-            partition = await self._partitions.choose(key, value) if key or self._has_partitioner else 0
+            partition = 0
+            if key or self._has_partitioner:
+                if self._partitions.is_expired:
+                    await self._partitions.refresh()
+                partition = self._partitions.choose(key, value)
         if expected_offset != -1 and not self._has_checked_offsets:
             self._has_checked_offsets = True
             await self._warnings.check_expected_offset(self._settings.stream)
@@ -122,7 +127,11 @@ class Publisher:
             else:
                 value, key, headers, partition = message, b"", None, None
             if partition is None:
-                partition = await self._partitions.choose(key, value) if key or self._has_partitioner else 0
+                partition = 0
+                if key or self._has_partitioner:
+                    if self._partitions.is_expired:
+                        await self._partitions.refresh()
+                    partition = self._partitions.choose(key, value)
             futures.append(self._enqueue(value, key, headers, partition, -1))
         return futures
 
@@ -158,7 +167,11 @@ class Publisher:
 
     def _is_full(self) -> bool:
         outbox = self._outbox
-        return outbox.outstanding >= self._max_in_flight or outbox.bytes >= self._max_bytes
+        if outbox.outstanding < self._max_in_flight and outbox.bytes < self._max_bytes:
+            return False
+        count = outbox.outstanding - min(outbox.stranded, self._max_in_flight)
+        size = outbox.bytes - min(outbox.stranded_bytes, self._max_bytes)
+        return count >= self._max_in_flight or size >= self._max_bytes
 
     async def _wait_for_room(self) -> None:
         while self._is_full() and not self._closed:
@@ -173,6 +186,7 @@ class Publisher:
         if not outbox.unsent:
             outbox.work.wake()
         outbox.unsent.append(future)
+        outbox.outstanding += 1
         outbox.bytes += future.bytes
         return future
 

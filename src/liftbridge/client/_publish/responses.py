@@ -12,10 +12,9 @@ import anyio.lowlevel
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.calls import PublishCall
-from liftbridge.client._publish.future import PublishFuture
+from liftbridge.client._publish.future import BatchAcks, PublishFuture
 from liftbridge.client._publish.outbox import Outbox
 from liftbridge.client._publish.partition_choice import PartitionChooser
-from liftbridge.client._publish.quota_delays import QuotaDelayTracker
 from liftbridge.client._publish.single import (
     STALE_PARTITION_STATUSES,
     final_error,
@@ -24,6 +23,7 @@ from liftbridge.client._publish.single import (
     unknown_outcome,
 )
 from liftbridge.client._publish.state import MainCallState, PublisherSettings
+from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.client.errors import (
     IncorrectOffsetError,
     MessageTooLargeError,
@@ -35,12 +35,11 @@ from liftbridge.client.errors import (
     RpcError,
     StatusCode,
 )
-from liftbridge.client.values import Ack, AckPolicy, ack_of
+from liftbridge.client.values import AckPolicy, ack_of
 from liftbridge.proto import api_pb2
 
 _decode_response = api_pb2.PublishResponse.FromString
 _decode_batch_response = api_pb2.PublishBatchResponse.FromString
-_make_ack = Ack._make
 _Code = api_pb2.PublishAsyncError
 _ASYNC_ERRORS: dict[int, tuple[type[RpcError], StatusCode]] = {
     _Code.BAD_REQUEST: (PublishError, StatusCode.INVALID_ARGUMENT),
@@ -67,14 +66,14 @@ class ResponseHandler:
         outbox: Outbox,
         main: MainCallState,
         partitions: PartitionChooser,
-        delays: QuotaDelayTracker,
+        timeouts: AckTimeouts,
     ) -> None:
         self._router = router
         self._settings = settings
         self._outbox = outbox
         self._main = main
         self._partitions = partitions
-        self._delays = delays
+        self._timeouts = timeouts
 
     async def receive(self, call: PublishCall) -> None:
         """Handle the responses of a call, and raise RpcError when it ends."""
@@ -105,14 +104,16 @@ class ResponseHandler:
         future = self._outbox.in_flight.get(response.correlationId or ack.correlationId)
         if future is None:  # a late response, a quota delay notice, or a fire-and-forget rejection
             if response.HasField("delay"):
-                self._delays.note(response.delay.reason, response.delay.correlationId, self._outbox.in_flight)
+                self._timeouts.on_quota_delay(
+                    response.delay.reason, response.delay.correlationId, self._outbox.in_flight
+                )
             elif self._settings.policy is AckPolicy.NONE and response.HasField("asyncError"):
                 self._on_fire_and_forget_refusal(response.correlationId, response.asyncError)
         elif response.HasField("asyncError"):
             self._on_refusal(call, future, response.asyncError)
         else:
             self._main.has_ack = True
-            self._outbox.acknowledge(future, ack_of(ack, future.partition))
+            self._outbox.acknowledge([(0, future)], ack_of(ack, future.partition))
 
     def _on_batch_response(self, call: PublishCall, raw: bytes) -> None:
         response = _decode_batch_response(raw)
@@ -121,11 +122,11 @@ class ResponseHandler:
             if response.HasField("delay"):
                 delayed = call.unanswered.get(response.delay.correlationId)
                 first = delayed[0].correlation_id if delayed else ""
-                self._delays.note(response.delay.reason, first, self._outbox.in_flight)
+                self._timeouts.on_quota_delay(response.delay.reason, first, self._outbox.in_flight)
         elif len(batch) == 1 and (ack := response.ack).correlationId == batch[0].correlation_id:
             # This is the message's own ack, which is quicker to read than the lists.
             self._main.has_ack = True
-            self._outbox.acknowledge(batch[0], ack_of(ack, batch[0].partition))
+            self._outbox.acknowledge(enumerate(batch), ack_of(ack, batch[0].partition))
         elif self._acknowledge_batch(batch, response) < len(batch):
             errors = {index: each.error for each in response.refusals for index in each.indexes}
             if response.HasField("error"):
@@ -136,27 +137,13 @@ class ResponseHandler:
 
     def _acknowledge_batch(self, batch: list[PublishFuture], response: api_pb2.PublishBatchResponse) -> int:
         """Settle the stored messages of a batch, and return their number."""
-        last = response.ack
-        stream, subject, committed = last.stream, last.msgSubject, last.commitTimestamp
-        # Slices are lists, which are much faster to read than repeated fields.
-        deltas, duplicates = response.timestampDeltas[:], response.duplicates[:]
-        count = received = 0
-        for index, offset in enumerate(response.offsets[:]):
-            received += deltas[index]
-            if offset >= 0:
-                future = batch[index]
-                ack = (
-                    stream,
-                    future.partition,
-                    offset,
-                    subject,
-                    future.correlation_id,
-                    received,
-                    committed,
-                    index in duplicates,
-                )
-                self._outbox.acknowledge(future, _make_ack(ack))
-                count += 1
+        acks = BatchAcks(response)
+        count = len(acks.offsets) - acks.offsets.count(-1)
+        if count == len(batch):
+            self._outbox.acknowledge(enumerate(batch), acks)
+        else:
+            stored = [(index, batch[index]) for index, offset in enumerate(acks.offsets) if offset >= 0]
+            self._outbox.acknowledge(stored, acks)
         if count:
             self._main.has_ack = True
         return count
@@ -180,6 +167,7 @@ class ResponseHandler:
             self._main.is_renewing = True
             self._outbox.in_flight[correlation_id] = resend
             self._outbox.refused.append(resend)
+            self._outbox.outstanding += 1
             self._outbox.bytes += resend.bytes
             self._outbox.work.wake()
 
@@ -195,15 +183,19 @@ class ResponseHandler:
             future.deadline = math.inf
             self._outbox.refused.append(future)
             return
+        if refusal.reason == Reason.NATS_UNAVAILABLE and not call.to_leader:
+            self._main.lacks_nats = True
         if refusal.reason == Reason.MESSAGE_TOO_LARGE:
             refusal = refusal.reworded(MessageTooLargeError)
         elif self._outbox.numbered and refusal.reason in _RESEND_IF_NUMBERED:
-            leader = self._outbox.queues[future.partition].leader
-            if leader is not None and refusal.reason != Reason.EARLIER_MESSAGES_MISSING:
-                self._router.leader_failed(leader)
+            queue = self._outbox.queues[future.partition]
+            if refusal.reason == Reason.EARLIER_MESSAGES_MISSING:
+                future.give_up = max(future.give_up, queue.retry_until)
+            else:
+                self._outbox.last_refusal = refusal.message
+                if queue.leader is not None:
+                    self._router.leader_failed(queue.leader)
             if anyio.current_time() < future.give_up:
-                if refusal.reason != Reason.EARLIER_MESSAGES_MISSING:
-                    self._outbox.last_refusal = refusal.message
                 self._outbox.schedule_resend(future)
                 return
             refusal = unknown_outcome(refusal)

@@ -53,6 +53,7 @@ async def publish_one(
     may_be_stored: bool = False,
     stream: str | None = None,
     method: str = "Publish",
+    excludes_upload: bool = False,
 ) -> Ack | None:
     """Publish a message and wait for its ack. Raises the errors of `Client.publish`.
 
@@ -65,6 +66,7 @@ async def publish_one(
         fields: Given the current time, returns the sequence number fields to append to the request. None if
             the servers do not support sequence numbers.
         may_be_stored: Whether an earlier attempt may have stored the message.
+        excludes_upload: Whether an attempt's timeout restarts while the request is moving.
     """
     began, left = router.tasks.now(), retry_timeout
     retries = RetryBudget(retry_timeout, pause, began)
@@ -84,7 +86,9 @@ async def publish_one(
                 began, left = anyio.current_time(), retries.left
             attempt_timeout = min(timeout, left)
             margin = min(_SERVER_TIMEOUT_MARGIN, attempt_timeout / 10)
-            raw = await connection.unary(method, numbered, attempt_timeout, margin=margin)
+            raw = await connection.unary(
+                method, numbered, attempt_timeout, margin=margin, excludes_upload=excludes_upload
+            )
             response = api_pb2.PublishResponse.FromString(raw)
             return _acknowledged(response, policy, response.partition if method == "Append" else partition)
         except TlsError:

@@ -28,6 +28,7 @@ class MainCallState:
     is_open: bool = False
     is_ending: bool = False  # `flush` has requested a clean end
     is_renewing: bool = False  # it must end because its token has expired
+    lacks_nats: bool = False  # its server has refused a message for that reason
     has_response: bool = False  # on this call, or on a call to a leader
     has_ack: bool = False  # likewise
     responded_at: float = -math.inf  # when a main call last received a response

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from liftbridge.client._publish.future import PublishFuture
+from liftbridge.client._publish.future import BatchAcks, PublishFuture
 from liftbridge.client._publish.publisher import Publisher
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.values import Ack
@@ -46,8 +46,10 @@ class _TracedFuture(PublishFuture):
         super().__init__(plain.correlation_id, plain.frame, plain.partition)
         self._sending: PublishTraceSpan | None = sending
 
-    def settle(self, ack: Ack | None, error: LiftbridgeError | None = None) -> None:
-        super().settle(ack, error)
+    def settle(
+        self, ack: Ack | BatchAcks | None, error: LiftbridgeError | None = None, index: int = 0
+    ) -> None:
+        super().settle(ack, error, index)
         if self._sending is not None:  # with `AckPolicy.NONE`, a resent message is settled twice
             sending, self._sending = self._sending, None
-            sending.end(ack, error)
+            sending.end(self._built_ack(), error)
