@@ -14,10 +14,14 @@ from pathlib import Path
 from keyed_streams import KEYED_STREAMS
 from ordered_queues import ORDERED_QUEUES
 from planted_bug import ROOT, Bug, built
+from publish_lanes import PUBLISH_LANES
 from repeated_messages import REPEATED_MESSAGES
 from reverted_fixes import REVERTED_FIXES
 
-BUGS = {bug.name: bug for bug in (*REPEATED_MESSAGES, *REVERTED_FIXES, *KEYED_STREAMS, *ORDERED_QUEUES)}
+BUGS = {
+    bug.name: bug
+    for bug in (*REPEATED_MESSAGES, *REVERTED_FIXES, *KEYED_STREAMS, *ORDERED_QUEUES, *PUBLISH_LANES)
+}
 FOUND = 1  # the exit status of both pytest and the search
 
 

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 import trio
-from chaos.stub_producers import StubProducers
+from chaos.stub_producers import RESPONSE_SECONDS, StubProducers
 from virtual_cluster.balancer import open_balanced_call
 from virtual_cluster.faults import (
     DISK_FAULTS,
@@ -16,7 +16,7 @@ from virtual_cluster.faults import (
     let_time_pass,
 )
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.steps import STREAM, wait_healthy
+from virtual_cluster.steps import STREAM, until, wait_healthy
 from virtual_cluster.world import world
 
 
@@ -27,7 +27,7 @@ async def checked_producers(cluster):
     await producers.create()
     cluster.tasks.start_soon(producers.run)
     await trio.sleep(1)
-    yield
+    yield producers
     await wait_healthy(cluster)
     findings = await producers.finish()
     world.log(str(dict(producers.counts)))
@@ -45,6 +45,24 @@ async def test_leader_fails(cluster, fault):
         FAULTS[fault].begin(cluster, leader)
         await trio.sleep(8)
         FAULTS[fault].end(cluster, leader)
+
+
+@scenario
+async def test_partitions_are_added(cluster):
+    await cluster.form()
+    async with checked_producers(cluster) as producers:
+        await until(lambda: producers.counts["stubs: additions of partitions"] == 2)
+        await trio.sleep(2)
+
+
+@scenario
+async def test_majority_stays_away(cluster):
+    await cluster.form()
+    async with checked_producers(cluster):
+        cluster.kill("s1", "s2")
+        await trio.sleep(RESPONSE_SECONDS + 5)
+        cluster.start("s1")
+        cluster.start("s2")
 
 
 @scenario
