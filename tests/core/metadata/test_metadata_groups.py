@@ -215,6 +215,15 @@ def test_first_join_names_the_coordinator():
     assert choose_coordinator(["beta"], state.coordinated) == "beta"
 
 
+def test_join_that_would_replace_a_member_that_has_just_left_is_told_to_join_again():
+    state = with_streams(a=1)
+    joined = join(state, "c", "a").members["c"].joined
+    leave(state, "c")
+    with pytest.raises(MetadataError) as caught:
+        act(state, JoinGroupOperation("g", "c", ("a",), "alpha", replaced=joined))
+    assert caught.value.reason is Reason.NOT_A_MEMBER
+
+
 INVALID = Reason.INVALID_ARGUMENT
 REFUSED = Reason.FAILED_PRECONDITION
 FULL = Reason.RESOURCE_EXHAUSTED

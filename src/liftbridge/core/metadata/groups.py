@@ -258,7 +258,7 @@ class ConsumerGroupTable:
         member = None if group is None else group.members.get(operation.consumer_id)
         if operation.replaced and (member is None or member.joined != operation.replaced):
             raise refused(
-                Reason.FAILED_PRECONDITION,
+                Reason.NOT_A_MEMBER if member is None else Reason.FAILED_PRECONDITION,
                 f"the membership of consumer {shown(operation.consumer_id)} in group "
                 f"{shown(operation.group_id)} changed while this join was in progress; try again",
             )
