@@ -10,7 +10,6 @@ package main
 import (
 	"bufio"
 	"context"
-	"crypto/rand"
 	"fmt"
 	"log"
 	"os"
@@ -24,17 +23,25 @@ import (
 
 const partitions = 3
 
-func publish(ctx context.Context, client lb.APIClient, stream, customer, region, item string) error {
-	response, err := lb.Call(ctx, client.Publish, &lb.PublishRequest{
-		Stream: stream, Key: []byte(customer), Value: []byte(item),
-		Partition: int32(lb.PublishRequest_PARTITION_BY_KEY), AckPolicy: lb.AckPolicy_ALL, ExpectedOffset: -1,
-		// All attempts have the same id, so the order is stored once.
-		Headers: map[string][]byte{"region": []byte(region), "Nats-Msg-Id": []byte(rand.Text())},
+func publish(ctx context.Context, client lb.APIClient, stream string) error {
+	orders := make(chan []*lb.BatchMessage)
+	go func() {
+		defer close(orders)
+		for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+			if words := strings.SplitN(lines.Text(), " ", 3); len(words) == 3 {
+				headers := map[string][]byte{"region": []byte(words[1])}
+				orders <- []*lb.BatchMessage{{Key: []byte(words[0]), Value: []byte(words[2]), Headers: headers}}
+			} else {
+				log.Print("write CUSTOMER REGION ITEM")
+			}
+		}
+	}()
+	return lb.Produce(ctx, client, stream, orders, func(batch []*lb.BatchMessage, response *lb.PublishBatchResponse) {
+		if response.Error != nil || len(response.Refusals) > 0 {
+			log.Fatalf("%s was refused: %v", batch[0].Value, response)
+		}
+		fmt.Printf("published %s to partition %d\n", batch[0].Value, response.Partitions[0])
 	})
-	if err == nil {
-		fmt.Printf("published %s to partition %d\n", item, response.Partition)
-	}
-	return err
 }
 
 func read(ctx context.Context, client lb.APIClient, stream string, partition int32) error {
@@ -124,12 +131,6 @@ func main() {
 	}
 	go func() { check(lb.Consume(ctx, conn, stream+"-billing", []string{stream}, bill)) }()
 	go func() { check(lb.Work(ctx, conn, stream, "shipping", ship)) }()
-	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		if words := strings.SplitN(lines.Text(), " ", 3); len(words) == 3 {
-			check(publish(ctx, client, stream, words[0], words[1], words[2]))
-		} else {
-			log.Print("write CUSTOMER REGION ITEM")
-		}
-	}
+	check(publish(ctx, client, stream))
 	select {}
 }

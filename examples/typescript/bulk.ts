@@ -1,50 +1,56 @@
-// Creates a stream, publishes 100,000 messages in batches, and reads them back in batches. It does not retry them.
+// Creates a stream, publishes the lines of standard input, "KEY VALUE", in batches, and reads them back in batches.
 //
-//     npm ci && npm run build && node dist/bulk.js ADDRESS STREAM
-import { Readable, type Writable } from "node:stream";
+//     npm ci && npm run build && seq -f 'ann %g' 100000 | node dist/bulk.js ADDRESS STREAM
+import { createInterface } from "node:readline";
 import { credentials } from "@grpc/grpc-js";
 import { call, responses } from "./consumers";
+import { produce } from "./producer";
 import * as api from "./stubs/api";
 
-const MESSAGES = 100_000, BATCH_SIZE = 1000;
+const PARTITIONS = 3;
+const BATCH_SIZE = 1000;
 
 const [address, stream] = process.argv.slice(2);
 if (!stream) throw new Error("usage: node dist/bulk.js ADDRESS STREAM");
 const client = new api.APIClient(address, credentials.createInsecure());
 
-function* requests() {
-  for (let first = 0; first < MESSAGES; first += BATCH_SIZE) {
-    const messages = Array.from({ length: BATCH_SIZE }, (_, i) => ({ value: Buffer.from(`item-${first + i}`) }));
-    yield api.PublishBatchRequest.create({ stream, messages, ackPolicy: api.AckPolicy.ALL, correlationId: `${first}` });
+async function* readInput() {
+  const batch = [];
+  for await (const line of createInterface({ input: process.stdin })) {
+    const [key, ...value] = line.split(" ");
+    batch.push({ key: Buffer.from(key), value: Buffer.from(value.join(" ")) });
+    if (batch.length === BATCH_SIZE) yield batch.splice(0);
   }
+  yield batch;
 }
 
+/** Returns the number of messages in each partition. */
 async function publish() {
-  const publishing = client.publishBatches();
-  Readable.from(requests()).pipe(publishing as Writable); // sends without waiting for the responses
-  for await (const response of responses<api.PublishBatchResponse>(publishing)) {
+  const counts = new Array<number>(PARTITIONS).fill(0);
+  await produce(client, stream, readInput(), (batch, response) => {
     const error = response.error ?? response.refusals.at(0)?.error;
-    if (error) throw new Error(`the batch from item ${response.correlationId} on has failed: ${error.message}`);
-  }
+    if (error) throw new Error(`messages were refused: ${error.message}`);
+    for (const partition of response.partitions) counts[partition]++;
+    console.log(`published ${batch.length} messages`);
+  });
+  return counts;
 }
 
-async function read() {
-  const request = api.SubscribeRequest.create({ stream, startPosition: api.StartPosition.EARLIEST });
-  let count = 0;
+async function read(partition: number, count: number) {
+  const request = api.SubscribeRequest.create({ stream, partition, startPosition: api.StartPosition.EARLIEST });
+  let received = 0;
   for await (const batch of responses<api.RecordBatch>(client.subscribeBatches(request))) {
-    for (const record of batch.records) {
-      if (++count % 25_000 === 0) console.log(`read ${record.value} at offset ${record.offset}`);
-    }
-    if (count >= MESSAGES) return;
+    received += batch.records.length;
+    if (received >= count) break;
   }
+  console.log(`read ${received} messages from partition ${partition}`);
 }
 
 async function main() {
   await call(client, client.createStream, api.CreateStreamRequest.create({
-    name: stream, subject: stream, replicationFactor: -1,
+    name: stream, subject: stream, partitions: PARTITIONS, replicationFactor: -1,
   }));
-  await publish();
-  await read();
+  for (const [partition, count] of (await publish()).entries()) await read(partition, count);
 }
 
 void main();

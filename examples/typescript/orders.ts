@@ -3,10 +3,10 @@
 // number their steps in the customer's history with a conditional append. It runs until it is interrupted.
 //
 //     npm ci && npm run build && node dist/orders.js ADDRESS STREAM
-import { randomUUID } from "node:crypto";
 import { createInterface } from "node:readline";
 import { credentials } from "@grpc/grpc-js";
 import { call, consume, hasReason, responses, retry, work } from "./consumers";
+import { produce } from "./producer";
 import * as api from "./stubs/api";
 import { type Job, QueueClient } from "./stubs/queue";
 
@@ -18,14 +18,18 @@ const history = `${stream}-history`;
 const client = new api.APIClient(address, credentials.createInsecure());
 const queues = new QueueClient(address, credentials.createInsecure());
 
-async function publish(customer: string, region: string, item: string) {
-  const response = await call(client, client.publish, api.PublishRequest.create({
-    stream, key: Buffer.from(customer), value: Buffer.from(item),
-    partition: api.PublishRequest_Partitioning.PARTITION_BY_KEY, ackPolicy: api.AckPolicy.ALL, expectedOffset: -1n,
-    // All attempts have the same id, so the order is stored once.
-    headers: { region: Buffer.from(region), "Nats-Msg-Id": Buffer.from(randomUUID()) },
-  }));
-  console.log(`published ${item} to partition ${response.partition}`);
+async function* readOrders() {
+  for await (const line of createInterface({ input: process.stdin })) {
+    const [customer, region, ...item] = line.split(" ");
+    if (!item.length) console.error("write CUSTOMER REGION ITEM");
+    else yield [{ key: Buffer.from(customer), value: Buffer.from(item.join(" ")), headers: { region: Buffer.from(region) } }];
+  }
+}
+
+function report([order]: api.BatchMessage[], response: api.PublishBatchResponse) {
+  const error = response.error ?? response.refusals.at(0)?.error;
+  if (error) throw new Error(`${order.value} was refused: ${error.message}`);
+  console.log(`published ${order.value} to partition ${response.partitions[0]}`);
 }
 
 async function read(partition: number) {
@@ -76,11 +80,7 @@ async function main() {
   for (let partition = 0; partition < PARTITIONS; partition++) void retry(() => read(partition));
   void consume(client, `${stream}-billing`, [stream], (order) => record("billed", order));
   void work(client, queues, stream, "shipping", (order) => record("shipped", order));
-  for await (const line of createInterface({ input: process.stdin })) {
-    const [customer, region, ...item] = line.split(" ");
-    if (item.length) await publish(customer, region, item.join(" "));
-    else console.error("write CUSTOMER REGION ITEM");
-  }
+  await produce(client, stream, readOrders(), report);
 }
 
 void main();

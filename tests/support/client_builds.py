@@ -76,8 +76,8 @@ def example(language):
     if not (ROOT / sources).is_dir():
         pytest.skip("examples/ is not here")
     files = [each.relative_to(ROOT) for each in sorted((ROOT / sources).iterdir()) if each.is_file()]
-    files += [each.relative_to(ROOT) for each in (ROOT / sources).glob("liftbridge/consumers.go")]
-    files += [each.relative_to(ROOT) for each in (ROOT / sources).glob("bulk/*.go")]
+    packages = sorted((ROOT / sources).glob("*/*.go"))
+    files += [each.relative_to(ROOT) for each in packages if not each.name.endswith(".pb.go")]
     files += [Path("proto", "api.proto"), Path("proto", "queue.proto")]
 
     def build(target):

@@ -1,13 +1,15 @@
-// Creates a stream, publishes 100,000 messages in batches, and reads them back in batches. It does not retry.
+// Creates a stream, publishes the lines of standard input, "KEY VALUE", in batches, and reads them back in batches.
 //
-//	go generate && go run ./bulk ADDRESS STREAM
+//	go generate && seq -f 'ann %g' 100000 | go run ./bulk ADDRESS STREAM
 package main
 
 import (
+	"bufio"
 	"context"
 	"fmt"
 	"log"
 	"os"
+	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -15,38 +17,49 @@ import (
 	lb "orders/liftbridge"
 )
 
-const batches, batchSize = 100, 1000
+const partitions = 3
+const batchSize = 1000
 
-func publish(ctx context.Context, client lb.APIClient, stream string) {
-	call := must(client.PublishBatches(ctx))
-	go func() { // send without waiting for the responses
-		defer call.CloseSend()
-		for batch := range batches {
-			request := &lb.PublishBatchRequest{Stream: stream, AckPolicy: lb.AckPolicy_ALL, CorrelationId: fmt.Sprint(batch)}
-			for i := range batchSize {
-				request.Messages = append(request.Messages, &lb.BatchMessage{Value: fmt.Appendf(nil, "item-%d", batch*batchSize+i)})
-			}
-			if call.Send(request) != nil {
-				return // Recv reports the cause
-			}
-		}
-	}()
-	for range batches {
-		if response := must(call.Recv()); response.Error != nil || len(response.Refusals) > 0 {
-			log.Fatalf("batch %s has failed: %v %v", response.CorrelationId, response.Error, response.Refusals)
+func readInput(batches chan<- []*lb.BatchMessage) {
+	defer close(batches)
+	var batch []*lb.BatchMessage
+	lines := bufio.NewScanner(os.Stdin)
+	for lines.Scan() {
+		key, value, _ := strings.Cut(lines.Text(), " ")
+		if batch = append(batch, &lb.BatchMessage{Key: []byte(key), Value: []byte(value)}); len(batch) == batchSize {
+			batches <- batch
+			batch = nil
 		}
 	}
+	batches <- must(batch, lines.Err())
 }
 
-func read(ctx context.Context, client lb.APIClient, stream string) {
-	call := must(client.SubscribeBatches(ctx, &lb.SubscribeRequest{Stream: stream, StartPosition: lb.StartPosition_EARLIEST}))
-	for count := 0; count < batches*batchSize; {
-		for _, record := range must(call.Recv()).Records {
-			if count++; count%25_000 == 0 {
-				fmt.Printf("read %s at offset %d\n", record.Value, record.Offset)
-			}
+// publish returns the number of messages in each partition.
+func publish(ctx context.Context, client lb.APIClient, stream string) (counts [partitions]int, err error) {
+	batches := make(chan []*lb.BatchMessage)
+	go readInput(batches)
+	err = lb.Produce(ctx, client, stream, batches, func(batch []*lb.BatchMessage, response *lb.PublishBatchResponse) {
+		if response.Error != nil {
+			log.Fatalf("a batch was refused: %s", response.Error.Message)
+		} else if len(response.Refusals) > 0 {
+			log.Fatalf("messages were refused: %s", response.Refusals[0].Error.Message)
 		}
+		for _, partition := range response.Partitions {
+			counts[partition]++
+		}
+		fmt.Printf("published %d messages\n", len(batch))
+	})
+	return counts, err
+}
+
+func read(ctx context.Context, client lb.APIClient, stream string, partition int32, count int) {
+	request := &lb.SubscribeRequest{Stream: stream, Partition: partition, StartPosition: lb.StartPosition_EARLIEST}
+	call := must(client.SubscribeBatches(ctx, request))
+	received := 0
+	for received < count {
+		received += len(must(call.Recv()).Records)
 	}
+	fmt.Printf("read %d messages from partition %d\n", received, partition)
 }
 
 func must[T any](result T, err error) T {
@@ -62,7 +75,9 @@ func main() {
 	}
 	conn := must(grpc.NewClient(os.Args[1], grpc.WithTransportCredentials(insecure.NewCredentials())))
 	ctx, client, stream := context.Background(), lb.NewAPIClient(conn), os.Args[2]
-	must(client.CreateStream(ctx, &lb.CreateStreamRequest{Name: stream, Subject: stream, ReplicationFactor: -1}))
-	publish(ctx, client, stream)
-	read(ctx, client, stream)
+	request := &lb.CreateStreamRequest{Name: stream, Subject: stream, Partitions: partitions, ReplicationFactor: -1}
+	must(client.CreateStream(ctx, request))
+	for partition, count := range must(publish(ctx, client, stream)) {
+		read(ctx, client, stream, int32(partition), count)
+	}
 }

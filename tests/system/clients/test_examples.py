@@ -1,4 +1,4 @@
-"""The programs of examples/, behind one nginx address while a leader is killed and a member expires."""
+"""The programs of examples/, behind one nginx address while servers are killed and a member expires."""
 
 import contextlib
 import signal
@@ -7,11 +7,12 @@ import zlib
 
 import client_builds
 import pytest
-from calls import TIMEOUT, read_all
+from calls import TIMEOUT, drain, read_all
 from deploy_tools import program
 from harness import freeze
 from ports import free_port
 from proxies import NGINX, documented, fix_ports, running
+from record_batches import subscribe_batches
 from servers import Servers, metadata, until
 
 from liftbridge.client import sync
@@ -31,6 +32,11 @@ class Example:
     def order(self, orders):
         self._process.stdin.write("".join(" ".join(each) + "\n" for each in orders))
         self._process.stdin.flush()
+
+    def finish(self):
+        """End the input, and return the exit status and the output."""
+        self._process.stdin.close()
+        return self._process.wait(TIMEOUT), self._output.read_text()
 
     @contextlib.contextmanager
     def suspended(self):
@@ -174,10 +180,61 @@ def test_example_loses_nothing_when_a_leader_is_killed(command, cluster, servers
         assert until(lambda: example.items("read")) == [ORDERS[-1][2]]  # it continues after its cursors
 
 
-@pytest.mark.timeout(client_builds.BUILD_SECONDS)
-@pytest.mark.parametrize("language", client_builds.EXAMPLES)
-def test_bulk_example_reads_the_batches_that_it_has_published(language, cluster, servers):
+def bulk_command(language, address, stream):
     directory = client_builds.example(language)
     command = [directory / "bulk/bulk"] if language == "go" else [program("node"), directory / "dist/bulk.js"]
-    output = subprocess.check_output([*command, cluster[1], f"bulk-{language}"], text=True)
-    assert output.splitlines() == [f"read item-{n} at offset {n}" for n in range(24_999, 100_000, 25_000)]
+    return [*command, address, stream]
+
+
+def stored_lines(api, stream, partition):
+    positions = {"startPosition": api_pb2.EARLIEST, "stopPosition": api_pb2.STOP_LATEST}
+    batches, _ = drain(subscribe_batches(api, stream, partition=partition, **positions))
+    return [(each.key.decode(), each.value.decode()) for batch in batches for each in batch.records]
+
+
+@pytest.mark.timeout(client_builds.BUILD_SECONDS)
+@pytest.mark.parametrize("language", client_builds.EXAMPLES)
+def test_producer_stores_each_key_once_and_in_order_while_servers_are_killed(
+    language, cluster, servers, tmp_path
+):
+    stream = f"bulk-{language}"
+    sent = []
+
+    def send(count):
+        lines = [(f"key-{n % 101}", f"{n:060}") for n in range(len(sent), len(sent) + count)]
+        sent.extend(lines)
+        example.order(lines)
+
+    def all_answered():
+        return sum(map(int, example.items("published"))) == len(sent)
+
+    with started(bulk_command(language, cluster[1], stream), tmp_path / "output") as example:
+        send(1000)
+        until(all_answered)
+        for server in servers.all:  # one of them has the call
+            # The pipe holds about one batch, so this returns while the last ones are in flight.
+            send(15_000)
+            server.kill()
+            send(2000)
+            until(all_answered)
+            server.start()
+            for partition in range(PARTITIONS):
+                servers.wait_in_sync(stream, 3, partition)
+        send(10)  # less than a batch
+        status, output = example.finish()
+    assert status == 0
+    assert "retrying" in output
+    for partition in range(PARTITIONS):
+        expected = [each for each in sent if zlib.crc32(each[0].encode()) % PARTITIONS == partition]
+        assert stored_lines(servers.any_api(), stream, partition) == expected
+        assert f"read {len(expected)} messages from partition {partition}" in output
+
+
+@pytest.mark.timeout(client_builds.BUILD_SECONDS)
+@pytest.mark.parametrize("language", client_builds.EXAMPLES)
+def test_producer_gives_up_a_request_that_is_too_large(language, cluster, servers, tmp_path):
+    with started(bulk_command(language, cluster[1], f"large-{language}"), tmp_path / "output") as example:
+        example.order([("key", "x" * 50_000)] * 100)
+        status, output = example.finish()
+    assert status == 1
+    assert "limits.request.max.bytes" in output
