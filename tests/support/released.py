@@ -33,8 +33,8 @@ RELEASES = {
 }
 COMMIT = RELEASES["0.1.0"]
 # The releases with a lower feature level, from which an upgrade has to be finished, and the last of them.
-LOWER_LEVEL = [version for version in RELEASES if version < "0.6.0"]
-LATEST = RELEASES["0.5.0"]
+LOWER_LEVEL = [version for version in RELEASES if version < "0.7.0"]
+LATEST = RELEASES["0.6.0"]
 # Read at import, because `prebuild.py` has threads and `sysconfig` returns None while another one loads it.
 _ABI = sysconfig.get_config_var("SOABI")
 

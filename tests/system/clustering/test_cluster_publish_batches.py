@@ -1,4 +1,4 @@
-"""Batches in a cluster with a released server and one with a low request limit, also behind proxies."""
+"""Batches in a cluster with a server of 0.5.0 and one with a low request limit, also behind proxies."""
 
 import grpc
 import pytest
@@ -34,7 +34,7 @@ def _servers(tmp_path_factory, port):
     fix_ports(servers.all)
     servers.named(STRICT).config["limits.request.max.bytes"] = 20_000
     for server in servers.all:
-        server.environment = released.environment(released.LATEST)
+        server.environment = released.environment(released.RELEASES["0.5.0"])
     with servers:
         for name in (STRICT, CURRENT):
             servers.named(name).stop()

@@ -29,7 +29,7 @@ class SecuredServers(Servers):
 
 
 # The refusals of 0.4.0 have no reason, so the current server has to derive it.
-@pytest.fixture(scope="module", params=[released.RELEASES["0.4.0"], released.LATEST], ids=["0.4.0", "latest"])
+@pytest.fixture(scope="module", params=["0.4.0", "0.5.0", "0.6.0"])
 def servers(request, tmp_path_factory):
     """The first server runs the release and is the controller."""
     directory = tmp_path_factory.mktemp("mixed")
@@ -44,7 +44,7 @@ def servers(request, tmp_path_factory):
     )
     made = SecuredServers(directory, 3, config | NO_FAILOVER)
     made.access = SimpleNamespace(context=files.context("somebody"), token=token)
-    made[0].environment = released.environment(request.param)
+    made[0].environment = released.environment(released.RELEASES[request.param])
     with made:
         yield made
 
@@ -90,7 +90,7 @@ def test_refusal_of_the_released_controller_has_its_reason(servers, entry):
         assert refused.value.reason == Reason.SERVER_NOT_FOUND
 
 
-@pytest.mark.parametrize("servers", [released.LATEST], ids=["latest"], indirect=True)
+@pytest.mark.parametrize("servers", ["0.5.0"], indirect=True)
 def test_erasure_uncovers_no_older_value_whichever_version_leads(servers):
     with servers.client(servers[1]) as client:
         client.create_stream("compacted", replication_factor=3, compact_enabled=True)

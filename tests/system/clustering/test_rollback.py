@@ -9,10 +9,13 @@ import contextlib
 import itertools
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
+import grpc
 import pytest
 import released
-from calls import create
+from batch_calls import BY_KEY, batch, publish_batch, results
+from calls import create, read_all
 from operating import Operator
 from rounds import soak
 from servers import Servers, described, messages, until
@@ -27,12 +30,15 @@ COMBINATIONS = [
     if stage != "finished" or version in released.LOWER_LEVEL
 ]
 REPRESENTATIVE = [
-    ("0.5.0", "upgraded", "kill"),
+    ("0.6.0", "upgraded", "kill"),
+    pytest.param("0.5.0", "upgraded", "kill", marks=pytest.mark.long),
     pytest.param("0.4.0", "upgraded", "kill", marks=pytest.mark.long),
     pytest.param("0.2.0", "upgraded", "kill", marks=pytest.mark.long),
-    pytest.param("0.5.0", "finished", "kill", marks=pytest.mark.long),
+    pytest.param("0.6.0", "finished", "kill", marks=pytest.mark.long),
 ]
 MORE = soak(3, 30)  # messages that have to be acked in each stream before the next step
+PARTITIONS = 3
+KEYS = [b"key %d" % number for number in range(8)]
 
 
 class Load:
@@ -82,6 +88,48 @@ class Load:
         self._over.set()
         for thread in self._threads:
             thread.join()
+
+
+class StubPublisher:
+    """Publishes batches by key through each server in turn, with only the generated stubs.
+
+    It never resends and sets no ids, so any duplicate is the fault of the servers.
+    """
+
+    def __init__(self, servers, stream):
+        self.acked = {}  # the partition and the offset of each value
+        self._acked_through = set()
+        self._servers = servers
+        self._stream = stream
+        self._over = threading.Event()
+        self._pool = ThreadPoolExecutor(1)
+        self._running = self._pool.submit(self._run)
+
+    def _run(self):
+        for number, server in enumerate(itertools.cycle(self._servers.all)):
+            if self._over.wait(soak(0.1, 0.005)):
+                return
+            entries = [{"key": key, "value": b"%06d %s" % (number, key)} for key in KEYS]
+            request = batch(self._stream, entries, partition=BY_KEY, ackPolicy="ALL")
+            with contextlib.suppress(grpc.RpcError), self._servers.client(server) as api:
+                for response in api.PublishBatches(iter([request]), timeout=3):
+                    for index, offset in enumerate(response.offsets):
+                        if offset >= 0:
+                            self.acked[entries[index]["value"]] = (response.partitions[index], offset)
+                    if response.offsets and not response.refusals:
+                        self._acked_through.add(server.server_id)
+
+    def wait(self):
+        """Wait until all replicas are in sync, and each server has acked another whole batch."""
+        for partition in range(PARTITIONS):
+            self._servers.wait_in_sync(self._stream, 3, partition)
+        self._acked_through.clear()
+        until(lambda: len(self._acked_through) == 3)
+
+    def close(self):
+        self._over.set()
+        self._pool.shutdown()
+        self._running.result()
 
 
 def stop(servers, how):
@@ -147,3 +195,44 @@ def test_rollback_loses_no_acked_message(tmp_path, version, stage, how):
         if version >= "0.4.0":  # earlier releases have no format version that shows a rollback
             assert not any("manifest" in server.log or "is damaged" in server.log for server in servers.all)
         assert not [line for server in servers.all for line in server.lines if "damage" in line]
+
+
+def publish_numbered(server, stream):
+    entries = [{"key": key, "value": key} for key in KEYS]
+    return publish_batch(server.api(), stream, entries, partition=BY_KEY, ackPolicy="ALL", producer=7)
+
+
+@pytest.mark.timeout(900)
+def test_stub_publisher_continues_and_numbers_by_key_wait_for_the_finish(tmp_path):
+    def restart_each(environment, how):
+        for server in servers.all:
+            stop([server], how)
+            start([server], environment)
+            publisher.wait()
+            response = publish_numbered(server, stream)
+            assert results(response) == ["BAD_REQUEST"] * len(KEYS)
+            advice = "use the header Nats-Msg-Id" if environment else "`liftbridge cluster upgrade finish`"
+            assert advice in response.refusals[0].error.message
+
+    old = released.environment(released.RELEASES["0.6.0"])
+    servers = Servers(tmp_path, 3, {"clustering.min.insync.replicas": 2})
+    for server in servers.all:
+        server.environment = old
+    with servers:
+        stream = create(servers.any_api(), partitions=PARTITIONS, replicationFactor=3)
+        with contextlib.closing(StubPublisher(servers, stream)) as publisher:
+            publisher.wait()
+            restart_each({}, "stop")
+            assert Operator(servers[0]).Status().upgrade.rollback_version == "0.6.0"
+            restart_each(old, "kill")
+            restart_each({}, "stop")
+            Operator(servers[0]).FinishUpgrade()
+            for operator in map(Operator, servers.all):
+                until(lambda operator=operator: operator.Status().upgrade.finished)
+            publisher.wait()
+            numbered = [results(publish_numbered(server, stream)) for server in servers.all]
+        logs = [read_all(servers.any_api(), stream, partition) for partition in range(PARTITIONS)]
+    places = {each.value: (each.partition, each.offset) for log in logs for each in log}
+    assert len(places) == sum(map(len, logs)), "a message is stored twice"
+    assert publisher.acked.items() <= places.items()
+    assert numbered == [[places[key][1] for key in KEYS]] * 3

@@ -137,7 +137,9 @@ def test_backups_and_mirrors_keep_the_setting_once_no_rollback_is_possible(serve
     publish(server.api(), stream, b"first")
     assert run_command("backup", stream, "-o", file, "--server", server.address).status == 0
     config = write_sources(tmp_path / "sources.yaml", eu={"servers": [server.address]})
-    with Server(tmp_path / "target", config, environment=released.environment(released.LATEST)) as target:
+    with Server(
+        tmp_path / "target", config, environment=released.environment(released.RELEASES["0.5.0"])
+    ) as target:
         assert restore("early").status == 0
     with Server(tmp_path / "target", config) as target, sync.connect(target.address) as client:
         assert "upgrade finish" in restore("restored").err

@@ -185,7 +185,11 @@ def test_backup_keeps_the_order_and_the_waiting_jobs(source, client, tmp_path):
 
 @pytest.mark.long
 def test_order_is_refused_or_reported_until_an_upgrade_is_finished(source, client, tmp_path):
-    old, name, file = released.environment(released.LATEST), with_backlog(client), str(tmp_path / "backup")
+    old, name, file = (
+        released.environment(released.RELEASES["0.5.0"]),
+        with_backlog(client),
+        str(tmp_path / "backup"),
+    )
     assert "is ordered" in command(source, "backup", name, "-o", f"{file}.old", environment=old).err
     command(source, "backup", name, "-o", file)
     assert "newer version" in command(source, "restore", file, "--as", fresh(), environment=old).err
