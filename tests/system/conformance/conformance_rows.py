@@ -148,13 +148,15 @@ PUBLISHING = _area(
         "1.0",
         "with a deadline: an ack with the offset; without one: an empty answer at once",
         "",
-        "only the ack of the named stream or its group counts; the original accepts any stream on the subject. "
-        "The leader [stores the message itself, whatever NATS maps](../internals/data-path.md#copies-for-nats)",
+        "only the ack of the named stream or its group counts; the original accepts any stream on the "
+        "subject. The leader [stores the message itself, whatever NATS maps]"
+        "(../internals/data-path.md#copies-for-nats)",
     ),
     (
         "Asynchronous publish",
         "1.2",
         "1000 messages, 1000 responses by correlation id; half-close: clean end",
+        "",
         "a half-close waits up to 30 s for acks instead of 5 s, and a missing one becomes an error",
     ),
     ("Asynchronous errors", "1.3", "unknown stream, then a good message on the same call: error, then ack"),
@@ -171,7 +173,13 @@ PUBLISHING = _area(
         "two streams on the subject: stored twice, one ack; no stream and a deadline: `DEADLINE_EXCEEDED`",
     ),
     ("Keys and headers", "1.0", "a subscriber gets both, and the headers `subject` and `reply`"),
-    ("Correlation id", "1.0", "the ack has the same one, or none", "over gRPC, it has at most 4,096 bytes"),
+    (
+        "Correlation id",
+        "1.0",
+        "the ack has the same one, or none",
+        "",
+        "over gRPC, it has at most 4,096 bytes",
+    ),
     (
         "Ack inbox",
         "1.0",
