@@ -62,7 +62,7 @@ class Server:
             self.window.on_room()
 
 
-@pytest.mark.parametrize("rate", [8 * MIB, 64 * MIB])
+@pytest.mark.parametrize("rate", [24 * MIB, 64 * MIB])
 async def test_admitted_messages_wait_for_the_target_delay(autojump_clock, rate):
     server = Server()
     await server.overload(rate, [(Connection(), QUANTUM) for _ in range(60)], seconds=3)
@@ -109,6 +109,7 @@ async def test_cancelled_call_passes_its_turn_on(autojump_clock, nursery):
     [
         (1024 * MIB, 0, 0, FIRST_WINDOW),
         (1024 * MIB, 0, 1, MIN_WINDOW),
+        (1024 * MIB, MIB, 1, FIRST_WINDOW),
         (1024 * MIB, 100 * MIB, 0, MAX_WINDOW),
         (64 * MIB, 100 * MIB, 1, 8 * MIB),
         (4 * MIB, 0, 1, MIB // 2),

@@ -17,6 +17,9 @@ from liftbridge.native._wire import LaneTable
 
 MIB = 1 << 20
 TARGET_DELAY = 0.25
+# Acks can take longer than the target without any overload, for example between regions. The window therefore
+# falls below its first size only to stay within this delay.
+MAX_DELAY = 2.0
 MIN_WINDOW = MIB
 FIRST_WINDOW = 4 * MIB
 MAX_WINDOW = 32 * MIB
@@ -58,7 +61,8 @@ class AdmissionWindow:
     def adjust(self, seconds: float) -> None:
         """Adapt the window to the rate since the last call, which was `seconds` ago."""
         lanes = self._lanes
-        fitting = int((lanes.answered_cost - self._answered_cost) * TARGET_DELAY / seconds)
+        rate = (lanes.answered_cost - self._answered_cost) / seconds
+        fitting = int(max(rate * TARGET_DELAY, min(rate * MAX_DELAY, FIRST_WINDOW)))
         self._answered_cost = lanes.answered_cost
         # A low rate says nothing about the capacity unless calls are waiting.
         kept = (lanes.window + fitting) // 2 if lanes.waiting_calls else lanes.window
