@@ -15,6 +15,7 @@ import re
 import statistics
 import sys
 import tempfile
+import urllib.request
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -84,7 +85,11 @@ async def publish_quietly(address: str, seconds: list[float]) -> None:
 def count_leaderships(cluster: Deployment) -> int:
     """Return how often a server has become the controller or the leader of a partition."""
     logs = "".join((server.directory / "log").read_text() for server in cluster.servers)
-    return len(re.findall(r" leads ", logs))
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(str(cluster.servers[0].health).replace("readyz", "metrics")) as response:
+        (term,) = re.findall(r"^liftbridge_metadata_term (\d+)", response.read().decode(), re.MULTILINE)
+    assert " leads at offset " in logs, "the servers log their leaderships"
+    return int(term) + logs.count(" leads at offset ")
 
 
 async def burst(cluster: Deployment) -> str:
@@ -98,7 +103,6 @@ async def burst(cluster: Deployment) -> str:
     outcomes = Counter[str]()
     quiet: list[float] = []
     before = count_leaderships(cluster)
-    assert before, "the servers log their leaderships"
     began = trio.current_time()
     async with trio.open_nursery() as others:
         for address in addresses:
