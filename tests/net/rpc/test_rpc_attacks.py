@@ -376,6 +376,24 @@ async def test_waiting_requests_of_all_connections_are_limited(nursery, connect)
         await trio.sleep(0.001)
 
 
+async def test_stalled_client_makes_room_for_one_that_needs_less(nursery, connect):
+    server, port = await serve(nursery, Api(), limits=RpcLimits(max_held=MIB))
+    request = api_pb2.PublishRequest(stream="stall", value=bytes(16_000)).SerializeToString()
+    clients = [await connect(port) for _ in range(2)]
+    for client, count in zip(clients, (58, 15), strict=True):
+        await flood(client, open_call(1) + frame(0, 0, 1, length_prefixed(request)) * count)
+        await client.ping()
+    while server.bytes_held > MIB:
+        await trio.sleep(0.001)
+    statuses = []
+    for client in clients:
+        await client.ping()
+        await client.ping()  # the first answer may have overtaken a refusal
+        statuses.append([read.fields["grpc-status"] for read in client.frames if hasattr(read, "fields")])
+        await trio.aclose_forcefully(client.stream)
+    assert statuses == [["8"], []]
+
+
 async def test_small_client_is_accepted_despite_others_at_the_limit(nursery, connect):
     """Each connection has a small reserved share."""
     limits = RpcLimits(max_held=256 * KIB)

@@ -17,12 +17,13 @@ Tests: tests/system/server/test_server_memory.py.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from typing import Protocol
 
 import trio
 from xxhash import xxh3_128_digest
 
-from liftbridge.native._wire import SharedBufferBudget
+from liftbridge.native._wire import ConnectionFlowControl, SharedBufferBudget
 from liftbridge.protocol.reasons import Reason
 
 from .errors import ErrorStatus, Status, rpc_error
@@ -38,6 +39,15 @@ _TOO_SLOW = (
 )
 
 
+class RequestHolder(Protocol):
+    """A connection whose requests count towards the budget."""
+
+    flow: ConnectionFlowControl
+    budget: BufferBudget
+
+    def refuse_requests(self) -> bool: ...
+
+
 class BufferBudget(SharedBufferBudget):
     """The budgets of one gRPC server. The base class counts requests and send buffers.
 
@@ -47,8 +57,9 @@ class BufferBudget(SharedBufferBudget):
         dropped: how many responses have been dropped.
     """
 
-    def __init__(self, limits: RpcLimits) -> None:
+    def __init__(self, limits: RpcLimits, connections: Collection[RequestHolder] = ()) -> None:
         super().__init__(limits.max_held, limits.max_unsent // 4, limits.write_buffer)
+        self._connections = connections
         self._max_waiting = limits.max_unsent // 2
         self._max_reserved = limits.max_unsent // 4
         # The id of each response's buffer, in the order of their last progress.
@@ -58,6 +69,15 @@ class BufferBudget(SharedBufferBudget):
         self.waiting = 0
         self.reserved = 0
         self.dropped = 0
+
+    def evict_larger(self, held: int) -> bool:
+        """Make room for a connection with `held` bytes of requests, if another one holds much more.
+
+        Otherwise stalled clients would keep the budget for ever, because only those that send are refused.
+        """
+        larger = (each for each in self._connections if each.flow.held > 2 * held and each.budget is self)
+        largest = max(larger, key=lambda each: each.flow.held, default=None)
+        return largest is not None and largest.refuse_requests()
 
     def reserve(self, size: int) -> int:
         """Reserve up to `size` bytes for the window of a forwarded call, and return how many were free."""

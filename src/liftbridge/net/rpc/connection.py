@@ -191,6 +191,13 @@ class GrpcServerConnection:
         for stream in list(self._streams.values()):
             stream.abort(ErrorStatus(Reason.UNAVAILABLE, _SHUTTING_DOWN))
 
+    def refuse_requests(self) -> bool:
+        """Abort the calls that are still sending or have unread requests. Return whether there are any."""
+        sending = [stream for stream in self._streams.values() if stream.waiting or not stream.ended]
+        for stream in sending:
+            stream.refuse_requests()
+        return bool(sending)
+
     def _forget_calls(self) -> None:
         """Abort the inline calls, which have no task that could be cancelled."""
         for stream in list(self._streams.values()):

@@ -81,7 +81,7 @@ class RpcServer:
         self.connections = 0
         self._of_address: Counter[str] = Counter()
         self._reserve: Counter[str] = Counter()  # connections above the client limits, counted by address
-        self.budget = BufferBudget(self._limits)
+        self.budget = BufferBudget(self._limits, self._connections)
         self._read_cycle = read_cycle or ReadCycle()
         self._deadlines = DeadlineScheduler()
         self.refused = 0

@@ -140,7 +140,11 @@ class Http2ServerStream(GrpcCallStream):
         self.on_data()
 
     def refuse_held(self) -> None:
-        """Abort the call because its connection buffers too many request bytes."""
+        """Abort this call or another connection's, because the server buffers too many request bytes."""
+        if not self.connection.budget.evict_larger(self.flow.held):
+            self.refuse_requests()
+
+    def refuse_requests(self) -> None:
         self.abort(ErrorStatus(Reason.RESOURCE_EXHAUSTED, _TOO_MANY_REQUESTS))
 
     def refuse_partial(self) -> None:
