@@ -6,7 +6,7 @@ All clients use one server of a cluster of three, one of which is down. The budg
 with 512 MiB, and each client has quotas of 1 MiB/s. The loads run at once, with `--scale` times these
 clients:
 
-- one publishes 900 kB to each of 600 partitions;
+- one publishes 900 kB to each of 600 partitions (several divide these among them);
 - 15 subscribe to a backlog in 100 partitions, and read one message a second;
 - two send batches whose acks cannot come, with correlation ids of 4 MB and of 4 kB;
 - one has 600 calls of `FetchKey` for a history of 1 MB.
@@ -96,12 +96,12 @@ async def publish(address: str, count: int, **fields: object) -> None:
             await client.unary("Publish", request, TIMEOUT)
 
 
-async def publish_large_messages(address: str) -> None:
-    for partition in range(TENANTS):
+async def publish_large_messages(address: str, partitions: range) -> None:
+    for partition in partitions:
         await publish(address, 1, stream="tenants", partition=partition, value=bytes(900_000))
 
 
-async def read_slowly(address: str) -> None:
+async def read_slowly(address: str, task_status: trio.TaskStatus[None]) -> None:
     async with new_client(address) as client:
         calls = []
         for partition in range(LOGS):
@@ -109,6 +109,7 @@ async def read_slowly(address: str) -> None:
             calls.append(call := await client.call("SubscribeBatches"))
             await call.send(message_frame(request.SerializeToString()), last=True)
             await call.receive()
+        task_status.started()
         for call in itertools.cycle(calls):
             await trio.sleep(1)
             await call.receive()
@@ -169,20 +170,20 @@ async def prepare(cluster: Deployment) -> None:
 
 
 async def run_loads(address: str, scale: int, duration: float) -> list[float]:
-    """Run the loads until all large messages are stored. Return the well-behaved client's latencies."""
+    """Run the loads until all have begun, and for `duration` more. Return the good client's latencies."""
     latencies: list[float] = []
     async with trio.open_nursery() as loads:
         await loads.start(behave_well, address, latencies)
-        async with trio.open_nursery() as publishers:
-            for _ in range(scale):
-                publishers.start_soon(publish_large_messages, address)
+        async with trio.open_nursery() as starting:
+            for number in range(scale):
+                starting.start_soon(publish_large_messages, address, range(number, TENANTS, scale))
                 loads.start_soon(send_long_ids, address, 4_000_000)
                 loads.start_soon(send_long_ids, address, 4_000)
                 loads.start_soon(fetch_histories, address)
                 for _ in range(READERS):
-                    loads.start_soon(read_slowly, address)
+                    starting.start_soon(loads.start, read_slowly, address)
                 await trio.sleep(1)
-            await trio.sleep(duration)
+        await trio.sleep(duration)
         loads.cancel_scope.cancel()
     return latencies
 
@@ -196,7 +197,9 @@ def main() -> int:
     parser.add_argument(
         "--scale", type=int, nargs="+", default=[1, 10], help="factors for the clients (1 10)"
     )
-    parser.add_argument("--seconds", type=float, default=30, help="the shortest time with all loads (30)")
+    parser.add_argument(
+        "--seconds", type=float, default=30, help="how long to go on after all readers have begun (30)"
+    )
     parser.add_argument("--python", default=sys.executable, help="the interpreter that runs the servers")
     options = parser.parse_args()
     settings = Settings(servers=3, config=BUDGETS | QUOTAS)

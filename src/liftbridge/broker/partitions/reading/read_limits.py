@@ -15,6 +15,10 @@ from liftbridge.broker.partitions.reading.frame_cache import Read
 
 _FILTER_THREADS = 8
 _PLAIN_THREADS = 32
+# After this many bytes, only a few reads run in each iteration of the event loop until none is left waiting.
+# Otherwise a thousand readers that wake together would hold up the heartbeats.
+_BURST_BYTES = 4 << 20
+_READS_PER_ITERATION = 8
 
 
 class ReadLimits:
@@ -22,6 +26,8 @@ class ReadLimits:
 
     def __init__(self) -> None:
         self.event_loop = trio.Lock()
+        self.burst_bytes = 0
+        self.turns = trio.Semaphore(_READS_PER_ITERATION)
         self.slow_filters = trio.CapacityLimiter(1)
         self.key_tables = trio.CapacityLimiter(1)
         self.filtered_reads = trio.CapacityLimiter(_FILTER_THREADS)
@@ -41,7 +47,14 @@ def read_limits() -> ReadLimits:
 
 async def read_soon(read: Callable[..., Read]) -> Read:
     """Call a read of the log, in a worker thread if its data is not in memory."""
+    limits = read_limits()
+    if limits.burst_bytes > _BURST_BYTES:
+        async with limits.turns:
+            if not limits.turns.statistics().tasks_waiting:
+                limits.burst_bytes = 0
     try:
-        return read(nowait=True)
+        result = read(nowait=True)
     except BlockingIOError:
-        return await trio.to_thread.run_sync(partial(read, nowait=False), limiter=read_limits().plain_reads)
+        return await trio.to_thread.run_sync(partial(read, nowait=False), limiter=limits.plain_reads)
+    limits.burst_bytes += len(result[0])
+    return result
