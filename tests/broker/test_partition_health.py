@@ -117,8 +117,7 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
         first, second = await two_replicas(scene)
         assert await first.publish(b"before") == 0
         with failing_disk(first):
-            with pytest.raises(grpc.RpcError):
-                await first.publish(LARGE)
+            assert await first.publish(LARGE) == 1  # the server resends it to the next leader
             await until_async(lambda: leader_of([second]))
             assert first.partition.worst_problem.cause is PartitionProblemCause.WRITE_FAILED
             # Until it has heard that, and NATS that it has, the first one refuses a part of the messages.
@@ -129,8 +128,7 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
         assert first.partition.worst_problem is None
         leader = await until_async(lambda: leader_of([first, second]))
         await leader.publish(b"after")
-        values = [value for value in await leader.read() if value != LARGE]
-        assert values == [b"before", b"meanwhile", b"after"]
+        assert await leader.read() == [b"before", LARGE, b"meanwhile", b"after"]
 
 
 async def test_outdated_log_is_replaced_as_soon_as_the_replica_has_left_the_isr(tmp_path, monkeypatch):

@@ -382,7 +382,8 @@ def test_response_with_10000_different_long_refusals_fits_into_4_mib(cluster, se
     ],
 )
 def test_stored_producer_ids_never_change(producer, partitions, partition, stored):
-    assert stored_producer(producer, partitions, partition) == stored
+    assert stored_producer(producer, bytes(16), partitions, partition) == stored
+    assert stored_producer(producer ^ 0x0706050403020100, bytes(range(16)), partitions, partition) == stored
 
 
 @pytest.mark.parametrize("kind, code", [("UNARY", 0), ("APPEND", 1), ("STREAM", 2), ("BATCH", 3)])
@@ -405,7 +406,7 @@ def test_layout_of_parts_and_results_never_changes(tmp_path):
     body = b"ack.1.0" + PART_ENTRY.pack(1, 77, 20_000, 6, 67, len(encoded)) + encoded
     header = {
         "stream_id": STREAM_ID, "sender": sender, "ticket": 2, "previous": 1,
-        "producer": stored_producer(9, 5, partition), "oldest_number": 0, "partition": partition,
+        "producer": stored_producer(9, STREAM_ID, 5, partition), "oldest_number": 0, "partition": partition,
         "key_partitions": 5, "age": 0, "count": 1, "length": len(body), "inbox_length": 7, "kind": 2,
         "policy": 1, "numbering": 3, "is_awaited": 1,
     }  # fmt: skip

@@ -211,3 +211,27 @@ async def test_any_stream_of_a_load_balance_group_answers(cluster):
         await create("s1", name, subject="shared", group="workers")
     acks = [await rpc("s1", "Publish", stream="a", timeout=1) for _ in range(SIZE)]
     assert {each.ack.stream for each in acks} == {"a", "b"}
+
+
+@scenario
+async def test_producer_counts_separately_for_two_streams_on_one_subject(cluster):
+    await form_quiet(cluster, size=1)
+    for name in "a", "b":
+        await create("s1", name, subject="shared")
+    for name in "a", "b":
+        await send("s1", name.encode(), name, partition=BY_KEY, producer=7)
+        await trio.sleep(1)
+    assert await all_values("s1", "b") == [b"a", b"b"]
+
+
+@scenario
+async def test_call_that_waits_for_its_producers_numbers_notices_a_deletion(cluster):
+    await prepare(cluster, "s2")
+    async with cluster.client() as client:
+        await client.cluster.add_partitions(STREAM, 2)
+    await stop(cluster, "s2")
+    async with open_call("s3", "PublishBatches", **batch(0, 7)) as call:
+        await trio.sleep(1)
+        await rpc("s1", "DeleteStream", name=STREAM)
+        with within(2, "the batch is refused"):
+            assert set(results(await call.receive())) == {"STREAM_NOT_FOUND"}

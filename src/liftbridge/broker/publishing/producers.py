@@ -56,7 +56,8 @@ class ProducerLookup:
             PRODUCER_NUMBERS,
             lambda led: ProducerQuestion(stream_id=stream_id, count=count, producer=producer, partitions=led),
             self._timeout,
-            is_final=lambda _, answer: not answer.problem,
+            is_final=lambda _, answer: not answer.problem
+            or self._state.stream_by_id(stream.stream_id) is None,
         )
         for number, response in found.pending.items():
             problem = response if isinstance(response, NoResponse) else response.problem
@@ -97,14 +98,13 @@ async def _committed_positions(
     replica: PartitionReplica, counts: list[int], producer: int
 ) -> list[ProducerAnswer.Position]:
     partition = replica.metadata.id
-    positions = [
-        ProducerAnswer.Position(count=count, partition=partition, next_number=next_number)
-        for count in counts
-        if partition < count
-        and (
-            next_number := replica.log.deduplication.next_number(stored_producer(producer, count, partition))
-        )
-    ]
+    positions = []
+    for count in counts:
+        stored = stored_producer(producer, replica.stream.stream_id.bytes, count, partition)
+        if partition < count and (next_number := replica.log.deduplication.next_number(stored)):
+            positions.append(
+                ProducerAnswer.Position(count=count, partition=partition, next_number=next_number)
+            )
     if positions:
         await wait_committed(replica, replica.log.next_offset - 1, replica=False)
     return positions

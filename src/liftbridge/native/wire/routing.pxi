@@ -18,9 +18,14 @@ cdef inline uint64_t mix_bits(uint64_t value) noexcept:
     return value ^ (value >> 31)
 
 
-cpdef uint64_t stored_producer(uint64_t producer, uint64_t partitions, uint32_t partition) noexcept:
-    """Return the id under which a partition stores a producer's numbers per stream. This is part of the format."""
-    return mix_bits(producer ^ mix_bits(partitions << 32 | partition)) or 1
+cpdef uint64_t stored_producer(uint64_t producer, bytes stream_id, uint64_t partitions, uint32_t partition) except 0:
+    """Return the id under which a partition stores a producer's numbers per stream. This is part of the format.
+
+    It differs for each stream and partition, because another stream may record the copies of several.
+    """
+    cdef uint64_t stream = 0
+    memcpy(&stream, <const char*> stream_id, min(<size_t> len(stream_id), sizeof(stream)))
+    return mix_bits(producer ^ stream ^ mix_bits(partitions << 32 | partition)) or 1
 
 
 cdef inline bint goes_through_nats(const DecodedRequest* request, PublishLane lane) noexcept:
@@ -56,7 +61,9 @@ cdef class CallRouting:
                     request.key_partitions = len(next_numbers)
                     break
         choose_partition(request, request.key_partitions)
-        numbered.producer = stored_producer(numbered.producer, request.key_partitions, request.partition)
+        numbered.producer = stored_producer(
+            numbered.producer, route.stream_id, request.key_partitions, request.partition,
+        )
         numbered.unacked = max(numbered.unacked, <uint32_t> DEFAULT_UNACKED)
         return True
 
