@@ -36,8 +36,10 @@ async def fill(cluster, replicas=("s1", "s2"), **settings):
 
 
 async def publish():
+    """Publish without producer numbers, for which a log would read its batches and notice damage as it
+    opens."""
     for value in VALUES:
-        await send("s1", value, key=value[6:8])
+        await rpc("s1", "PublishToSubject", subject=STREAM, value=value, key=value[6:8], ackPolicy="ALL")
 
 
 def spoil(cluster, name, offset):

@@ -409,6 +409,7 @@ class LaneTable:
     window: int
     max_window: int
     waiting_calls: int
+    batches_linger: bool
     answered: Final[int]
     resent: Final[int]
     dropped: Final[int]

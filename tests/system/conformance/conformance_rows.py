@@ -507,6 +507,11 @@ REFUSED = (
         "the [job](queue-protocol.md#delays) would be removed before it is due",
     ),
     (
+        "an envelope or a streamed publish request with a protobuf tag or length of more than five bytes; on "
+        "NATS, it is stored as a plain message",
+        "some protobuf libraries cannot decode it",
+    ),
+    (
         "a duration without a unit that is too short to be meant, such as `604800`",
         "it is nanoseconds, and would empty every stream",
     ),

@@ -233,6 +233,7 @@ ROWS = {
     # Everybody may ask for the id of the cluster. For links, the certificate has to be that of a server.
     "/liftbridge.Peers/Cluster": Row(internal.PeerHello(version=1, wanted="one", nonce=bytes(32))),
     "/liftbridge.Peers/Control": Row(internal.PeerHello(), status=STRANGER),
+    "/liftbridge.Peers/Publish": Row(internal.PeerHello(), status=STRANGER),
     "/liftbridge.Peers/Data": Row(internal.PeerHello(), status=STRANGER),
 }
 LINKS = "/liftbridge.Peers/"

@@ -156,6 +156,7 @@ def test_pending_publishes_fail_when_nats_is_lost(make, nats, tmp_path):
     server = make(config=on(nats), embedded=False).start()
     server.nats_url = nats.url
     api, stream = server.api(), create_uncommitted(server, tmp_path / "follower")
+    api.CreateStream(api_pb2.CreateStreamRequest(name="twin", subject=stream))  # so they go through NATS
     requests = [
         api_pb2.PublishRequest(stream=stream, correlationId=f"{number}", ackPolicy="ALL")
         for number in range(3)

@@ -28,6 +28,7 @@ class PublishService(BaseServerService):
         partitions = services[PartitionService]
         self._services = services
         self._lanes = partitions.publisher.router.lanes
+        self._lanes.batches_linger = services.config.batch.max_time > 0
         self.timeout = cluster.timeouts.publish_response
         self.window = AdmissionWindow(self._lanes, services.config.limits.inflight_max_bytes)
         state = services[ClusterService].controller.state

@@ -90,6 +90,7 @@ cdef class LaneTable:
     cdef readonly int64_t active_cost, parked_cost, answered_cost
     cdef public int64_t window, max_window
     cdef public int waiting_calls
+    cdef public bint batches_linger  # whether `batch.max.time` is set
     cdef readonly uint64_t answered, resent, dropped  # numbers of messages
 
     cdef PublishLane lane_of(self, StreamRoute route, int partition)

@@ -131,6 +131,8 @@ cdef class CallRouting:
         elif (
             part.header.producer == producer and part.header.policy == request.policy and part.via_nats == via_nats
             and part.header.numbering == numbering and part.body.length < FULL_PART_BYTES
+            # A part is answered as a whole, but the ack of a single message must not wait for a later batch's timer.
+            and not (self.lanes.batches_linger and self.responses.kind == STREAM_CALL)
         ):
             return part
         memset(&header, 0, sizeof(header))
