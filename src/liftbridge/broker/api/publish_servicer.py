@@ -31,6 +31,7 @@ from liftbridge.broker.api.publish_waits import (
     wait_until,
 )
 from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
@@ -132,6 +133,7 @@ class PublishServicer(api_grpc.APIServicer):
         self._state = services[ClusterService].controller.state
         self._publisher = partitions.publisher
         self._retentions = partitions.retentions
+        self._fitness = services[FitnessService]
         self._obstacles = ObstacleWaiter(services)
         self._authorizer = services[AccessControlService].authorizer
         self._quotas = services[QuotaService]
@@ -383,7 +385,7 @@ class PublishServicer(api_grpc.APIServicer):
             conflict = rpc_error(reason, text)
             conflict.status.newest_offset = error.newestOffset
             return conflict
-        if call.responses.lost:
+        if call.responses.lost or (reason is Reason.OUTCOME_UNKNOWN and self._fitness.cut_off is not None):
             status = Reason.DEADLINE_EXCEEDED  # clients then treat it like an ack timeout
         elif error.code == _Error.NOT_FOUND:
             if not stream:
