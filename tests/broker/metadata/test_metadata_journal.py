@@ -424,6 +424,10 @@ def test_unknown_format_version_is_named_and_told_from_damage(tmp_path):
     path.write_bytes(header)
     with pytest.raises(JournalError, match="format version 3"):
         MetadataJournal.open(tmp_path / "metadata")
+    header[9] ^= 1
+    path.write_bytes(header)
+    with pytest.raises(JournalDamagedError, match="no release has"):
+        MetadataJournal.open(tmp_path / "metadata")
 
 
 @pytest.mark.usefixtures("unsynced")

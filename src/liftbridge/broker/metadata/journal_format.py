@@ -287,6 +287,9 @@ def _check_version(path: Path, data: bytes, magic: bytes, kind: str, size: int, 
     stored_magic, version, cluster = _START.unpack_from(data)
     if stored_magic != magic:
         raise JournalDamagedError(path, 0, f"it lacks the magic number of {kind}")
+    # Versions count up by one, so a distant one is damage even if the rest of the file is damaged too.
+    if not 0 < version < VERSION + 16:
+        raise JournalDamagedError(path, 0, f"no release has its format version {version}")
     if version != VERSION:
         header = _START.pack(magic, VERSION, cluster) + data[_START.size : size]
         if crc32c(body, crc32c(header)) == _CRC.unpack_from(data, size)[0]:
