@@ -203,6 +203,7 @@ ifdef AGAINST
 else
 	$(BIN)/python benchmarks/check.py
 endif
+	$(BIN)/python benchmarks/steps.py --share 0.1 --partitions 300 --most 10 --only "PublishAsync, never" --only "replay, always"
 
 bench-baseline: build
 	$(BIN)/python benchmarks/check.py --write

@@ -171,11 +171,9 @@ def test_real_clients_run_on_both_systems_with_and_without_security(tmp_path, pa
         assert cell == ("level" if low <= 1 <= high else f"{median:.2f}")
 
 
-@pytest.mark.soak
-def test_event_loop_is_not_blocked_under_load(tmp_path):
-    """The goal is 5 ms. Slow machines keep 10 ms of CPU time, with few exceptions."""
-    # With fewer messages, a single slow step would be a tenth of the server's CPU time.
-    arguments = ["--share", 0.1, "--partitions", soak(300, 1000), "--most", 10]
+def test_steps_of_the_event_loop_are_measured(tmp_path):
+    """`make bench-check` also limits their length, which depends on the machine."""
+    arguments = ["--share", 0.02, "--partitions", 10]
     arguments += ["--only", "PublishAsync, never", "--only", "replay, always"]
     done = script("steps.py", *arguments, cwd=tmp_path)
     assert done.status == 0, done.out + done.err

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 import trio
-from virtual_cluster.calls import all_values, described, poll, reassign, rpc, send, status
+from virtual_cluster.calls import all_values, described, poll, reassign, rpc, status
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
     choose_leader,

@@ -5,7 +5,6 @@ import sys
 
 PROGRAM = """
 import gc, os, signal, sys
-from liftbridge.broker.config import load
 from liftbridge.cli.servers.server import run_server
 
 def started(addresses):
@@ -15,7 +14,7 @@ def started(addresses):
 flags = {"nats.embedded": True, "clustering.raft.bootstrap.seed": True, "listen": "127.0.0.1:0"}
 flags["data.dir"] = sys.argv[1]
 gc.set_threshold(1234)
-raise SystemExit(run_server(lambda: load(None, flags, {}), embedded_port=0, started=started))
+raise SystemExit(run_server(None, flags, embedded_port=0, started=started))
 """
 
 
