@@ -31,7 +31,6 @@ from tables import table
 import liftbridge.client as lc
 from liftbridge.bench.server import command
 from liftbridge.broker.app import ServerAddresses
-from liftbridge.broker.config import load
 from liftbridge.cli.flags import parse_flags
 from liftbridge.cli.servers.server import run_server
 
@@ -118,7 +117,7 @@ def measure(line: Line, messages: int, partitions: int, parent: Path) -> Steps:
 
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent) as name:
         path, overrides = parse_flags(command(Path(name).resolve(), line.sync)[3:])
-        status = run_server(lambda: load(path, overrides, {}), started=started)
+        status = run_server(path, overrides, started=started)
     gc.unfreeze()
     if status or failed != [False]:
         raise SystemExit("the server or liftbridge-bench has failed; it tells above why")
