@@ -129,7 +129,7 @@ async def subscribe(expect, client, other):
 
 
 async def publish(expect, client, other):
-    """The refusals of the leader reach `other` as acks through NATS."""
+    """The refusals of the leader reach `other` as results of parts, or as acks through NATS."""
     raw = partial(call, other, "Publish", metadata=DEADLINE, stream="t0", expectedOffset=-1)
     for send in (client.publish, partial(pipeline, client)):
         await expect("READONLY", send("closed0", b"v"))
@@ -193,7 +193,8 @@ async def survive_faults(expect, cluster, client, leader, other):
         cluster.lose_nats(other)
 
     cluster.pause(leader)
-    await expect("OUTCOME_UNKNOWN", during(call(other, "Publish", metadata=DEADLINE, stream="t0"), lose_nats))
+    through_nats = call(other, "PublishToSubject", metadata=DEADLINE, subject="t0")
+    await expect("OUTCOME_UNKNOWN", during(through_nats, lose_nats))
     cluster.resume(leader)
     for name in cluster.names:
         cluster.lose_nats(name)
@@ -227,6 +228,14 @@ async def resume_late(expect, client, server):
         )
 
 
+async def exceed_read_quota(expect, client, server):
+    await client.create_stream("keyed1", keyed=True)
+    await client.append("keyed1", b"k", [bytes(50_000)])
+    fetch = partial(call, server, "FetchKey", metadata={"grpc-timeout": "1S"}, stream="keyed1", key=b"k")
+    await fetch()
+    await expect("READ_QUOTA_EXCEEDED", fetch())
+
+
 @scenario
 async def provoke_errors(cluster, texts):
     observer = Observer(garble=texts == "nonsense")
@@ -252,11 +261,17 @@ async def provoke_errors(cluster, texts):
         await survive_faults(expect, cluster, client, leader, other)
     without_cursors = cluster.another()
     await without_cursors.form(
-        {"cursors.stream.partitions": 0, "streams.compact.tombstone.retention": "1s"}, size=1
+        {
+            "cursors.stream.partitions": 0,
+            "streams.compact.tombstone.retention": "1s",
+            "quotas.client.read.bytes": 1000,
+        },
+        size=1,
     )
     await expect("CURSORS_DISABLED", call("m1", "FetchCursor", stream="t0", cursorId="c0"))
     async with without_cursors.client() as client:
         await resume_late(expect, client, "m1")
+        await exceed_read_quota(expect, client, "m1")
     assert not SERVER_REASONS - observer.covered, f"not provoked: {SERVER_REASONS - observer.covered}"
 
 
