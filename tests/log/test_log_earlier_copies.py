@@ -2,9 +2,11 @@
 
 import shutil
 
+import pytest
 from compaction_helpers import compact
-from log_helpers import Record, batch, indexes, numbered, numbers, open_log, read_all, segments
+from log_helpers import STREAM, Record, batch, indexes, numbered, numbers, open_log, read_all, segments
 
+from liftbridge.log import Log, LogOptions, SharedLogResources
 from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectionFinding
 
@@ -136,3 +138,30 @@ def test_segment_from_an_earlier_copy_is_repaired_without_loss(tmp_path):
     log = open_log(tmp_path / "log", **LIMITS)
     assert log.damage == ()
     assert numbers(read_all(log)) == list(range(30))
+
+
+@pytest.mark.parametrize("reopened", [True, False])
+@pytest.mark.parametrize("is_last", [True, False])
+def test_truncated_messages_in_an_earlier_copy_become_a_hole(tmp_path, is_last, reopened):
+    settings = {"stream_id": STREAM, "partition": 0, "options": LogOptions(), "shared": SharedLogResources()}
+    log = Log.open(tmp_path / "log", **settings)
+    log.writer.append(numbered(0, 3), epoch=1)
+    for epoch in (1, 2):
+        log.writer.append(numbered(log.next_offset, 3), epoch=1)
+        log.maintenance.truncate(3)
+        log.writer.append(numbered(3, 3), epoch=epoch)
+        log.writer.sync()
+        shutil.copytree(tmp_path / "log", tmp_path / f"epoch{epoch}")
+    if not is_last:
+        log.writer.append(numbered(6, 3), epoch=2)
+        log.maintenance.truncate(6)
+    log.record_commit(6, trusted=True)
+    if reopened:
+        log.close()
+    restore(segments(tmp_path / "log")[1], tmp_path / "epoch1")
+    if reopened:
+        log = Log.open(tmp_path / "log", **settings)
+        assert log.holes == ((3, 6),)
+        assert log.epochs == ((1, 0), (2, 3))
+    assert [(each.first_offset, each.next_offset) for each in log.reader.damage_at(3)] == [(3, 6)]
+    assert numbers(read_all(log, limit=3)) == [0, 1, 2]

@@ -59,7 +59,10 @@ KNOWN_LOSSES = (
     ("server-files,flip-middle,follower,stopped,on-time,active,truncation", 691763),
     ("segment-and-manifest,older,last-in-sync,stopped,late,active,truncation", 460086),
 )
-KNOWN_DEPARTURE_LOSSES = (("directory,cut,follower,killed,on-time,paused,compaction,three-to-one", 666234),)
+KNOWN_DEPARTURE_LOSSES = (
+    ("directory,cut,follower,killed,on-time,paused,compaction,three-to-one", 666234),
+    ("middle-segment,older,leader,stopped,on-time,active,truncation,two-to-one", 552998),
+)
 
 
 def cases(seed, dimensions=DIMENSIONS):

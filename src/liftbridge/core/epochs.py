@@ -56,6 +56,17 @@ def epoch_before(epochs: Iterable[tuple[int, int]], offset: int) -> int:
     return max((epoch for epoch, start in epochs if start < offset), default=0)
 
 
+def is_superseded(committed: Epochs, epoch: int, offset: int) -> bool:
+    """Return whether the `committed` epochs show that a message of `epoch` at `offset` was truncated.
+
+    They say nothing about offsets before their first one, or about epochs that they do not outlast.
+    """
+    if not committed or offset < committed[0][1] or epoch >= committed[-1][0]:
+        return False
+    found, end = end_of_epoch(committed, epoch, offset)
+    return found != epoch or offset >= end
+
+
 def with_holes(stored: Epochs, hidden: Epochs, unrecorded: OffsetRanges, start_offset: int) -> Epochs:
     """Return the epochs of a log with holes.
 

@@ -29,7 +29,7 @@ from liftbridge.log.holes import LogHoles
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.manifest import ManifestEntry
 from liftbridge.log.migration import OLD_NOTES
-from liftbridge.log.old_segments import reject_old_segments
+from liftbridge.log.old_segments import reject_old_segments, reject_truncated_records
 from liftbridge.log.options import LogOptions
 from liftbridge.log.promise import LogPromise
 from liftbridge.log.range_repair import ReplicaBatchRange
@@ -111,9 +111,12 @@ class Log:
             store_promise=shared.manifest.flush_before_deletion,
         )
         found = recover_files()
-        if STATE_NAME in found.names and (rejected := reject_old_segments(directory, found.sealed)):
+        if rejected := reject_truncated_records(found, codecs):
             found = recover_files(promised=found.promised, power_lost=False)
-            found.damage += rejected
+        if STATE_NAME in found.names and (uncompacted := reject_old_segments(directory, found.sealed)):
+            found = recover_files(promised=found.promised, power_lost=False)
+            rejected += uncompacted
+        found.damage += rejected
         if options.encryption:
             begin_encryption(found, stream_id, partition, codecs)
         segments = SegmentSnapshot(tuple(found.sealed), found.active)

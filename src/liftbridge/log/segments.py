@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 DEFAULT_OPEN_SEGMENTS = 512
 MAX_TIMESTAMP = (1 << 63) - 1
 ZEROS_REASON = "zeros in the middle of the log"
+_REPLACED_REASON = "another file has replaced it"
 # Written in place of lost batches in a compacted or repaired segment. Such a segment may have gaps in its
 # offsets, so the loss would otherwise go unnoticed.
 LOST = b"the batches that were here are lost\n"
@@ -144,9 +145,12 @@ class SealedSegment:
 
         Offsets that the segment once had and the scan does not find become holes. If `last_crc` is given, the
         first batch must name it as the CRC of its predecessor. Raises OSError, FileNotFoundError if the file
-        was removed, and LogError if the key of the segment is missing.
+        was removed or replaced, and LogError if the key of the segment is missing.
         """
-        opened, _ = open_segment(self.path, os.O_RDONLY, self.codecs, PreviousBatchInfo(last_crc=last_crc))
+        before = PreviousBatchInfo(last_crc=last_crc)
+        opened, header = open_segment(self.path, os.O_RDONLY, self.codecs, before)
+        if _is_another_file(header, self.created):
+            raise FileNotFoundError(errno.ENOENT, _REPLACED_REASON, str(self.path))
         if believe_index and not self.damaged and load_index(opened, self.summary):
             return opened
         size = opened.size
@@ -154,6 +158,11 @@ class SealedSegment:
             size = mark_truncated(opened, size, self.summary.end)
         scan_to(opened, size, self.next_offset)
         return opened
+
+
+def _is_another_file(header: SegmentHeader | None, created: int) -> bool:
+    """Whether a file only shares a segment's name, as one that a truncation has replaced does."""
+    return header is not None and created not in (header.created, MAX_TIMESTAMP)
 
 
 def open_segment(
@@ -183,7 +192,10 @@ def rescan_active(active: LogSegment) -> LogSegment:
     """Rescan the active segment's file, and return a new `LogSegment` that lists its damaged ranges."""
     end, next_offset = active.end, active.next_offset
     scanned = LogSegment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)
-    scan_to(scanned, end, next_offset)
+    if _is_another_file(SegmentHeader.decode(scanned.read(0, SEGMENT_HEADER_BYTES)), active.created):
+        scanned.add_final_hole(next_offset, end, _REPLACED_REASON)
+    else:
+        scan_to(scanned, end, next_offset)
     return scanned
 
 
