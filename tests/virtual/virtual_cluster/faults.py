@@ -286,10 +286,12 @@ async def end_with_late_network(fault: Fault, cluster: Cluster, name: str) -> No
     if cluster.is_alive(name):
         fault.end(cluster, name)
         return
-    for _ in range(world.choices.choice((1, 2))):
+    # Damage to both its identity and its metadata rightly keeps a server from starting.
+    again = restart_supervised if fault is FAULTS["damaged-server-files"] else fault.end
+    for start in (fault.end, again)[: world.choices.choice((1, 2))]:
         if cluster.is_alive(name):
             cluster.kill(name)
-        fault.end(cluster, name)
+        start(cluster, name)
         cluster.network.cut(name, *cluster.others(name))
         await trio.sleep(world.choices.uniform(2, 6))
     cluster.network.heal(name, *cluster.others(name))
