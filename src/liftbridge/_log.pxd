@@ -109,7 +109,7 @@ cdef class DeduplicationState:
     # Return the offset of the message with this producer number, or a NUMBER_ code (`producers.h`).
     cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil
     # Return whether the producer table covers all messages stored since `time` (ns).
-    cdef bint knows_since(self, int64_t time) noexcept nogil
+    cdef bint rules_out(self, uint64_t producer, int64_t sent) noexcept nogil
     # Record the producer number of a message, which must be the newest one.
     cdef void add_number(self, uint64_t producer, uint64_t place, int64_t offset, int64_t timestamp) noexcept nogil
     # Record that this producer number will never be stored.

@@ -25,6 +25,7 @@ from posix.unistd cimport close
 
 import os
 import threading
+import time
 
 cdef extern from "native/shared/crc32c.h" nogil:
     const char* crc32c_chosen_name
@@ -1591,7 +1592,7 @@ cdef class LogSegment:
         cdef uint16_t kinds
         cdef int64_t since = min(ids_since, numbers_since)
         cdef _SegmentReadContext bodies = _SegmentReadContext(self.codec)
-        if not self.attributes & (BATCH_IDS | BATCH_NUMBERS):
+        if not self.attributes & (BATCH_IDS | BATCH_NUMBERS) and self.count == self.next_offset - self.base_offset:
             return
         self._open_window(&w, self.end, WINDOW_AHEAD, False, bodies)
         try:
@@ -1604,6 +1605,7 @@ cdef class LogSegment:
                         batch = window_batch(&w, position, &info)
                     if batch == NULL or not window_follows(&w, position, &info):
                         _raise_for(&w, self.path)
+                    note_removals(known, &info)
                     kinds = BATCH_IDS if info.max_timestamp >= ids_since else 0
                     if info.max_timestamp >= numbers_since:
                         kinds |= BATCH_NUMBERS

@@ -11,8 +11,8 @@ import pytest
 from rounds import soak
 from test_wire_ingest import NOW, Receiver, envelope, msg, published_acks
 
-from liftbridge._log import DeduplicationState
-from liftbridge.log import Log, LogOptions, SharedLogResources
+from liftbridge._log import DeduplicationState, ReceivedBatches
+from liftbridge.log import DiskBandwidthThrottle, Log, LogOptions, SharedLogResources
 from liftbridge.log.clock import ClockSkewHistory
 from liftbridge.log.files import index_path
 from liftbridge.proto import api_pb2
@@ -289,3 +289,43 @@ def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, see
             receiver.log = log
     assert sum(map(len, stored.values())) == len(receiver.messages()) > 300
     log.close()
+
+
+@pytest.mark.parametrize("removal", ["erasure", "purge"])
+@pytest.mark.parametrize("replica", ["restarted", "caught up", "caught up and restarted"])
+def test_retry_of_a_removed_message_is_not_stored_again(tmp_path, removal, replica):
+    def leading(log, name):
+        receiver = Receiver(tmp_path / name, deduplication=log.deduplication, next_offset=log.next_offset)
+        receiver.log = log
+        return receiver
+
+    of_log = {"stream_id": uuid.uuid4(), "partition": 0, "options": LogOptions()}
+    log = Log.open(tmp_path / "first", **of_log)
+    receiver = leading(log, "before")
+    began = time.time_ns()
+    for producer, number in [(1, 0), (1, 1), (2, 0)]:
+        publish(receiver, producer, number, now=time.time_ns())
+    if removal == "erasure":
+        log.maintenance.erase([1, 2], DiskBandwidthThrottle(0))
+    else:
+        log.maintenance.drop_before(3)
+    assert publish(receiver, 3, 0, now=time.time_ns()) == 3
+    if "caught up" in replica:
+        source, log = log, Log.open(tmp_path / "second", **of_log)
+        log.maintenance.begin_at(source.start_offset)
+        while log.next_offset < source.next_offset:
+            batches = ReceivedBatches(
+                source.reader.read_batches(log.next_offset, 0, 1 << 20)[0], log.next_offset
+            )
+            log.writer.append_batches(batches, batches.number)
+    if "restarted" in replica:
+        log.close()
+        log = Log.open(log.directory, **of_log)
+
+    receiver = leading(log, "after")
+    now = time.time_ns() + SECOND
+    age = (now - began) // 10**6 + 1
+    assert publish(receiver, 1, 1, now=now, age=age) == IN_DOUBT
+    assert publish(receiver, 2, 0, now=now, age=age) == IN_DOUBT
+    assert publish(receiver, 3, 1, now=now, age=age) == 4  # its predecessor follows the removed ones
+    assert publish(receiver, 1, 2, now=now, age=1) == 5  # it was first sent after them

@@ -5,6 +5,7 @@ Invariants:
 - The state knows every producer that has stored a message since the time `complete_since`. A damaged range
   may have held the last messages of any producer. All producers that last wrote before the end of that range
   therefore count as forgotten, and a message that they retry is refused rather than stored twice.
+- The same holds for a retry that may repeat a message which retention, compaction or an erasure has removed.
 - It knows the ids of all intact messages in the deduplication window. Those of a damaged range are added when
   the range is repaired.
 
@@ -27,7 +28,7 @@ from liftbridge._log import (
 )
 from liftbridge.log.range_repair import ReplicaBatchRange, damage_of
 from liftbridge.log.recovery import DamagedLogRange
-from liftbridge.log.segments import rescan_active
+from liftbridge.log.segments import SealedSegment, rescan_active
 from liftbridge.log.state import LogState
 from liftbridge.util.quantities import INT64_MAX
 
@@ -64,17 +65,24 @@ def load_deduplication(state: LogState) -> list[DamagedLogRange]:
             return False
         return not segment.holes
 
-    for sealed in segments.sealed:
+    files: list[SealedSegment | LogSegment] = [*segments.sealed, segments.active]
+    deduplication.note_removed(segments.start, segments.active.created)
+    for sealed, following in zip(segments.sealed, files[1:], strict=True):
         summary = sealed.summary
         wanted = summary.last_timestamp >= min(ids_since, numbers_since)
         complete = not sealed.damaged
         if wanted and summary.attributes & (ATTRIBUTE_MESSAGE_IDS | ATTRIBUTE_NUMBERS):
             complete = learn(sealed.open, partial(sealed.open, believe_index=False))
+        if summary.count < sealed.next_offset - sealed.base_offset:
+            deduplication.note_removed(sealed.next_offset, following.created)
+        elif summary.count:
+            deduplication.note_stored_by(summary.first_timestamp)
         if not complete:
             # The segment is damaged, so its last messages and their timestamps may be lost. Use the latest
             # time at which they can have been stored.
             end = max(segments.stored_until(sealed, state.shared.clock), summary.last_timestamp + 1)
             deduplication.complete_since = max(deduplication.complete_since, end)
+    deduplication.note_stored_by(min(now, segments.active.first_timestamp) if segments.active.count else now)
     if not learn(lambda: segments.active, partial(rescan_active, segments.active)):
         deduplication.complete_since = max(now, newest + 1)
     return damage

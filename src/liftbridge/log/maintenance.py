@@ -371,6 +371,7 @@ class LogMaintenance:
             except OSError as error:
                 state.failed, state.promise.is_frozen = error, True
                 raise
+            state.deduplication.note_removed(offset, fresh.created)
             writer.replace_segments((), fresh)
             state.replacements += 1
 

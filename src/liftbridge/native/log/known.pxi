@@ -40,6 +40,8 @@ cdef extern from "native/log/producers.h" nogil:
     ctypedef struct known_producers:
         uint32_t count
         int64_t complete_since
+        int64_t removed_end
+        int64_t removed_until
 
     uint64_t PLACE_NUMBER(uint64_t place)
     uint64_t PLACE_UNACKED(uint64_t place)
@@ -51,6 +53,8 @@ cdef extern from "native/log/producers.h" nogil:
     void producers_pass(known_producers* table, uint64_t producer, uint64_t number, uint64_t unacked, int64_t now)
     void producers_truncate(known_producers* table, int64_t offset)
     void producers_complete_since(known_producers* table, int64_t since)
+    bint producers_rule_out(const known_producers* table, uint64_t producer, int64_t sent)
+    void producers_stored_by(known_producers* table, int64_t timestamp)
     void producers_clear(known_producers* table)
 
 cdef extern from "native/log/known_messages.h" nogil:
@@ -128,6 +132,15 @@ cdef class DeduplicationState:
     @complete_since.setter
     def complete_since(self, int64_t since):
         producers_complete_since(<known_producers*> self.producers, since)
+
+    def note_removed(self, int64_t end, int64_t until):
+        """Note that messages below the offset `end`, stored by the time `until`, were removed before they were seen."""
+        (<known_producers*> self.producers).removed_end = end
+        (<known_producers*> self.producers).removed_until = until
+
+    def note_stored_by(self, int64_t timestamp):
+        """Note that all removed messages were stored by this time."""
+        producers_stored_by(<known_producers*> self.producers, timestamp)
 
     def next_number(self, uint64_t producer) -> int:
         """Return the number after the last one of a producer, or 0 if it is not known."""
@@ -210,8 +223,8 @@ cdef class DeduplicationState:
     cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil:
         return producers_find(<known_producers*> self.producers, producer, number)
 
-    cdef bint knows_since(self, int64_t time) noexcept nogil:
-        return time >= (<known_producers*> self.producers).complete_since
+    cdef bint rules_out(self, uint64_t producer, int64_t sent) noexcept nogil:
+        return producers_rule_out(<known_producers*> self.producers, producer, sent)
 
     cdef void add_number(self, uint64_t producer, uint64_t place, int64_t offset, int64_t timestamp) noexcept nogil:
         producers_add(
@@ -220,6 +233,15 @@ cdef class DeduplicationState:
 
     cdef void pass_number(self, uint64_t producer, uint64_t place, int64_t now) noexcept nogil:
         producers_pass(<known_producers*> self.producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), now)
+
+
+cdef int note_removals(DeduplicationState known, const batch_info* info) except -1:
+    """Note whether the newest batch of a log lacks records."""
+    if info.count < batch_next(info) - info.base_offset:
+        known.note_removed(batch_next(info), time.time_ns())
+    elif info.count:
+        producers_stored_by(<known_producers*> known.producers, info.base_timestamp)
+    return 0
 
 
 cdef int load_deduplication(

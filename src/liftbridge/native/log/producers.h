@@ -13,6 +13,8 @@
  * - Producers are in the order of their last messages. When the table is full, the oldest one is forgotten.
  * - If a message was stored at `complete_since` or later, its producer is in the table. So a producer that is not in
  *   the table is new, unless it first sent its message before `complete_since`.
+ * - Messages that were removed before the table could learn them lie below `removed_end`, and were stored by
+ *   `removed_until`. They may be the last ones of any producer that has stored nothing since.
  * - Idle producers expire by the table's own time, which advances by at most MAX_CLOCK_STEP per message. So a jump of
  *   the clock, or a new leader with a fast clock, does not expire a producer that still waits for its ack.
  */
@@ -46,6 +48,7 @@ typedef struct {
 typedef struct producer {
     uint64_t id, next;
     int64_t timestamp; /* of its last message */
+    int64_t end;       /* the offset after its last message */
     int64_t used;      /* the time of its last message, in the table's own time */
     struct producer *chain, *older, *newer;
     number_run *runs; /* `count` of them from `first` on */
@@ -60,6 +63,7 @@ typedef struct {
     int64_t complete_since; /* ns since the epoch */
     int64_t end;            /* the offset after the last message */
     int64_t clock, time;    /* at the last message: its timestamp, and the table's own time */
+    int64_t removed_end, removed_until;
 } known_producers;
 
 static inline producer **producer_bucket(const known_producers *table, uint64_t id)
@@ -225,6 +229,22 @@ static int64_t producers_find(const known_producers *table, uint64_t id, uint64_
     return runs[high - 1].offset + (int64_t)(number - runs[high - 1].number);
 }
 
+/* Returns whether a message that is not in the table, and was first sent at the time `sent`, was never stored. */
+static int producers_rule_out(const known_producers *table, uint64_t id, int64_t sent)
+{
+    const producer *p = producer_find(table, id);
+    if (p == NULL && sent < table->complete_since)
+        return 0;
+    return sent > table->removed_until || (p == NULL ? 0 : p->end) >= table->removed_end;
+}
+
+/* Notes that everything before the newest message was stored by its timestamp. */
+static inline void producers_stored_by(known_producers *table, int64_t timestamp)
+{
+    if (table->removed_until > timestamp)
+        table->removed_until = timestamp;
+}
+
 /* Finds or adds a producer, marks it as the most recently used, and evicts idle ones. Returns NULL if out of memory. */
 static producer *producer_touch(known_producers *table, uint64_t id, int64_t now)
 {
@@ -262,6 +282,9 @@ static void producers_add(known_producers *table, uint64_t id, uint64_t number, 
             table->complete_since = timestamp + 1;
         return;
     }
+    p->end = offset + 1;
+    if (offset >= table->removed_end)
+        producers_stored_by(table, timestamp);
     while (p->count && p->runs[p->first + p->count - 1].number >= number)
         p->count--;
     const number_run *last = p->count ? &p->runs[p->first + p->count - 1] : NULL;
@@ -308,6 +331,8 @@ static void producer_truncate(known_producers *table, producer *p, int64_t offse
         kept = run->offset < offset ? i + 1 : i;
         next = run->offset < offset ? run->number + (uint64_t)(offset - run->offset) : run->number;
     }
+    if (p->end > offset)
+        p->end = offset;
     p->count = kept;
     p->next = next;
     if (next == 0)
@@ -317,6 +342,8 @@ static void producer_truncate(known_producers *table, producer *p, int64_t offse
 /* Forgets the messages at and after `offset`, because the log is being truncated there. */
 static void producers_truncate(known_producers *table, int64_t offset)
 {
+    if (table->removed_end > offset)
+        table->removed_end = offset;
     if (table->end <= offset)
         return;
     for (producer *p = table->newest, *older; p != NULL; p = older) {

@@ -661,8 +661,8 @@ cdef class PartitionSink(SubscriptionSink):
         if place == NUMBER_PASSED:
             # If the message is invalid, so was its first attempt.
             return &NUMBER_IN_DOUBT if message.refusal.error == ACK_OK else NULL
-        if place == NUMBER_UNKNOWN and numbered.age:  # only a resent message can be a duplicate
-            if not self.deduplication.knows_since(message.timestamp - <int64_t> numbered.age * 1000000):
+        if numbered.age:  # only a resent message can be a duplicate
+            if not self.deduplication.rules_out(numbered.producer, message.timestamp - <int64_t> numbered.age * 1000000):
                 return &NUMBER_IN_DOUBT
         if message.outcome != NULL and message.outcome.allows_gaps:
             return NULL
