@@ -63,6 +63,9 @@ class APIServicer(purerpc.Servicer):
     async def SubscribeBatches(self, input_message):
         raise NotImplementedError()
 
+    async def Consume(self, input_messages):
+        raise NotImplementedError()
+
     @property
     def service(self) -> purerpc.Service:
         service_obj = purerpc.Service(
@@ -248,6 +251,15 @@ class APIServicer(purerpc.Servicer):
                 liftbridge_dot_proto_dot_api__pb2.RecordBatch,
             )
         )
+        service_obj.add_method(
+            "Consume",
+            self.Consume,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.STREAM_STREAM,
+                liftbridge_dot_proto_dot_api__pb2.ConsumeRequest,
+                liftbridge_dot_proto_dot_api__pb2.ConsumeResponse,
+            )
+        )
         return service_obj
 
 
@@ -415,5 +427,13 @@ class APIStub:
                 purerpc.Cardinality.UNARY_STREAM,
                 liftbridge_dot_proto_dot_api__pb2.SubscribeRequest,
                 liftbridge_dot_proto_dot_api__pb2.RecordBatch,
+            )
+        )
+        self.Consume = self._client.get_method_stub(
+            "Consume",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.STREAM_STREAM,
+                liftbridge_dot_proto_dot_api__pb2.ConsumeRequest,
+                liftbridge_dot_proto_dot_api__pb2.ConsumeResponse,
             )
         )

@@ -796,18 +796,20 @@ class Ack(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partitionSubject: _Optional[str] = ..., msgSubject: _Optional[str] = ..., offset: _Optional[int] = ..., ackInbox: _Optional[str] = ..., correlationId: _Optional[str] = ..., ackPolicy: _Optional[_Union[AckPolicy, str]] = ..., receptionTimestamp: _Optional[int] = ..., commitTimestamp: _Optional[int] = ..., ackError: _Optional[_Union[Ack.Error, str]] = ..., reason: _Optional[str] = ..., duplicate: bool = ..., reasonCode: _Optional[str] = ...) -> None: ...
 
 class SetCursorRequest(_message.Message):
-    __slots__ = ("stream", "partition", "cursorId", "offset", "instance")
+    __slots__ = ("stream", "partition", "cursorId", "offset", "instance", "asOwner")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     CURSORID_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    ASOWNER_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     cursorId: str
     offset: int
     instance: str
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., cursorId: _Optional[str] = ..., offset: _Optional[int] = ..., instance: _Optional[str] = ...) -> None: ...
+    asOwner: bool
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., cursorId: _Optional[str] = ..., offset: _Optional[int] = ..., instance: _Optional[str] = ..., asOwner: bool = ...) -> None: ...
 
 class SetCursorResponse(_message.Message):
     __slots__ = ()
@@ -830,30 +832,34 @@ class FetchCursorResponse(_message.Message):
     def __init__(self, offset: _Optional[int] = ...) -> None: ...
 
 class JoinConsumerGroupRequest(_message.Message):
-    __slots__ = ("groupId", "consumerId", "streams", "instance", "replace")
+    __slots__ = ("groupId", "consumerId", "streams", "instance", "replace", "handoverTimeoutMs")
     GROUPID_FIELD_NUMBER: _ClassVar[int]
     CONSUMERID_FIELD_NUMBER: _ClassVar[int]
     STREAMS_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     REPLACE_FIELD_NUMBER: _ClassVar[int]
+    HANDOVERTIMEOUTMS_FIELD_NUMBER: _ClassVar[int]
     groupId: str
     consumerId: str
     streams: _containers.RepeatedScalarFieldContainer[str]
     instance: str
     replace: bool
-    def __init__(self, groupId: _Optional[str] = ..., consumerId: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., instance: _Optional[str] = ..., replace: bool = ...) -> None: ...
+    handoverTimeoutMs: int
+    def __init__(self, groupId: _Optional[str] = ..., consumerId: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., instance: _Optional[str] = ..., replace: bool = ..., handoverTimeoutMs: _Optional[int] = ...) -> None: ...
 
 class JoinConsumerGroupResponse(_message.Message):
-    __slots__ = ("coordinator", "epoch", "consumerTimeout", "coordinatorTimeout")
+    __slots__ = ("coordinator", "epoch", "consumerTimeout", "coordinatorTimeout", "cooperative")
     COORDINATOR_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     CONSUMERTIMEOUT_FIELD_NUMBER: _ClassVar[int]
     COORDINATORTIMEOUT_FIELD_NUMBER: _ClassVar[int]
+    COOPERATIVE_FIELD_NUMBER: _ClassVar[int]
     coordinator: str
     epoch: int
     consumerTimeout: int
     coordinatorTimeout: int
-    def __init__(self, coordinator: _Optional[str] = ..., epoch: _Optional[int] = ..., consumerTimeout: _Optional[int] = ..., coordinatorTimeout: _Optional[int] = ...) -> None: ...
+    cooperative: bool
+    def __init__(self, coordinator: _Optional[str] = ..., epoch: _Optional[int] = ..., consumerTimeout: _Optional[int] = ..., coordinatorTimeout: _Optional[int] = ..., cooperative: bool = ...) -> None: ...
 
 class LeaveConsumerGroupRequest(_message.Message):
     __slots__ = ("groupId", "consumerId", "instance")
@@ -870,18 +876,22 @@ class LeaveConsumerGroupResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class FetchConsumerGroupAssignmentsRequest(_message.Message):
-    __slots__ = ("groupId", "consumerId", "epoch", "instance", "start")
+    __slots__ = ("groupId", "consumerId", "epoch", "instance", "start", "waitMs", "released")
     GROUPID_FIELD_NUMBER: _ClassVar[int]
     CONSUMERID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
+    WAITMS_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_FIELD_NUMBER: _ClassVar[int]
     groupId: str
     consumerId: str
     epoch: int
     instance: str
     start: GroupStart
-    def __init__(self, groupId: _Optional[str] = ..., consumerId: _Optional[str] = ..., epoch: _Optional[int] = ..., instance: _Optional[str] = ..., start: _Optional[_Union[GroupStart, _Mapping]] = ...) -> None: ...
+    waitMs: int
+    released: _containers.RepeatedCompositeFieldContainer[PartitionAssignment]
+    def __init__(self, groupId: _Optional[str] = ..., consumerId: _Optional[str] = ..., epoch: _Optional[int] = ..., instance: _Optional[str] = ..., start: _Optional[_Union[GroupStart, _Mapping]] = ..., waitMs: _Optional[int] = ..., released: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ...) -> None: ...
 
 class GroupStart(_message.Message):
     __slots__ = ("position", "offset", "timestamp")
@@ -902,12 +912,97 @@ class PartitionAssignment(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class FetchConsumerGroupAssignmentsResponse(_message.Message):
-    __slots__ = ("epoch", "assignments")
+    __slots__ = ("epoch", "assignments", "revoked", "allCooperative")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_FIELD_NUMBER: _ClassVar[int]
+    ALLCOOPERATIVE_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     assignments: _containers.RepeatedCompositeFieldContainer[PartitionAssignment]
-    def __init__(self, epoch: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ...) -> None: ...
+    revoked: _containers.RepeatedCompositeFieldContainer[PartitionAssignment]
+    allCooperative: bool
+    def __init__(self, epoch: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., allCooperative: bool = ...) -> None: ...
+
+class ConsumeRequest(_message.Message):
+    __slots__ = ("open", "commit", "starts")
+    OPEN_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_FIELD_NUMBER: _ClassVar[int]
+    STARTS_FIELD_NUMBER: _ClassVar[int]
+    open: ConsumeOpen
+    commit: int
+    starts: _containers.RepeatedCompositeFieldContainer[PartitionStart]
+    def __init__(self, open: _Optional[_Union[ConsumeOpen, _Mapping]] = ..., commit: _Optional[int] = ..., starts: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ...) -> None: ...
+
+class ConsumeOpen(_message.Message):
+    __slots__ = ("groupId", "consumerId", "streams", "start", "maxUncommitted", "timeoutMs", "subjects", "keys", "headers", "headerNames")
+    class HeadersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
+    GROUPID_FIELD_NUMBER: _ClassVar[int]
+    CONSUMERID_FIELD_NUMBER: _ClassVar[int]
+    STREAMS_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    MAXUNCOMMITTED_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUTMS_FIELD_NUMBER: _ClassVar[int]
+    SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    HEADERNAMES_FIELD_NUMBER: _ClassVar[int]
+    groupId: str
+    consumerId: str
+    streams: _containers.RepeatedScalarFieldContainer[str]
+    start: GroupStart
+    maxUncommitted: int
+    timeoutMs: int
+    subjects: _containers.RepeatedScalarFieldContainer[str]
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    headers: _containers.ScalarMap[str, bytes]
+    headerNames: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, groupId: _Optional[str] = ..., consumerId: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[GroupStart, _Mapping]] = ..., maxUncommitted: _Optional[int] = ..., timeoutMs: _Optional[int] = ..., subjects: _Optional[_Iterable[str]] = ..., keys: _Optional[_Iterable[bytes]] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., headerNames: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class PartitionStart(_message.Message):
+    __slots__ = ("stream", "partition", "offset")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    offset: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+
+class ConsumeResponse(_message.Message):
+    __slots__ = ("id", "kind", "stream", "partition", "gapFirst", "gapNext", "records")
+    class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        RECORDS: _ClassVar[ConsumeResponse.Kind]
+        ASSIGNED: _ClassVar[ConsumeResponse.Kind]
+        REVOKED: _ClassVar[ConsumeResponse.Kind]
+        GAP: _ClassVar[ConsumeResponse.Kind]
+        HEARTBEAT: _ClassVar[ConsumeResponse.Kind]
+    RECORDS: ConsumeResponse.Kind
+    ASSIGNED: ConsumeResponse.Kind
+    REVOKED: ConsumeResponse.Kind
+    GAP: ConsumeResponse.Kind
+    HEARTBEAT: ConsumeResponse.Kind
+    ID_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    GAPFIRST_FIELD_NUMBER: _ClassVar[int]
+    GAPNEXT_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    kind: ConsumeResponse.Kind
+    stream: str
+    partition: int
+    gapFirst: int
+    gapNext: int
+    records: _containers.RepeatedCompositeFieldContainer[Record]
+    def __init__(self, id: _Optional[int] = ..., kind: _Optional[_Union[ConsumeResponse.Kind, str]] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., gapFirst: _Optional[int] = ..., gapNext: _Optional[int] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ...) -> None: ...
 
 class ReportConsumerGroupCoordinatorRequest(_message.Message):
     __slots__ = ("groupId", "consumerId", "coordinator", "epoch", "instance")

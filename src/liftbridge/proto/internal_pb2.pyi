@@ -32,6 +32,7 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     JOIN_GROUP: _ClassVar[OperationKind]
     LEAVE_GROUP: _ClassVar[OperationKind]
     CHANGE_GROUP_COORDINATOR: _ClassVar[OperationKind]
+    RELEASE_PARTITIONS: _ClassVar[OperationKind]
     REGISTER_BROKER: _ClassVar[OperationKind]
     FENCE_BROKER: _ClassVar[OperationKind]
     UNFENCE_BROKER: _ClassVar[OperationKind]
@@ -65,6 +66,7 @@ WITHDRAW_REPLICAS: OperationKind
 JOIN_GROUP: OperationKind
 LEAVE_GROUP: OperationKind
 CHANGE_GROUP_COORDINATOR: OperationKind
+RELEASE_PARTITIONS: OperationKind
 REGISTER_BROKER: OperationKind
 FENCE_BROKER: OperationKind
 UNFENCE_BROKER: OperationKind
@@ -333,20 +335,48 @@ class GiveUpOffsets(_message.Message):
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Union[OffsetRange, _Mapping]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class JoinGroup(_message.Message):
-    __slots__ = ("group_id", "consumer_id", "streams", "coordinator", "instance", "replaced")
+    __slots__ = ("group_id", "consumer_id", "streams", "coordinator", "instance", "replaced", "handover_timeout_ms")
     GROUP_ID_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_ID_FIELD_NUMBER: _ClassVar[int]
     STREAMS_FIELD_NUMBER: _ClassVar[int]
     COORDINATOR_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     REPLACED_FIELD_NUMBER: _ClassVar[int]
+    HANDOVER_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     group_id: str
     consumer_id: str
     streams: _containers.RepeatedScalarFieldContainer[str]
     coordinator: str
     instance: str
     replaced: int
-    def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., coordinator: _Optional[str] = ..., instance: _Optional[str] = ..., replaced: _Optional[int] = ...) -> None: ...
+    handover_timeout_ms: int
+    def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., coordinator: _Optional[str] = ..., instance: _Optional[str] = ..., replaced: _Optional[int] = ..., handover_timeout_ms: _Optional[int] = ...) -> None: ...
+
+class RevokedPartition(_message.Message):
+    __slots__ = ("stream", "partition", "epoch")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    epoch: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., epoch: _Optional[int] = ...) -> None: ...
+
+class ReleasePartitions(_message.Message):
+    __slots__ = ("group_id", "consumer_id", "partitions")
+    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    group_id: str
+    consumer_id: str
+    partitions: _containers.RepeatedCompositeFieldContainer[RevokedPartition]
+    def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[RevokedPartition, _Mapping]]] = ...) -> None: ...
+
+class EncodedRecordBatch(_message.Message):
+    __slots__ = ("records",)
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    records: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, records: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class LeaveGroup(_message.Message):
     __slots__ = ("group_id", "consumer_id", "joined", "expired")
@@ -884,16 +914,20 @@ class GroupSubscription(_message.Message):
     def __init__(self, stream: _Optional[int] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class GroupMember(_message.Message):
-    __slots__ = ("consumer_id", "joined", "subscriptions", "instance")
+    __slots__ = ("consumer_id", "joined", "subscriptions", "instance", "handover_timeout_ms", "revoked")
     CONSUMER_ID_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    HANDOVER_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_FIELD_NUMBER: _ClassVar[int]
     consumer_id: str
     joined: int
     subscriptions: _containers.RepeatedCompositeFieldContainer[GroupSubscription]
     instance: str
-    def __init__(self, consumer_id: _Optional[str] = ..., joined: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[GroupSubscription, _Mapping]]] = ..., instance: _Optional[str] = ...) -> None: ...
+    handover_timeout_ms: int
+    revoked: _containers.RepeatedCompositeFieldContainer[RevokedPartition]
+    def __init__(self, consumer_id: _Optional[str] = ..., joined: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[GroupSubscription, _Mapping]]] = ..., instance: _Optional[str] = ..., handover_timeout_ms: _Optional[int] = ..., revoked: _Optional[_Iterable[_Union[RevokedPartition, _Mapping]]] = ...) -> None: ...
 
 class GroupState(_message.Message):
     __slots__ = ("group_id", "coordinator", "epoch", "streams", "members")
