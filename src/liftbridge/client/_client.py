@@ -23,6 +23,7 @@ from liftbridge.client._connections.connection import NO_METADATA
 from liftbridge.client._connections.credentials import AuthTokenProvider, Token
 from liftbridge.client._connections.routing import RpcRouter, open_router
 from liftbridge.client._groups.consumer import Consumer
+from liftbridge.client._groups.inbox import PartitionCallback
 from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.publisher import Publisher
@@ -745,6 +746,10 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         keys: Iterable[bytes] | None = None,
         headers: Mapping[str, bytes | None] | None = None,
         on_gap: OnGap | None = None,
+        auto_checkpoint: bool = True,
+        on_assign: PartitionCallback | None = None,
+        on_revoke: PartitionCallback | None = None,
+        handover_timeout: float = 60.0,
     ) -> AsyncIterator[Consumer]:
         """Join a consumer group: `async with client.consumer("g", streams=["s"]) as messages`.
 
@@ -758,12 +763,20 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 warning if existing messages are skipped.
             checkpoint_interval: Seconds between automatic checkpoints. With 0, positions are not stored
                 periodically, but they are still stored when the member leaves.
-            handover: Seconds that the new owner of a partition waits for the old one to store its position.
+            handover: Seconds that the new owner of a partition waits for the old one to store its position,
+                if clients or servers before 0.7.0 are involved.
             subjects: A filter, as in `subscribe`. Messages that filters exclude count as handled for the
                 whole group, so all members should use the same filters.
             keys: A filter, as in `subscribe`.
             headers: A filter, as in `subscribe`.
             on_gap: Called when messages were removed before they were read, as in `subscribe`.
+            auto_checkpoint: If False, messages count as handled only when the program calls `checkpoint`.
+            on_assign: Called with the stream and the number of each new partition. It may return the first
+                offset to read, instead of the group's position.
+            on_revoke: Called likewise before a partition is released, but not when the block exits. It can
+                write what the program has collected, and call `checkpoint`. Both callbacks run in the
+                program's own task or thread, when it requests messages.
+            handover_timeout: Seconds that this member has to finish with a revoked partition, at least 1.
 
         Raises:
             NotFoundError: One of the streams does not exist.
@@ -785,6 +798,10 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             set_cursor=self._set_position,
             on_gap=on_gap,
             only=SubscriptionFilter.of(subjects, keys, headers),
+            auto_checkpoint=auto_checkpoint,
+            on_assign=on_assign,
+            on_revoke=on_revoke,
+            handover_timeout=handover_timeout,
         )
         await consumer.join()
         try:
@@ -792,6 +809,9 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 await consumer.begun()
                 with consumer._spans or nullcontext():
                     yield consumer
+        except BaseException:
+            consumer._note_error()
+            raise
         finally:
             with anyio.CancelScope(shield=True), anyio.move_on_after(self._options.timeout):
                 await consumer.leave()
@@ -830,11 +850,17 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         *,
         created: int | None,
         instance: str = "",
+        as_owner: bool = False,
         timeout: float | None = None,
     ) -> None:
         """Store a cursor. `instance` identifies the calling consumer group member, if there is one."""
         request = api_pb2.SetCursorRequest(
-            stream=stream, partition=partition, cursorId=cursor_id, offset=offset, instance=instance
+            stream=stream,
+            partition=partition,
+            cursorId=cursor_id,
+            offset=offset,
+            instance=instance,
+            asOwner=as_owner,
         )
         metadata = NO_METADATA if created is None else {STREAM_CREATED_HEADER: str(created)}
         await self._call_for_cursor("SetCursor", request, timeout, metadata)

@@ -42,7 +42,7 @@ def request_of(method: str, resource: str):
     """A request of a method, about a resource."""
     message = getattr(api_pb2, SERVICE.methods_by_name[method].input_type.name)()
     for check in API_RPCS[method].checks:
-        if check.subjects:
+        if check.max_items:
             getattr(message, check.field).append(resource)
         elif check.field:
             *path, name = check.field.split(".")

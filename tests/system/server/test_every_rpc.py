@@ -210,6 +210,12 @@ ROWS = {
         changes=True,
         then="SetCursor",
     ),
+    "/proto.API/Consume": Row(
+        api.ConsumeRequest(open=api.ConsumeOpen(groupId="consume", streams=[QUEUE["stream"]])),
+        "Subscribe",
+        changes=True,
+        then="SetCursor",
+    ),
     "/liftbridge.queue.Queue/Extend": Row(
         queue.ExtendRequest(**QUEUE, worker="w"), "Subscribe", then="SetCursor"
     ),
@@ -297,7 +303,7 @@ class Client:
         try:
             if not method.server_streaming:
                 channel.unary_unary(path)(data, timeout=TIMEOUT, metadata=self.metadata)
-            elif method.name in ("Work", "ServerReflectionInfo"):
+            elif method.name in ("Work", "Consume", "ServerReflectionInfo"):
                 list(channel.stream_stream(path)(iter([data]), timeout=TIMEOUT, metadata=self.metadata))
             elif method.client_streaming:
                 (answer,) = channel.stream_stream(path)(iter([data]), timeout=TIMEOUT, metadata=self.metadata)

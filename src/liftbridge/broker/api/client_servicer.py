@@ -11,7 +11,7 @@ Tests: tests/system/server/test_server_streams.py, tests/system/conformance/test
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, nullcontext, suppress
 from functools import partial
 
@@ -30,6 +30,7 @@ from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
+from liftbridge.broker.groups.consume_call import consume
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.partitions.reading import key_reads
@@ -69,6 +70,7 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.net.rpc.call import Guard
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.assignments import decode_assignments, encode_assignments
 from liftbridge.protocol.keys import MAX_KEY_BYTES, partition_of_key
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GAPS_HEADER
@@ -98,6 +100,7 @@ class ApiServicer(PublishServicer):
         forwarder: RpcForwarder,
     ) -> None:
         super().__init__(services)
+        self._services = services
         self._config = config = services.config
         self._controller = services[ClusterService].controller
         self._streams = services[PartitionService].streams
@@ -453,6 +456,7 @@ class ApiServicer(PublishServicer):
             deadline=request.context.has_deadline,
             metadata=request.context.metadata,
             instance=input_message.instance,
+            as_owner=input_message.asOwner,
         )
         return api_pb2.SetCursorResponse()
 
@@ -480,12 +484,15 @@ class ApiServicer(PublishServicer):
             input_message.streams,
             instance=input_message.instance,
             replace=input_message.replace,
+            handover_timeout_ms=input_message.handoverTimeoutMs,
         )
+        member = group.members.get(input_message.consumerId)
         return api_pb2.JoinConsumerGroupResponse(
             coordinator=group.coordinator,
             epoch=group.epoch,
             consumerTimeout=self._groups.consumer_timeout,
             coordinatorTimeout=self._groups.coordinator_timeout,
+            cooperative=member is not None and member.is_cooperative,
         )
 
     async def LeaveConsumerGroup(
@@ -513,13 +520,25 @@ class ApiServicer(PublishServicer):
             input_message.epoch,
             input_message.instance,
         )
+        group = self._controller.state.groups[input_message.groupId]
+        response = api_pb2.FetchConsumerGroupAssignmentsResponse()
+        if member.is_cooperative:
+            released = decode_assignments(input_message.released)
+            wait = input_message.waitMs / 1000
+            group = await self._groups.exchange(group.group_id, member, input_message.epoch, released, wait)
+            member = group.members[member.consumer_id]
+            response.revoked.extend(encode_assignments(each[:2] for each in member.revoked))
+            response.allCooperative = all(each.is_cooperative for each in group.members.values())
         if input_message.HasField("start"):
-            await self._group_starts.store(input_message.groupId, member.share, input_message.start)
-        response = api_pb2.FetchConsumerGroupAssignmentsResponse(epoch=input_message.epoch)
-        for stream, partitions in member.share.items():
-            if partitions:
-                response.assignments.add(stream=stream, partitions=partitions)
+            await self._group_starts.store(group.group_id, member.share, input_message.start)
+        response.epoch = group.epoch
+        response.assignments.extend(encode_assignments(group.granted(member)))
         return response
+
+    async def Consume(
+        self, input_messages: AsyncIterator[api_pb2.ConsumeRequest], request: RpcRequest
+    ) -> None:
+        await consume(self._services, self, input_messages, request)
 
     async def ReportConsumerGroupCoordinator(
         self, input_message: api_pb2.ReportConsumerGroupCoordinatorRequest, request: RpcRequest

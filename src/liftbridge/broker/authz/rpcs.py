@@ -19,6 +19,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any
 
+from liftbridge.core.metadata.groups import MAX_MEMBER_STREAMS
 from liftbridge.core.metadata.validation import MAX_SUBJECTS
 from liftbridge.protocol.names import API_SERVICE, CLUSTER_SERVICE, QUEUE_SERVICE, SUBSCRIBE_METHODS
 
@@ -36,7 +37,7 @@ class RequiredPermission:
         groups: whether it is checked only with `tls.client.authz.groups.enabled`. The original server does
             not check the RPCs of consumer groups.
         if_given: whether it is skipped when `field` is empty.
-        subjects: whether `field` is a list of NATS subjects, each of which is checked.
+        max_items: if `field` is a list, how many different items the handler accepts. Each is checked.
         only_with: another field of the request. The check is skipped when that field is empty.
     """
 
@@ -45,15 +46,14 @@ class RequiredPermission:
     resource: str = ""
     groups: bool = False
     if_given: bool = False
-    subjects: bool = False
+    max_items: int = 0
     only_with: str = ""
 
     def resources_of(self, message: Any) -> Sequence[str]:
         """Return the resources on which a request needs the action."""
-        if self.subjects:
-            # The handler rejects a request with more than MAX_SUBJECTS subjects anyway, so there is no need
-            # to check the excess ones.
-            return list(islice(dict.fromkeys(_reader(self.field)(message)), MAX_SUBJECTS + 1))
+        if self.max_items:
+            # The handler rejects a longer list anyway, so there is no need to check the excess.
+            return list(islice(dict.fromkeys(_reader(self.field)(message)), self.max_items + 1))
         if self.only_with and not _reader(self.only_with)(message):
             return ()
         resource = self.resource_of(message)
@@ -105,7 +105,7 @@ API_RPCS = {
         (
             RequiredPermission(CREATE_STREAM, field="name"),
             RequiredPermission(RECORD_SUBJECT, field="subject", if_given=True),
-            RequiredPermission(RECORD_SUBJECT, field="moreSubjects", subjects=True),
+            RequiredPermission(RECORD_SUBJECT, field="moreSubjects", max_items=MAX_SUBJECTS),
         )
     ),
     "DeleteStream": RpcAuthorizationRule((RequiredPermission("DeleteStream", field="name"),)),
@@ -147,6 +147,18 @@ API_RPCS = {
     "LeaveConsumerGroup": RpcAuthorizationRule((_group("LeaveConsumerGroup"),)),
     "FetchConsumerGroupAssignments": RpcAuthorizationRule((_group("FetchConsumerGroupAssignments"),)),
     "ReportConsumerGroupCoordinator": RpcAuthorizationRule((_group("ReportConsumerGroupCoordinator"),)),
+    # The server makes a member's calls in the client's name.
+    "Consume": RpcAuthorizationRule(
+        (
+            *(
+                RequiredPermission(action, field="open.streams", max_items=MAX_MEMBER_STREAMS)
+                for action in ("Subscribe", "FetchCursor", "SetCursor")
+            ),
+            _group("JoinConsumerGroup", "open.groupId"),
+            _group("FetchConsumerGroupAssignments", "open.groupId"),
+        ),
+        first_message=True,
+    ),
 }
 """The RPCs of `proto.API` by name. Health checks belong to another service, and everybody may call them."""
 
@@ -197,7 +209,7 @@ CLUSTER_RPCS["EditStream"] = RpcAuthorizationRule(
     (
         RequiredPermission("EditStream", field="stream"),
         RequiredPermission(CREATE_STREAM, field="stream", only_with="add_subjects"),
-        RequiredPermission(RECORD_SUBJECT, field="add_subjects", subjects=True),
+        RequiredPermission(RECORD_SUBJECT, field="add_subjects", max_items=MAX_SUBJECTS),
     )
 )
 # A mirror reads its source cluster with the servers' credentials, which may allow more than the client's. The

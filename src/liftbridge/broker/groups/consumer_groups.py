@@ -29,6 +29,7 @@ import trio
 from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.groups.group_fencing import GroupSubscriptionFencer
+from liftbridge.broker.groups.handovers import HandoverSupervisor
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import controller_answer
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
@@ -50,6 +51,7 @@ from liftbridge.core.metadata.operations import (
     JoinGroupOperation,
     LeaveGroupOperation,
     Operation,
+    ReleasePartitionsOperation,
 )
 from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.metadata.validation import shown
@@ -62,6 +64,8 @@ from liftbridge.util.containment import contained, retrying
 REPORT = PeerRequest("group.report", internal_pb2.CoordinatorReport, MetadataAnswer)
 # The maximum number of queued joins, leaves and coordinator changes.
 MAX_WAITING = 2_048
+# How long a heartbeat waits for the controller to confirm that this server's metadata is current.
+CONFIRM_TIMEOUT = 2.0
 # If the expiry task oversleeps by this fraction of the timeout, the process was suspended, and unread
 # heartbeats may be waiting in its sockets.
 SUSPENSION_FRACTION = 0.25
@@ -116,6 +120,7 @@ class ConsumerGroupManager:
         self.coordinator_timeout = config.coordinator_timeout
         self.fences = GroupSubscriptionFencer(controller.state)
         self._controller = controller
+        self._handovers = HandoverSupervisor(controller)
         self._liveness = MemberHeartbeats(config.consumer_timeout / 1e9)
         self._reports = CoordinatorFailureTracker(config.coordinator_timeout / 1e9)
         self._gate = trio.Lock()
@@ -132,12 +137,14 @@ class ConsumerGroupManager:
         *,
         instance: str = "",
         replace: bool = False,
+        handover_timeout_ms: int = 0,
     ) -> ConsumerGroupRecord:
         """Add a consumer to a group, which is created if necessary. Returns the group.
 
         Arguments:
             instance: distinguishes this process from others with the same consumer id.
             replace: whether to replace an existing member with the same consumer id.
+            handover_timeout_ms: makes the member cooperative, unless an upgrade is unfinished.
 
         Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
@@ -149,11 +156,13 @@ class ConsumerGroupManager:
             group = state.groups.get(group_id)
             member = None if group is None else group.members.get(consumer_id)
             replaced = member.joined if member is not None and replace else 0
-            chosen = JoinGroupOperation(group_id, consumer_id, wanted, coordinator, instance, replaced)
-            if state.permits(chosen):
-                return chosen
-            # Older servers only understand the operation without an instance, and reject an existing member.
-            return JoinGroupOperation(group_id, consumer_id, wanted, coordinator)
+            basic = group_id, consumer_id, wanted, coordinator
+            versions = (
+                JoinGroupOperation(*basic, instance, replaced, handover_timeout_ms),
+                JoinGroupOperation(*basic, instance, replaced),
+                JoinGroupOperation(*basic),  # the oldest servers reject an existing member
+            )
+            return next(filter(state.permits, versions))
 
         if instance:
             check_ids(instance=instance)
@@ -186,21 +195,49 @@ class ConsumerGroupManager:
         Raises WrongServerError, and MetadataError: INVALID_ARGUMENT, NOT_FOUND, FAILED_PRECONDITION.
         """
         check_ids(groupId=group_id, consumerId=consumer_id)
+        member = self._coordinated_member(group_id, consumer_id, epoch, instance)
+        self._liveness.renew((group_id, consumer_id), trio.current_time())
+        return member
+
+    def _coordinated_member(
+        self, group_id: str, consumer_id: str, epoch: int, instance: str
+    ) -> GroupMemberRecord:
         group = self._group(group_id)
         if group.coordinator != self._controller.broker:
             text = f"this server is not the coordinator of group {shown(group_id)}; ask {group.coordinator!r}"
             raise WrongServerError(group.coordinator, Reason.NOT_COORDINATOR, text)
         _check_member(group, consumer_id, epoch)
         member = _member(group, consumer_id, instance)
-        _check_epoch(group, epoch)
+        if not member.is_cooperative:
+            _check_epoch(group, epoch)
         if (group_id, consumer_id) not in self._liveness:  # the member has expired and is being removed
             raise refused(
                 Reason.NOT_A_MEMBER,
                 f"consumer {shown(consumer_id)} was silent for too long and leaves group {shown(group_id)}; "
                 "join it again",
             )
-        self._liveness.renew((group_id, consumer_id), trio.current_time())
         return member
+
+    async def exchange(
+        self,
+        group_id: str,
+        member: GroupMemberRecord,
+        epoch: int,
+        released: Collection[tuple[str, int]],
+        wait: float,
+    ) -> ConsumerGroupRecord:
+        """Apply the releases of a cooperative member that has seen `epoch`, and wait for another epoch.
+
+        The member relies on the result for a whole timeout, so it must not be stale. Raises the errors of
+        `assignments` and `learn_epoch`.
+        """
+        if ended := tuple(each for each in member.revoked if each.epoch <= epoch and each[:2] in released):
+            await self._commit(lambda: ReleasePartitionsOperation(group_id, member.consumer_id, ended))
+        await self._controller.require_current(f"group {shown(group_id)} may have changed", CONFIRM_TIMEOUT)
+        with trio.move_on_after(min(wait, self._liveness.timeout / 2)):
+            await self._handovers.wait_for_change(group_id, epoch)
+        self._coordinated_member(group_id, member.consumer_id, epoch, member.instance)
+        return self._group(group_id)
 
     async def learn_epoch(self, group_id: str, epoch: int) -> None:
         """Catch up with the controller if a group may have an epoch that this server does not know yet.
@@ -274,8 +311,12 @@ class ConsumerGroupManager:
         """Remove silent members until cancelled. All current members start with the full timeout."""
         self._watch_all()
         self._controller.subscribe(self._on_operation, self._watch_all)
+        self._handovers.note_all()
+        self._controller.subscribe(self._handovers.note, self._handovers.note_all)
         task_status.started()
-        await retrying("group", self._remove_silent)
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(retrying, "group", self._handovers.run)
+            await retrying("group", self._remove_silent)
 
     async def _remove_silent(self) -> None:
         while True:

@@ -122,6 +122,7 @@ class CursorStore:
         deadline: bool,
         metadata: Metadata = (),
         instance: str = "",
+        as_owner: bool = False,
     ) -> None:
         """Store a position and wait until it is committed. Raises RpcFailedError.
 
@@ -131,13 +132,16 @@ class CursorStore:
             deadline: whether the client has set a deadline, which then replaces the server's timeout.
             metadata: the call metadata, in which `STREAM_CREATED_HEADER` may identify the stream.
             instance: for a group position, the member's instance id from `JoinConsumerGroup`.
+            as_owner: whether that member must own the partition.
         """
         key = cursor_key(stream, partition, cursor_id)
         async with _bounded(deadline, "stored"), self._locked(key):
             cursors, number = self._find(key)
             await self._leading(number)
             await self._check_stream(stream, metadata)
-            if instance and cursor_id.startswith(GROUP_CURSORS):
+            if as_owner:
+                await self._check_owner(cursor_id.removeprefix(GROUP_CURSORS), instance, stream, partition)
+            elif instance and cursor_id.startswith(GROUP_CURSORS):
                 await self._check_member(cursor_id.removeprefix(GROUP_CURSORS), instance)
             if not is_obsolete(self._state, stream, cursor_id):
                 await self._store_led(cursors, number, CursorKey(cursor_id, stream, partition), offset)
@@ -231,6 +235,26 @@ class CursorStore:
             text = (
                 f"this consumer instance is no longer a member of group {shown(group_id)}; another instance "
                 "may have replaced it, or it was silent for too long"
+            )
+            raise rpc_error(Reason.ABORTED, text)
+
+    async def _check_owner(self, group_id: str, instance: str, stream: str, partition: int) -> None:
+        """Raise ABORTED unless a member owns a partition. As in `_check_member`, a fetch ends staleness."""
+
+        def is_owner() -> bool:
+            group = self._state.groups.get(group_id)
+            return group is not None and any(
+                member.instance == instance and group.owns(name, stream, partition)
+                for name, member in group.members.items()
+            )
+
+        if not is_owner():
+            await self._refresh_metadata()
+        if not is_owner():
+            text = (
+                f"this member of group {shown(group_id)} no longer owns partition {partition} of stream "
+                f"{shown(stream)}, so the next owner repeats its uncommitted messages; if handling them took "
+                "too long, use smaller batches or a longer handover timeout"
             )
             raise rpc_error(Reason.ABORTED, text)
 

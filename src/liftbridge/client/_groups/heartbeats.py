@@ -16,7 +16,6 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
@@ -56,19 +55,9 @@ class HeartbeatThread:
         self._ticks = 0  # incremented by the event loop while it is running
         self._seen_ticks = 0
         self._stalled_polls = 0  # consecutive polls in which the event loop made no progress
-        self._loop_heartbeat_at = self._heartbeat_at = time.monotonic()
         name = f"heartbeats of {membership.consumer}"
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
-
-    @property
-    def silence(self) -> float:
-        """Seconds since the last successful heartbeat."""
-        return time.monotonic() - self._heartbeat_at
-
-    def note_heartbeat(self) -> None:
-        """Record that a heartbeat sent from the event loop has succeeded."""
-        self._loop_heartbeat_at = self._heartbeat_at = time.monotonic()
 
     async def tick_forever(self) -> None:
         """Increment the tick counter until cancelled, to show the thread that the event loop is running."""
@@ -114,7 +103,7 @@ class HeartbeatThread:
                     self._membership.group,
                 )
             return False
-        return time.monotonic() - self._loop_heartbeat_at > _TAKEOVER_FRACTION * self._timeout
+        return self._membership.silence > _TAKEOVER_FRACTION * self._timeout
 
     async def _take_over(self) -> None:
         """Send heartbeats until the event loop recovers or the thread is stopped."""
@@ -149,7 +138,6 @@ class HeartbeatThread:
                     continue
                 await anyio.sleep(self._interval)
             else:
-                self._heartbeat_at = time.monotonic()
                 await anyio.sleep(self._timeout * _HEARTBEAT_FRACTION)
 
 

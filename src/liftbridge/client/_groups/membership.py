@@ -1,14 +1,16 @@
 """The RPCs of consumer group membership: join, leave, heartbeat and coordinator discovery.
 
-A member's request for its assignment is also its heartbeat. Only the coordinator accepts it, and only for the
-group's current epoch.
+A member's request for its assignment is also its heartbeat. Only the coordinator accepts it. A cooperative
+member also releases partitions with it, and lets it wait for a change. Others need the group's current epoch.
 """
 
 from __future__ import annotations
 
 import enum
+import math
 import secrets
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -22,6 +24,7 @@ from liftbridge.client.errors import (
     StreamNotFoundError,
 )
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.assignments import decode_assignments, encode_assignments
 from liftbridge.protocol.names import CURSORS_STREAM
 
 
@@ -34,6 +37,16 @@ class GroupMemberStatus(enum.Enum):
     """The group no longer knows the member, which must rejoin."""
     SAME = enum.auto()
     """The group is unchanged, so the coordinator itself is not responding."""
+
+
+@dataclass(frozen=True)
+class Assignment:
+    """The coordinator's answer to a heartbeat."""
+
+    epoch: int = 0
+    granted: frozenset[tuple[str, int]] = frozenset()
+    revoked: frozenset[tuple[str, int]] = frozenset()
+    all_cooperative: bool = False
 
 
 @dataclass
@@ -51,7 +64,11 @@ class GroupMembershipClient:
     """Where the group starts in streams that it has not read yet."""
     instance: str = field(default_factory=lambda: secrets.token_urlsafe(12))
     """A random id that distinguishes this member from others that use the same consumer id."""
+    handover_timeout: float = 0.0
     joined: bool = False
+    cooperative: bool = False
+    """Whether the group waits until this member releases its revoked partitions."""
+    assignment: Assignment = field(default_factory=Assignment)
     epoch: int = 0
     consumer_timeout: float = 15.0
     """Seconds without a heartbeat after which the coordinator removes a member."""
@@ -59,6 +76,12 @@ class GroupMembershipClient:
     """Seconds without a response after which members report the coordinator as failed."""
     failed_heartbeats: int = 0
     """The number of heartbeats that have failed since the last successful one."""
+    answered_at: float = 0.0
+
+    @property
+    def silence(self) -> float:
+        """Seconds since the last successful heartbeat."""
+        return time.monotonic() - self.answered_at
 
     async def join(self) -> None:
         """Join the group. The first join replaces any member with the same id, which may have crashed.
@@ -74,6 +97,7 @@ class GroupMembershipClient:
             streams=self.streams,
             instance=self.instance,
             replace=not self.joined,
+            handoverTimeoutMs=math.ceil(min(self.handover_timeout * 1000, 0xFFFFFFFF)),
         )
         try:
             raw = await self.router.call("JoinConsumerGroup", request.SerializeToString(), self.timeout)
@@ -90,6 +114,8 @@ class GroupMembershipClient:
             raise error.reworded(AlreadyMemberError, may_have_run=error.may_have_run) from error
         response = api_pb2.JoinConsumerGroupResponse.FromString(raw)
         self.joined = True
+        self.answered_at = time.monotonic()
+        self.cooperative = response.cooperative
         self.coordinator, self.epoch = response.coordinator, response.epoch
         self.consumer_timeout = response.consumerTimeout / 1e9
         self.coordinator_timeout = response.coordinatorTimeout / 1e9
@@ -101,8 +127,8 @@ class GroupMembershipClient:
         )
         await self.router.call("LeaveConsumerGroup", request.SerializeToString(), self.timeout)
 
-    async def heartbeat(self) -> set[tuple[str, int]]:
-        """Send a heartbeat, and return the assigned partitions.
+    async def heartbeat(self, released: Iterable[tuple[str, int]] = (), wait: float = 0.0) -> None:
+        """Send a heartbeat, which waits up to `wait` seconds for a change, and update `assignment`.
 
         Raises:
             ConsumerFencedError: Another consumer with the same id has replaced this one.
@@ -111,7 +137,9 @@ class GroupMembershipClient:
         request = api_pb2.FetchConsumerGroupAssignmentsRequest(
             groupId=self.group,
             consumerId=self.consumer,
-            epoch=self.epoch,
+            epoch=self.assignment.epoch if self.cooperative else self.epoch,
+            released=encode_assignments(released),
+            waitMs=int(wait * 1000),
             start=self.start,
             instance=self.instance,
         )
@@ -120,8 +148,8 @@ class GroupMembershipClient:
             raw = await connection.unary(
                 "FetchConsumerGroupAssignments",
                 request.SerializeToString(),
-                self.timeout,
-                retries=self.failed_heartbeats,
+                self.timeout + wait,
+                retries=None if wait else self.failed_heartbeats,
             )
         except RpcError as error:
             self.failed_heartbeats += 1
@@ -129,8 +157,13 @@ class GroupMembershipClient:
                 raise error.reworded(ConsumerFencedError) from error
             raise
         self.failed_heartbeats = 0
+        self.answered_at = time.monotonic()
         response = api_pb2.FetchConsumerGroupAssignmentsResponse.FromString(raw)
-        return {(entry.stream, number) for entry in response.assignments for number in entry.partitions}
+        if self.cooperative:
+            self.epoch = response.epoch
+        granted = decode_assignments(response.assignments)
+        revoked = decode_assignments(response.revoked)
+        self.assignment = Assignment(self.epoch, granted, revoked, response.allCooperative)
 
     async def standing(self, error: RpcError) -> GroupMemberStatus:
         """Determine why a heartbeat failed. Raises RpcError if no server responds."""

@@ -17,10 +17,11 @@ from liftbridge.proto import api_pb2
 class ReceivedBatch:
     """A response of `SubscribeBatches` that has records."""
 
-    __slots__ = ("_partition", "_stream", "records")
+    __slots__ = ("_partition", "_stream", "records", "size")
 
     def __init__(self, response: bytes, stream: str, partition: int) -> None:
         self.records = api_pb2.RecordBatch.FromString(response).records
+        self.size = len(response)
         self._stream, self._partition = stream, partition
 
     def decode(self, messages: list[Message]) -> None:

@@ -87,7 +87,6 @@ if TYPE_CHECKING:
     from liftbridge.client._tracing.spans import SubscriberSpanTracker
 
 _MAX_LEADER_ATTEMPTS = 5
-_BATCH_BYTES = 64 * 1024  # decoding more at a time would keep other tasks waiting
 _STABLE_UPTIME = 5.0  # if a call fails after this many seconds, the retry timeout and backoff start afresh
 RESUBSCRIBE_STATUSES = (
     *TRANSIENT,
@@ -190,6 +189,9 @@ class Subscription:
         RpcError: A failure is permanent or lasted longer than `Options.retry_timeout`. The code DATA_LOSS
             means that the log is damaged, and the message says at which offset it continues.
     """
+
+    _batch_type = ReceivedBatch
+    _batch_bytes = 64 * 1024  # decoding more at a time would keep other tasks waiting
 
     def __init__(
         self,
@@ -392,7 +394,8 @@ class Subscription:
     def _parse_batches(self, received: list[bytes]) -> list[Response]:
         stream, partition = self._wanted.stream, self._wanted.partition
         return [
-            ReceivedBatch(each, stream, partition) if each[:1] == RECORDS_TAG else each for each in received
+            self._batch_type(each, stream, partition) if each[:1] == RECORDS_TAG else each
+            for each in received
         ]
 
     def _announce_caught_up(self) -> None:
@@ -502,7 +505,7 @@ class Subscription:
             keepPaused=wanted.keep_paused,
             forCopy=wanted.for_copy,
             readerState=wanted.reader_state,
-            maxBatchBytes=min(_BATCH_BYTES, self._options.max_message_bytes),
+            maxBatchBytes=min(self._batch_bytes, self._options.max_message_bytes),
         )
         if wanted.member is not None:
             request.consumer.groupId = wanted.member.group

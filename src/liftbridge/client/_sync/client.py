@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec,
 from liftbridge.client import _client as client
 from liftbridge.client._cluster import cluster
 from liftbridge.client._groups import consumer as groups
+from liftbridge.client._groups.inbox import Notice
 from liftbridge.client._publish import future as publish_future
 from liftbridge.client._publish import publisher as publishing
 from liftbridge.client._subscribe import subscription
@@ -312,7 +313,7 @@ class Consumer(_SyncWrapper[groups.Consumer]):
         super().__init__(loop, original)
         self.group = original.group
         self.id = original.id
-        self._next: Message | None = None
+        self._fetched: list[Message] = []  # kept here, because KeyboardInterrupt can discard a call's result
         self._spans, original._spans = original._spans, None  # spans belong to the caller's thread
 
     def _on_exit(self, error: BaseException | None) -> None:
@@ -325,17 +326,40 @@ class Consumer(_SyncWrapper[groups.Consumer]):
     def __next__(self) -> Message:
         if self._spans is not None:
             self._spans.finish()
-        if self._next is None:
-            self._loop.run(self._fetch)
-            if self._next is None:
-                raise StopIteration
-        message, self._next = self._next, None
-        return message if self._spans is None else self._spans.begin(message)
+        self._original._in_batches = False
+        if not (messages := self._take(1, 0.0)):
+            raise StopIteration
+        return messages[0] if self._spans is None else self._spans.begin(messages[0])
 
-    async def _fetch(self) -> None:
-        self._next = await anext(self._original, None)
+    def batch(self, max_messages: int = 1000, max_wait: float = 0.0) -> list[Message]:
+        self._original._begin_batch(max_messages, max_wait)
+        received = receiving(self._spans)
+        return received(self._take(max_messages, max_wait))
 
-    checkpoint = _blocking(groups.Consumer.checkpoint)
+    def batches(self, max_messages: int = 1000, max_wait: float = 0.0) -> Iterator[list[Message]]:
+        """Iterate over the results of `batch`: `for batch in consumer.batches()`."""
+        return iter(functools.partial(self.batch, max_messages, max_wait), [])
+
+    def checkpoint(self) -> None:
+        # Messages that were fetched but never returned must not count as handled.
+        self._loop.run(self._original._member.checkpoint if self._fetched else self._original.checkpoint)
+
+    batch.__doc__ = groups.Consumer.batch.__doc__
+    checkpoint.__doc__ = groups.Consumer.checkpoint.__doc__
+
+    def _take(self, most: int, max_wait: float) -> list[Message]:
+        while not self._fetched and (notice := self._loop.run(self._fetch, most, max_wait)):
+            self._loop.call(self._original._inbox.complete, notice, notice.callback(*notice.owned.key))
+        messages = self._fetched[:most]
+        del self._fetched[:most]
+        return messages
+
+    async def _fetch(self, most: int, max_wait: float) -> Notice | None:
+        found = await self._original._next(most, max_wait)
+        if isinstance(found, Notice):
+            return found
+        self._fetched = found
+        return None
 
     @property
     def assignments(self) -> Mapping[str, tuple[int, ...]]:

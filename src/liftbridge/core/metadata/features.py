@@ -39,6 +39,7 @@ from liftbridge.core.metadata.operations import (
     FinishUpgradeOperation,
     JoinGroupOperation,
     Operation,
+    ReleasePartitionsOperation,
 )
 from liftbridge.core.metadata.replica_operations import (
     ChangeLeadersOperation,
@@ -92,6 +93,8 @@ STANDBY_LEVEL = 7
 # Servers of this level accept forwarded messages. Once it is in effect, streams remember their earlier
 # partition counts, so producers can number their messages per stream.
 LANES_LEVEL = 8
+# From this level on, members of consumer groups can keep revoked partitions until they release them.
+HANDOVER_LEVEL = 8
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0"}
@@ -112,6 +115,7 @@ _FEATURES = {
     "state, settings and erasures",
     6: "keyed streams",
     7: "giving up lost messages on all replicas, erasing keys, ordered queues",
+    8: "the agreed handover in consumer groups, the Consume call",
 }
 
 # The feature level that each operation type needs. Every version supports the types that are not listed.
@@ -122,6 +126,7 @@ _LEVELS: dict[type[object], int] = {
     AdmitBrokerOperation: COMPARISON_LEVEL,
     PurgeStreamOperation: 3,
     EraseMessagesOperation: 4,
+    ReleasePartitionsOperation: HANDOVER_LEVEL,
     FenceKeysOperation: KEY_FENCE_LEVEL,
     GiveUpOffsetsOperation: MANIFEST_LEVEL,
     AgreeOnDeletionsOperation: DELETIONS_LEVEL,
@@ -153,6 +158,8 @@ def level_of(operation: Operation) -> int:
         return MIRRORS_LEVEL
     if isinstance(operation, RegisterBrokerOperation) and operation.returns:
         return 4  # earlier versions do not let a removed broker register again
+    if isinstance(operation, JoinGroupOperation) and operation.handover_timeout_ms:
+        return HANDOVER_LEVEL
     if isinstance(operation, JoinGroupOperation) and (operation.instance or operation.replaced):
         return 4  # earlier versions do not let a consumer replace a member with the same id
     if isinstance(operation, WithdrawReplicasOperation) and operation.leader_epochs:

@@ -5,11 +5,17 @@ Every change of the assignment gives the group a new epoch, the index of the ope
 member includes the epoch in its requests. If that epoch is outdated, the request is rejected and the member
 fetches its assignment again.
 
+A partition that leaves the share of a cooperative member is revoked. That member remains its owner until it
+releases the partition or leaves, and only then is the partition granted to the next one. Members of older
+clients release nothing, so their partitions move at once.
+
 A `ConsumerGroupRecord` is an immutable value. Only `ClusterState` changes `ConsumerGroupTable`, the table of
 all groups, when it applies an operation: a member joins or leaves, the coordinator changes, or a stream is
 created or deleted. So brokers that have applied the same operations have the same assignments and epochs.
 
 Invariants:
+- A partition has at most one owner.
+- A revocation ends only with a release that names its epoch, even if the partition returns to the same share.
 - The epoch of a new group is 0, as clients of the original server expect, and increases with each change.
 - A group has at least one member. It ends when the last one leaves.
 - Assignments are computed once, when the operation is applied, and are part of the snapshot.
@@ -22,6 +28,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 from types import MappingProxyType
 
 from liftbridge.core.metadata.assignment import RebalanceBudget, Share, assign
@@ -31,6 +38,8 @@ from liftbridge.core.metadata.operations import (
     JoinGroupOperation,
     LeaveGroupOperation,
     OperationError,
+    ReleasePartitionsOperation,
+    Revocation,
 )
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import internal_pb2
@@ -58,15 +67,23 @@ class GroupMemberRecord:
         joined: index of the operation by which it joined. A consumer that leaves and rejoins is a new member.
         share: the streams that it subscribes to, with the partitions assigned to it.
         instance: identifies this run of the consumer. Empty if its client has sent none.
+        handover_timeout_ms: how long it may keep a revoked partition; 0 if it is not cooperative.
+        revoked: the partitions that it has yet to release, in the order of their epochs.
     """
 
     consumer_id: str
     joined: int
     share: Share
     instance: str = ""
+    handover_timeout_ms: int = 0
+    revoked: tuple[Revocation, ...] = ()
+
+    @property
+    def is_cooperative(self) -> bool:
+        return self.handover_timeout_ms > 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ConsumerGroupRecord:
     """A consumer group.
 
@@ -83,9 +100,20 @@ class ConsumerGroupRecord:
     epoch: int
     members: Mapping[str, GroupMemberRecord]
 
+    @cached_property
+    def unreleased(self) -> Mapping[tuple[str, int], str]:
+        """The consumer id of the owner of each revoked partition."""
+        return {each[:2]: name for name, member in self.members.items() for each in member.revoked}
+
     def owns(self, consumer_id: str, stream: str, partition: int) -> bool:
+        if (owner := self.unreleased.get((stream, partition))) is not None:
+            return owner == consumer_id
         member = self.members.get(consumer_id)
         return member is not None and partition in member.share.get(stream, ())
+
+    def granted(self, member: GroupMemberRecord) -> list[tuple[str, int]]:
+        """Return the partitions of a member's share that their earlier owners have released."""
+        return [each for each in _partitions_of(member.share) if each not in self.unreleased]
 
 
 def check_ids(**ids: str) -> None:
@@ -186,6 +214,9 @@ class ConsumerGroupTable:
             member = group.members.get(operation.consumer_id)
             if member is None or member.joined != operation.joined:
                 raise not_a_member(group, operation.consumer_id)
+        elif isinstance(operation, ReleasePartitionsOperation):
+            if operation.consumer_id not in group.members:
+                raise not_a_member(group, operation.consumer_id)
         elif operation.epoch != group.epoch:
             raise refused(
                 Reason.WRONG_GROUP_EPOCH,
@@ -213,6 +244,8 @@ class ConsumerGroupTable:
         elif isinstance(operation, LeaveGroupOperation):
             left = {name: member for name, member in group.members.items() if name != operation.consumer_id}
             changed = replace(group, members=left)
+        elif isinstance(operation, ReleasePartitionsOperation):
+            return self._put(replace(_released(group, operation), epoch=index))
         else:
             return self._put(replace(group, coordinator=operation.coordinator, epoch=index))
         return self._put(_balanced(replace(changed, epoch=index), streams, RebalanceBudget(BALANCING)))
@@ -341,8 +374,30 @@ def _joined(group: ConsumerGroupRecord, operation: JoinGroupOperation, index: in
     others = dict(group.members)
     before = others.pop(operation.consumer_id, None)  # a replaced member passes on its partitions
     share = {stream: () if before is None else before.share.get(stream, ()) for stream in operation.streams}
-    member = GroupMemberRecord(operation.consumer_id, index, share, operation.instance)
+    member = GroupMemberRecord(
+        operation.consumer_id, index, share, operation.instance, operation.handover_timeout_ms
+    )
     return replace(group, members={**others, operation.consumer_id: member})
+
+
+def _released(group: ConsumerGroupRecord, operation: ReleasePartitionsOperation) -> ConsumerGroupRecord:
+    member = group.members[operation.consumer_id]
+    released = set(operation.partitions)
+    member = replace(member, revoked=tuple(each for each in member.revoked if each not in released))
+    return replace(group, members={**group.members, member.consumer_id: member})
+
+
+def _partitions_of(share: Share) -> list[tuple[str, int]]:
+    return [(stream, partition) for stream, partitions in share.items() for partition in partitions]
+
+
+def _with_share(group: ConsumerGroupRecord, member: GroupMemberRecord, share: Share) -> GroupMemberRecord:
+    """Return a member with a new share. If it is cooperative, what it loses is revoked."""
+    if not member.is_cooperative:
+        return replace(member, share=share)
+    kept = set(_partitions_of(share))
+    lost = (Revocation(*each, group.epoch) for each in sorted(group.granted(member)) if each not in kept)
+    return replace(member, share=share, revoked=(*member.revoked, *lost))
 
 
 def _balanced(
@@ -352,7 +407,7 @@ def _balanced(
     partitions = {name: len(streams[name].partitions) for name in _wanted(group) if name in streams}
     shares = assign({name: member.share for name, member in group.members.items()}, partitions, budget)
     members = {
-        name: member if shares[name] is member.share else replace(member, share=shares[name])
+        name: member if shares[name] is member.share else _with_share(group, member, shares[name])
         for name, member in group.members.items()
     }
     return replace(group, members=members)
@@ -370,6 +425,8 @@ def _encode(group: ConsumerGroupRecord) -> internal_pb2.GroupState:
                 consumer_id=member.consumer_id,
                 joined=member.joined,
                 instance=member.instance,
+                handover_timeout_ms=member.handover_timeout_ms,
+                revoked=[each._asdict() for each in member.revoked],
                 subscriptions=[
                     internal_pb2.GroupSubscription(stream=places[stream], partitions=share)
                     for stream, share in member.share.items()
@@ -398,7 +455,12 @@ def _decode(message: internal_pb2.GroupState) -> ConsumerGroupRecord:
             taken |= owned
             share[message.streams[subscription.stream]] = partitions
         members[stored.consumer_id] = GroupMemberRecord(
-            stored.consumer_id, stored.joined, share, stored.instance
+            stored.consumer_id,
+            stored.joined,
+            share,
+            stored.instance,
+            stored.handover_timeout_ms,
+            tuple(map(Revocation.decode, stored.revoked)),
         )
     if len(members) != len(message.members) or not members:
         raise OperationError(f"group {message.group_id!r} has no members, or lists a member twice")

@@ -14,7 +14,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from google.protobuf.message import DecodeError
 
@@ -58,6 +58,8 @@ __all__ = [
     "DeleteStreamOperation",
     "FinishUpgradeOperation",
     "GroupOperation",
+    "ReleasePartitionsOperation",
+    "Revocation",
     "JoinGroupOperation",
     "LeaveGroupOperation",
     "Operation",
@@ -234,6 +236,7 @@ class JoinGroupOperation:
         coordinator: id of the broker that coordinates the group, if this operation creates the group.
         instance: identifies this run of the consumer. Empty if the client has sent none.
         replaced: the `joined` index of the member that this consumer replaces, or 0.
+        handover_timeout_ms: how long it may keep a revoked partition; 0 if it does not release partitions.
     """
 
     group_id: str
@@ -242,6 +245,7 @@ class JoinGroupOperation:
     coordinator: str
     instance: str = ""
     replaced: int = 0
+    handover_timeout_ms: int = 0
 
     def encode(self) -> bytes:
         body = internal_pb2.JoinGroup(
@@ -251,6 +255,7 @@ class JoinGroupOperation:
             coordinator=self.coordinator,
             instance=self.instance,
             replaced=self.replaced,
+            handover_timeout_ms=self.handover_timeout_ms,
         )
         return envelope(internal_pb2.JOIN_GROUP, body)
 
@@ -277,6 +282,38 @@ class LeaveGroupOperation:
             group_id=self.group_id, consumer_id=self.consumer_id, joined=self.joined, expired=self.expired
         )
         return envelope(internal_pb2.LEAVE_GROUP, body)
+
+
+class Revocation(NamedTuple):
+    """A partition that a member has to release, and the epoch of the group in which it was revoked."""
+
+    stream: str
+    partition: int
+    epoch: int
+
+    @classmethod
+    def decode(cls, message: internal_pb2.RevokedPartition) -> Revocation:
+        return cls(message.stream, message.partition, message.epoch)
+
+
+@dataclass(frozen=True, slots=True)
+class ReleasePartitionsOperation:
+    """The operation that passes a member's revoked partitions to their next owners.
+
+    Revocations that have already ended are ignored. It fails like `LeaveGroupOperation`.
+    """
+
+    group_id: str
+    consumer_id: str
+    partitions: tuple[Revocation, ...]
+
+    def encode(self) -> bytes:
+        body = internal_pb2.ReleasePartitions(
+            group_id=self.group_id,
+            consumer_id=self.consumer_id,
+            partitions=[each._asdict() for each in self.partitions],
+        )
+        return envelope(internal_pb2.RELEASE_PARTITIONS, body)
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,7 +345,9 @@ class FinishUpgradeOperation:
         return envelope(internal_pb2.FINISH_UPGRADE, internal_pb2.FinishUpgrade(level=self.level))
 
 
-GroupOperation: TypeAlias = JoinGroupOperation | LeaveGroupOperation | ChangeCoordinatorOperation
+GroupOperation: TypeAlias = (
+    JoinGroupOperation | LeaveGroupOperation | ReleasePartitionsOperation | ChangeCoordinatorOperation
+)
 PartitionOperation: TypeAlias = PauseStreamOperation | ResumeStreamOperation | SetStreamReadonlyOperation
 ClusterOperation: TypeAlias = ReplicaOperation | BrokerOperation
 Operation: TypeAlias = (
@@ -433,12 +472,19 @@ def _decode_join_group(body: bytes) -> JoinGroupOperation:
         message.coordinator,
         message.instance,
         message.replaced,
+        message.handover_timeout_ms,
     )
 
 
 def _decode_leave_group(body: bytes) -> LeaveGroupOperation:
     message = internal_pb2.LeaveGroup.FromString(body)
     return LeaveGroupOperation(message.group_id, message.consumer_id, message.joined, message.expired)
+
+
+def _decode_release_partitions(body: bytes) -> ReleasePartitionsOperation:
+    message = internal_pb2.ReleasePartitions.FromString(body)
+    partitions = tuple(map(Revocation.decode, message.partitions))
+    return ReleasePartitionsOperation(message.group_id, message.consumer_id, partitions)
 
 
 def _decode_change_group_coordinator(body: bytes) -> ChangeCoordinatorOperation:
@@ -459,6 +505,7 @@ _DECODERS: dict[int, Callable[[bytes], Operation]] = {
     internal_pb2.SET_STREAM_READONLY: _decode_set_stream_readonly,
     internal_pb2.JOIN_GROUP: _decode_join_group,
     internal_pb2.LEAVE_GROUP: _decode_leave_group,
+    internal_pb2.RELEASE_PARTITIONS: _decode_release_partitions,
     internal_pb2.CHANGE_GROUP_COORDINATOR: _decode_change_group_coordinator,
     internal_pb2.FINISH_UPGRADE: _decode_finish_upgrade,
     **stream_operations.DECODERS,

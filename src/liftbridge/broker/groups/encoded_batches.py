@@ -1,0 +1,69 @@
+"""Record batches that the server passes on to a member without decoding the records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from liftbridge.client._subscribe.responses import ReceivedBatch, Response
+from liftbridge.client._subscribe.subscription import Subscription
+from liftbridge.proto import internal_pb2
+
+BATCH_BYTES = 512 * 1024
+
+
+class EncodedBatch(ReceivedBatch):
+    """A response of `SubscribeBatches`, of which only the first and the last record are decoded."""
+
+    __slots__ = ("count", "data")
+
+    def __init__(self, response: bytes, stream: str = "", partition: int = 0) -> None:
+        records = internal_pb2.EncodedRecordBatch.FromString(response).records
+        ends = internal_pb2.EncodedRecordBatch(records=(records[0], records[-1]))
+        super().__init__(ends.SerializeToString(), stream, partition)
+        self.data = response
+        self.count = len(records)
+
+
+class EncodedSubscription(Subscription):
+    """A subscription whose responses are `EncodedBatch`es."""
+
+    _batch_type = EncodedBatch
+    _batch_bytes = BATCH_BYTES
+
+
+class EncodedRecords(NamedTuple):
+    """The field `records` of one response, in pieces."""
+
+    pieces: list[bytes]
+    records: int
+    last_offset: int
+
+
+def regrouped(batches: Iterable[Response], max_records: int) -> Iterator[EncodedRecords]:
+    """Join small batches, and split those with more than `max_records`."""
+    pieces: list[bytes] = []
+    count = size = last_offset = 0
+    for batch in _split(batches, max_records):
+        if pieces and (count + batch.count > max_records or size + len(batch.data) > BATCH_BYTES):
+            yield EncodedRecords(pieces, count, last_offset)
+            pieces = []
+            count = size = 0
+        pieces.append(batch.data)
+        count += batch.count
+        size += len(batch.data)
+        last_offset = batch.records[-1].offset
+    if pieces:
+        yield EncodedRecords(pieces, count, last_offset)
+
+
+def _split(batches: Iterable[Response], max_records: int) -> Iterator[EncodedBatch]:
+    for batch in batches:
+        assert isinstance(batch, EncodedBatch), "all servers of this feature level send batches"
+        if batch.count <= max_records:
+            yield batch
+            continue
+        records = internal_pb2.EncodedRecordBatch.FromString(batch.data).records
+        for first in range(0, batch.count, max_records):
+            part = internal_pb2.EncodedRecordBatch(records=records[first : first + max_records])
+            yield EncodedBatch(part.SerializeToString())

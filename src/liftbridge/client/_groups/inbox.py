@@ -1,0 +1,217 @@
+"""The messages and notices that a group member has received and its program has yet to take.
+
+Invariants:
+- Messages leave the inbox only in methods that do not wait, so a cancellation loses none.
+- No message of a revoked partition is returned.
+- A position advances only over messages that were returned, and over what a filter skipped behind them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import anyio
+
+from liftbridge.client._groups.partitions import OwnedPartition, Position
+from liftbridge.client._subscribe.responses import Response, decoded
+from liftbridge.client._subscribe.subscription import OnGap
+from liftbridge.client._util.wakeups import ReusableEvent
+from liftbridge.client.values import Gap, Message
+
+_MAX_BYTES = 64 << 20  # a batch does not wait for more messages than fit into this
+_OVERHEAD_BYTES = 256  # of a delivery, so that the reports of a filter fill the inbox too
+
+PartitionCallback = Callable[[str, int], Any]
+"""A function or coroutine function that is called with a stream and a partition."""
+
+
+@dataclass(eq=False)
+class Notice:
+    """A callback that the program's own task has to call."""
+
+    callback: PartitionCallback
+    owned: OwnedPartition
+    is_assignment: bool
+    has_begun: bool = False
+    start: int | None = None
+    done: anyio.Event = field(default_factory=anyio.Event)
+
+
+@dataclass(slots=True)
+class _Delivery:
+    """Consecutive messages of one partition, which are decoded when the first one is taken."""
+
+    owned: OwnedPartition
+    position: Position
+    responses: list[Response]
+    end: int
+    size: int
+    left: int
+    messages: list[Message] = field(default_factory=list)
+
+
+class Inbox:
+    """The `MemberHandler` of a `Consumer`.
+
+    Attributes:
+        count: How many messages it has.
+        returned: The position and last offset of each partition with returned messages that are not handled.
+    """
+
+    def __init__(
+        self,
+        *,
+        automatic: bool,
+        on_assign: PartitionCallback | None,
+        on_revoke: PartitionCallback | None,
+        on_gap: OnGap | None,
+    ) -> None:
+        self.automatic = automatic
+        self.missing = 0
+        self.count = 0
+        self.changed = ReusableEvent()
+        self.notices: dict[OwnedPartition, Notice] = {}
+        self.returned: dict[OwnedPartition, tuple[Position, int]] = {}
+        self._on_assign = on_assign
+        self._on_revoke = on_revoke
+        self._on_gap = on_gap
+        self._deliveries: deque[_Delivery] = deque()
+        self._size = 0
+        self._wanted = 1
+        self._has_revoked = False
+        self._is_busy = False  # the program is working on what was returned
+        self._announced: set[OwnedPartition] = set()
+        self._room = ReusableEvent()
+        self._finished = ReusableEvent()
+
+    # The member's side.
+
+    async def assign(self, owned: OwnedPartition) -> int | None:
+        if self._on_assign is None:
+            self._announced.add(owned)
+            return None
+        notice = self.notices[owned] = Notice(self._on_assign, owned, is_assignment=True)
+        self.changed.wake()
+        await notice.done.wait()
+        return notice.start
+
+    async def deliver(self, owned: OwnedPartition, responses: list[Response], end: int) -> None:
+        count = sum(1 if isinstance(each, bytes) else len(each.records) for each in responses)
+        size = (
+            sum(len(each) if isinstance(each, bytes) else each.size for each in responses) + _OVERHEAD_BYTES
+        )
+        self._deliveries.append(_Delivery(owned, owned.position, responses, end, size, count))
+        self.count += count
+        self._size += size
+        self.changed.wake()
+        if self.is_full:
+            await self._room.wait()  # all readers then continue, so the partitions take turns
+
+    async def revoke(self, owned: OwnedPartition) -> None:
+        self._has_revoked = True
+        self.changed.wake()
+        if (notice := self.notices.get(owned)) is not None:
+            if notice.has_begun or not notice.is_assignment:
+                await notice.done.wait()
+            self.notices.pop(owned, None)
+        if owned in self._announced:
+            self._announced.remove(owned)
+            if self._on_revoke is not None:
+                notice = self.notices[owned] = Notice(self._on_revoke, owned, is_assignment=False)
+                self.changed.wake()
+                await notice.done.wait()
+        while self._is_busy and owned in self.returned:
+            await self._finished.wait()
+        self.returned.pop(owned, None)
+
+    def note_gap(self, gap: Gap) -> None:
+        self.missing += gap.count
+        if self._on_gap is not None:
+            self._on_gap(gap)
+
+    def note_change(self) -> None:
+        self.changed.wake()
+
+    # The program's side.
+
+    @property
+    def is_full(self) -> bool:
+        return self.count >= self._wanted or self._size >= _MAX_BYTES
+
+    def finish(self, *, handled: bool) -> None:
+        """Note that the program is done with what was returned, and perhaps count that as handled."""
+        if handled:
+            for position, offset in self.returned.values():
+                position.handled = offset
+            self.returned.clear()
+        self._is_busy = False
+        self._finished.wake()
+
+    def next_notice(self) -> Notice | None:
+        """Return the oldest notice, which stays until `complete`."""
+        notice = next(iter(self.notices.values()), None)
+        if notice is not None:
+            notice.has_begun = True
+        return notice
+
+    def complete(self, notice: Notice, result: object) -> None:
+        """Take the result of a notice's callback. Raises ValueError."""
+        if notice.is_assignment:
+            if result is not None and (not isinstance(result, int) or result < 0):
+                raise ValueError(f"on_assign must return None or the first offset to read, not {result!r}")
+            notice.start = result
+            self._announced.add(notice.owned)
+        del self.notices[notice.owned]
+        notice.done.set()
+
+    def request(self, wanted: int) -> None:
+        """Make room for this many messages, and pass over what is revoked or was filtered out."""
+        self._wanted = wanted
+        if self._has_revoked:
+            self._has_revoked = False
+            self._deliveries = deque(each for each in self._deliveries if not each.owned.revoked)
+            self.count = sum(each.left for each in self._deliveries)
+            self._size = sum(each.size for each in self._deliveries)
+        self.take(0)
+        self.finish(handled=self.automatic)
+
+    def take(self, most: int) -> list[Message]:
+        """Remove and return up to `most` messages."""
+        taken: list[Message] = []
+        while self._deliveries:
+            delivery = self._deliveries[0]
+            count = delivery.left if delivery.owned.revoked else min(delivery.left, most - len(taken))
+            if delivery.left and not count:
+                break
+            if not delivery.owned.revoked:
+                delivery.messages = delivery.messages or decoded(delivery.responses)
+                first = len(delivery.messages) - delivery.left
+                taken += delivery.messages[first : first + count]
+                last = delivery.end if count == delivery.left else taken[-1].offset
+                self.returned[delivery.owned] = delivery.position, last
+            delivery.left -= count
+            self.count -= count
+            if not delivery.left:
+                self._size -= self._deliveries.popleft().size
+        self._is_busy = bool(taken)
+        if not self.is_full:
+            self._room.wake()
+        return taken
+
+    def advance(self) -> Message | None:
+        """Finish one message and take the next, if both lie inside one delivery. This is the fast path."""
+        if not self._deliveries or not self.automatic or len(self.returned) != 1:
+            return None
+        delivery = self._deliveries[0]
+        previous = self.returned.get(delivery.owned)
+        if previous is None or delivery.left < 2 or delivery.owned.revoked or not delivery.messages:
+            return None
+        previous[0].handled = previous[1]
+        message = delivery.messages[-delivery.left]
+        self.returned[delivery.owned] = delivery.position, message.offset
+        delivery.left -= 1
+        self.count -= 1
+        return message

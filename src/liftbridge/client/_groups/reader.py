@@ -1,0 +1,261 @@
+"""Reads the partitions of a group member, and stores its positions in the cursor `__group:<group>`.
+
+A stream may be deleted and recreated under the same name, which invalidates its positions. The stream's
+creation time is therefore sent with each position, and reading starts over if the stream was recreated.
+
+A member that is not cooperative stores its position only when the next owner's subscription has ended its
+own. If the group has such members, a reader subscribes, waits for `handover`, and fetches the cursor again.
+
+A read-only partition stays assigned, and is read again once it is writable.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from contextlib import AsyncExitStack, suppress
+
+import anyio
+
+from liftbridge.client._groups.creation_times import StreamCreationTimeLookup
+from liftbridge.client._groups.membership import GroupMembershipClient
+from liftbridge.client._groups.partitions import MemberHandler, MemberSettings, OwnedPartition, Position
+from liftbridge.client._subscribe.responses import record_at
+from liftbridge.client._subscribe.subscription import GroupMember, Subscription, SubscriptionSpec
+from liftbridge.client.errors import (
+    LiftbridgeError,
+    LogTruncatedError,
+    PartitionReadonlyError,
+    Reason,
+    StreamDeletedError,
+)
+from liftbridge.client.values import StartPosition
+from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
+
+logger = logging.getLogger("liftbridge.client")
+
+# Limits concurrent subscribes and cursor calls. Thousands at once would queue up until they time out.
+_MAX_CONCURRENT_PARTITIONS = 64
+
+
+class PartitionReader:
+    """The reader of all partitions in `owned`, a live view of those that the member has.
+
+    Attributes:
+        failure: Why the member cannot continue. Once it is set, nothing more is delivered.
+    """
+
+    def __init__(
+        self,
+        settings: MemberSettings,
+        membership: GroupMembershipClient,
+        handler: MemberHandler,
+        owned: Mapping[tuple[str, int], OwnedPartition],
+    ) -> None:
+        self.deletions_removed = False
+        self.failure: LiftbridgeError | None = None
+        self._settings = settings
+        self._membership = membership
+        self._handler = handler
+        self._owned = owned
+        self._start: StartPosition = "new" if settings.start is None else settings.start
+        self._cursor_id = GROUP_CURSORS + settings.group
+        self._created = StreamCreationTimeLookup(settings.router)
+        self._opening = anyio.CapacityLimiter(_MAX_CONCURRENT_PARTITIONS)
+        self._storing = anyio.CapacityLimiter(_MAX_CONCURRENT_PARTITIONS)
+        self._positions: dict[tuple[str, int], Position] = {}
+        # State for `_warn_of_skipped`: the streams in which the group had no stored position, and those of
+        # their partitions that were in this member's first assignment. Partitions that are assigned later
+        # cause no warning, because other members may have read them.
+        self._unread_streams: set[str] = set()
+        self._unread: set[tuple[str, int]] = set()
+
+    async def store(self, owned: OwnedPartition) -> None:
+        """Store the position of a partition if it has changed. Raises RpcError."""
+        async with owned.storing, self._storing:
+            position = owned.position
+            if not position.is_newer:
+                return
+            handled = position.handled
+            try:
+                await self._settings.set_cursor(
+                    self._cursor_id,
+                    *owned.key,
+                    handled,
+                    created=position.created,
+                    instance=self._membership.instance,
+                    as_owner=self._membership.cooperative,
+                )
+            except StreamDeletedError:
+                owned.revoke()  # its cursors are gone, and a recreated stream is read from the start
+            position.stored = handled
+
+    async def read(self, owned: OwnedPartition) -> None:
+        """Deliver the messages of a partition until cancelled. Raises LiftbridgeError."""
+        created = await self._created.of(owned.stream)
+        position = self._positions.get(owned.key)
+        if position is None or position.created != created:
+            position = self._positions[owned.key] = Position(created)
+        # Until the cursor is fetched, a checkpoint must not store what is left from an earlier assignment.
+        last = position.adopt(await self._fetch(owned))
+        owned.position = position
+        # At epoch 0 this is the first member, so there is no previous owner.
+        if self._membership.epoch and not self._membership.assignment.all_cooperative:
+            with suppress(PartitionReadonlyError):
+                async with AsyncExitStack() as stack:
+                    subscription = await self._subscribe(stack, owned, last)
+                    await anyio.sleep(self._settings.handover)
+                    last = position.adopt(await self._fetch(owned))
+                    last = await self._store_start(owned, last, subscription)
+        if (start := await self._handler.assign(owned)) is not None:
+            last = position.handled = _cursor_before(start)
+            self._unread.discard(owned.key)
+        while True:
+            last = await self._read_after(owned, last)
+
+    async def _fetch(self, owned: OwnedPartition) -> int:
+        async with self._opening:
+            return await self._settings.fetch_cursor(self._cursor_id, *owned.key)
+
+    async def _subscribe(self, stack: AsyncExitStack, owned: OwnedPartition, last: int) -> Subscription:
+        settings = self._settings
+        member = GroupMember(settings.group, settings.consumer, self._membership.epoch)
+        start = self._start_after(last)
+        wanted = SubscriptionSpec(*owned.key, start=start, resume=True, member=member, filter=settings.filter)
+        subscription = settings.subscription_type(
+            settings.router, wanted, settings.options, self._handler.note_gap
+        )
+        async with self._opening:
+            await stack.enter_async_context(subscription)
+        await self._check_not_recreated(owned)
+        return subscription
+
+    async def _store_start(self, owned: OwnedPartition, last: int, subscription: Subscription) -> int:
+        """Store where a subscription has begun if the group has no position, and return the position.
+
+        Otherwise the next owner would resolve "new" again, to a later offset, and skip messages. Current
+        servers store the start before they assign a partition.
+        """
+        if last == -1 and subscription.begin >= 0:
+            last = owned.position.handled = _cursor_before(subscription.begin)
+            await self.store(owned)
+        return last
+
+    async def _read_after(self, owned: OwnedPartition, last: int) -> int:
+        """Read a partition after the offset `last`. Return the next `last` if it needs a new subscription."""
+        try:
+            async with AsyncExitStack() as stack:
+                subscription = await self._subscribe(stack, owned, last)
+                self.deletions_removed |= subscription.deletions_removed
+                last = await self._store_start(owned, last, subscription)
+                if owned.key in self._unread:
+                    self._warn_of_skipped(owned, last)
+                faults = subscription.faults
+                while True:
+                    responses = await subscription._next_responses()
+                    assert responses is not None, "an endless subscription ends only with an error"
+                    if subscription.faults != faults:  # the stream may have been recreated meanwhile
+                        faults = subscription.faults
+                        await self._check_not_recreated(owned)
+                    end = max(
+                        subscription._reached.offset, record_at(responses[-1], -1).offset if responses else -1
+                    )
+                    first = record_at(responses[0], 0).offset if responses else end
+                    if first <= last:
+                        return await self._rewind(owned, first)
+                    if self.failure is not None:
+                        await anyio.sleep_forever()
+                    await self._handler.deliver(owned, responses, end)
+                    del responses  # an idle partition must not keep its last batch in memory
+                    last = end
+        except LogTruncatedError as error:
+            return await self._rewind(owned, error.found)
+        except PartitionReadonlyError:
+            if not await self._wait_until_writable(owned):
+                raise
+        return last
+
+    async def _rewind(self, owned: OwnedPartition, next_offset: int) -> int:
+        """Rewind the group's cursor to the offset at which a truncated log continues.
+
+        Returns the offset after which reading continues, or FROM_OLDEST.
+        """
+        await self._check_not_recreated(owned)
+        logger.warning(
+            "consumer %s: partition %d of stream %r has lost messages, as after an unclean election; group "
+            "%s continues at offset %d, before its stored position",
+            self._settings.consumer,
+            owned.partition,
+            owned.stream,
+            self._settings.group,
+            next_offset,
+        )
+        # A new object, so that messages which were delivered earlier do not advance it.
+        owned.position = Position(owned.position.created, handled=_cursor_before(next_offset))
+        self._positions[owned.key] = owned.position
+        await self.store(owned)
+        return owned.position.stored
+
+    async def _check_not_recreated(self, owned: OwnedPartition) -> None:
+        """Raise StreamDeletedError if the stream was deleted and recreated."""
+        if await self._created.of(owned.stream) != owned.position.created:
+            raise StreamDeletedError.of(Reason.STREAM_DELETED, f"stream {owned.stream!r} was deleted")
+
+    def _start_after(self, cursor: int) -> StartPosition:
+        """Return the start position that follows a stored cursor."""
+        if cursor == FROM_OLDEST:
+            return "earliest"
+        return self._start if cursor < 0 else cursor + 1
+
+    async def _wait_until_writable(self, owned: OwnedPartition) -> bool:
+        """Wait at the end of a read-only partition. Return False if no partition can deliver any more."""
+        owned.at_end = True
+        if all(each.at_end for each in self._owned.values()):
+            self._settings.router.forget(owned.stream)  # it may have become read-only just now
+        while owned.at_end:
+            if all(each.at_end for each in self._owned.values()) and await self._are_all_readonly():
+                return False
+            await anyio.sleep(self._settings.options.metadata_interval)
+            partition = (await self._settings.router.stream(owned.stream)).partitions.get(owned.partition)
+            owned.at_end = partition is not None and partition.readonly
+        return True
+
+    async def _are_all_readonly(self) -> bool:
+        streams = [await self._settings.router.stream(name) for name in self._settings.streams]
+        return all(each.readonly and not info.mirror for info in streams for each in info.partitions.values())
+
+    # The warning about the default start position.
+
+    async def find_unread_streams(self) -> None:
+        """Record the streams for which the group has no stored cursor yet.
+
+        This must run before the first heartbeat, which makes the coordinator store the start position.
+        """
+        with suppress(LiftbridgeError):  # a lasting error is reported later, when the partitions are read
+            for stream in self._settings.streams:
+                if await self._settings.fetch_cursor(self._cursor_id, stream, 0) == -1:
+                    self._unread_streams.add(stream)
+
+    def _warn_of_skipped(self, owned: OwnedPartition, last: int) -> None:
+        """Warn once per stream if the default start position skips existing messages."""
+        self._unread.remove((owned.stream, owned.partition))
+        if last < 0:
+            return
+        self._unread = {key for key in self._unread if key[0] != owned.stream}
+        logger.warning(
+            "group %r is new to stream %r and skips the messages that it has already (in partition %d, those "
+            'up to offset %d). Pass start="earliest" to read them with a new group, or start="new" to '
+            "silence this warning; `liftbridge group reset` moves this group back",
+            self._settings.group,
+            owned.stream,
+            owned.partition,
+            last,
+        )
+
+    def note_assigned(self, assigned: Collection[tuple[str, int]]) -> None:
+        self._unread = {key for key in assigned if key in self._unread or key[0] in self._unread_streams}
+        self._unread_streams.clear()
+
+
+def _cursor_before(offset: int) -> int:
+    return offset - 1 if offset else FROM_OLDEST
