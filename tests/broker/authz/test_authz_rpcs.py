@@ -43,7 +43,7 @@ def request_of(method: str, resource: str):
     message = getattr(api_pb2, SERVICE.methods_by_name[method].input_type.name)()
     for check in API_RPCS[method].checks:
         if check.max_items:
-            getattr(message, check.field).append(resource)
+            reduce(getattr, check.field.split("."), message).append(resource)
         elif check.field:
             *path, name = check.field.split(".")
             setattr(reduce(getattr, path, message), name, resource)
@@ -72,7 +72,8 @@ def test_python_client_calls_every_rpc_and_repeats_only_repeatable_ones():
     # The client chooses among these by what its server supports.
     once |= set(re.findall(r'(?:=|else) "(Subscribe|PublishAsync|\w+Batches)"', source))
     rpcs = {path.rpartition("/")[2]: rpc for path, rpc in RPCS.items()}
-    assert repeated | once == set(rpcs) - {"ListQueues"}  # DescribeQueues has the names too
+    # DescribeQueues has the names too, and the client is a member of groups itself.
+    assert repeated | once == set(rpcs) - {"ListQueues", "Consume"}
     assert repeated <= {name for name, rpc in rpcs.items() if rpc.repeatable}
 
 

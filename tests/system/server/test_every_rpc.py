@@ -211,9 +211,8 @@ ROWS = {
         then="SetCursor",
     ),
     "/proto.API/Consume": Row(
-        api.ConsumeRequest(open=api.ConsumeOpen(groupId="consume", streams=[QUEUE["stream"]])),
+        api.ConsumeRequest(open=api.ConsumeOpen(groupId="g", streams=[QUEUE["stream"]])),
         "Subscribe",
-        changes=True,
         then="SetCursor",
     ),
     "/liftbridge.queue.Queue/Extend": Row(

@@ -60,7 +60,7 @@ class HandoverSupervisor:
             self._update(group_id)
 
     def _update(self, group_id: str) -> None:
-        if changed := self._changes.pop(group_id, None):
+        if (changed := self._changes.pop(group_id, None)) is not None:
             changed.set()
         known = self._deadlines.pop(group_id, {})
         group = self._controller.state.groups.get(group_id)
