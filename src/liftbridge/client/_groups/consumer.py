@@ -103,8 +103,15 @@ class Consumer:
 
     @property
     def assignments(self) -> Mapping[str, tuple[int, ...]]:
-        """The partitions that are currently assigned to this member, by stream."""
-        entries = encode_assignments(sorted(self._member.membership.assignment.granted))
+        """The partitions that are currently assigned to this member, by stream.
+
+        It is empty while the coordinator has been unreachable for so long that others may have them.
+        """
+        if not (self._member.has_lease or self._closed):
+            return {}
+        entries = encode_assignments(
+            sorted(key for key, owned in self._member.owned.items() if not owned.revoked)
+        )
         return {entry.stream: tuple(entry.partitions) for entry in entries}
 
     @property
