@@ -1,9 +1,10 @@
-"""Searches for bugs with many runs of the scenarios in test_virtual_{matrix,random,damage}.py.
+"""Searches for bugs with many runs of the scenarios in test_virtual_{matrix,random,damage,groups}.py.
 
     matrix   every fault against every role, alone and with a restart of the other servers, and then all pairs
     random   random runs, without end
     damage   damaged files, with and without replicas that leave, in every combination of three choices
-    all      the single faults of the leader, and then random runs and the other parts of the matrix in turn
+    groups   a lagging consumer group whose members come and go while servers fail, without end
+    all      the single faults of the leader, and then random runs, groups and the rest of the matrix in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
 
 Results are kept in build/virtual for each version of the source, so a search continues where the last one has
@@ -69,9 +70,16 @@ def damage_runs(seed: int) -> Iterator[Run]:
         yield from (Run(damage.__name__, name, {"case": case}, each) for case, each in seeded)
 
 
+def group_runs(seed: int) -> Iterator[Run]:
+    for each in itertools.count(seed * 10**6):
+        yield Run("test_virtual_groups", "test_lagging_group", {"members": "all", "faults": "3"}, each)
+
+
 def planned_runs(kind: str, seed: int) -> Iterator[Run]:
     if kind == "damage":
         return damage_runs(seed)
+    if kind == "groups":
+        return group_runs(seed)
     seeds = itertools.count(seed * 10**6)
     randoms = (Run("test_virtual_random", "test_random_faults", {}, each) for each in seeds)
     if kind == "random":
@@ -81,15 +89,15 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
     first, *parts = matrix_runs(seed)
     if kind == "matrix":
         return itertools.chain(first, *parts)
-    in_turn = itertools.chain.from_iterable(itertools.zip_longest(randoms, *parts))
+    in_turn = itertools.chain.from_iterable(itertools.zip_longest(randoms, *parts, group_runs(seed)))
     return itertools.chain(first, filter(None, in_turn))
 
 
 def source_version() -> str:
     """Return a digest of everything that decides the result of a run."""
     digest = hashlib.sha256()
-    for name in ("test_virtual_matrix.py", "test_virtual_random.py", "test_virtual_damage.py"):
-        digest.update((TESTS / "virtual" / name).read_bytes())
+    for name in ("matrix", "random", "damage", "groups"):
+        digest.update((TESTS / f"virtual/test_virtual_{name}.py").read_bytes())
     for folder in (
         line_counts.source_directory(),
         TESTS / "virtual/virtual_cluster",
@@ -172,7 +180,7 @@ class Search:
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("kind", choices=("matrix", "random", "damage", "all", "repeat"))
+    parser.add_argument("kind", choices=("matrix", "random", "damage", "groups", "all", "repeat"))
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(
         "--minutes", type=float, default=0, help="stop after this much CPU time; 0 for no limit"

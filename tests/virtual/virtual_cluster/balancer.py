@@ -1,4 +1,4 @@
-"""The calls of `chaos/stub_producers.py`. Each goes to a random server, whatever its health.
+"""The calls of stub clients. Each goes to a random server, whatever its health.
 
 Invariant: a call stays open for as long as its server answers pings, so a missing response is noticed.
 """
@@ -30,13 +30,13 @@ def _is_unavailable(error: BaseException) -> bool:
 
 
 @asynccontextmanager
-async def open_balanced_call(cluster: Cluster) -> AsyncIterator[RawCall]:
+async def open_balanced_call(cluster: Cluster, method: str = "PublishBatches") -> AsyncIterator[RawCall]:
     server = world.choices.choice(cluster.names)
     try:
         with trio.fail_after(KEEPALIVE_SECONDS):
             socket = await world.network.connect(PORTS[server])
         async with as_stream(socket) as stream, trio.open_nursery() as tasks:
-            call = RawCall(stream, METHODS["PublishBatches"])
+            call = RawCall(stream, METHODS[method])
             call.begin(server, {})
             tasks.start_soon(call.keep_alive, KEEPALIVE_SECONDS)
             yield call

@@ -54,6 +54,7 @@ class RawCall:
         self._data = bytearray()
         self._sending = trio.StrictFIFOLock()  # one task may send while another receives
         self._awaits_ping_ack = False
+        self.is_half_closed = False
 
     def begin(self, server: str, metadata: dict[str, str]) -> None:
         headers = {
@@ -72,6 +73,11 @@ class RawCall:
         request = GetMessageClass(self._method.input_type)(**fields).SerializeToString()
         frame = len(request).to_bytes(PREFIX_SIZE, "big") + request
         self._http.send_data(1, frame, end_stream=not self._method.client_streaming)
+        await self._flush()
+
+    async def half_close(self) -> None:
+        self.is_half_closed = True
+        self._http.end_stream(1)
         await self._flush()
 
     async def keep_alive(self, seconds: float) -> None:

@@ -1,0 +1,225 @@
+"""The programs of group members: loops over messages or batches in Python, and stub clients of `Consume`.
+
+Invariants:
+- Each member is a process of its own, so it can vanish without running any more code.
+- A handler is much faster than any timeout of the group, so a running member is responsive.
+- A member follows the documented rules, and an error that they do not mention is a finding.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import trio
+
+from liftbridge.client import Consumer, RpcError, StatusCode
+from liftbridge.proto import api_pb2
+from virtual_cluster.balancer import open_balanced_call
+from virtual_cluster.cluster import Cluster
+from virtual_cluster.group_ledger import GroupLedger, Place
+from virtual_cluster.raw_rpc import CallEndedError, RawCall
+from virtual_cluster.steps import STREAM
+from virtual_cluster.world import CURRENT, Process, describe, world
+
+GROUP = "g"
+MESSAGES = 600  # in each partition
+OUTAGE = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
+
+
+class HandlerError(Exception):
+    pass
+
+
+class Member:
+    def __init__(self, cluster: Cluster, ledger: GroupLedger, name: str) -> None:
+        self.name = name
+        self.seconds_per_message = 0.2
+        self._cluster = cluster
+        self._ledger = ledger
+        self._chance = random.Random(world.choices.random())
+        self._process = Process("client")
+        self._scope = trio.CancelScope()
+        self._fails = False
+
+    def leave(self) -> None:
+        self._scope.cancel()
+
+    def fail(self) -> None:
+        """Let the handler raise an exception, after which the program starts again."""
+        self._fails = True
+
+    def kill(self) -> None:
+        self._process.end()
+        self._ledger.forget(self.name)
+
+    def freeze(self) -> None:
+        """Stop for good, but keep the connections open."""
+        self._process.pause()
+        self._ledger.forget(self.name)
+
+    async def run(self) -> None:
+        CURRENT.set(self._process)
+        await trio.lowlevel.checkpoint()
+        try:
+            while not self._scope.cancel_called:
+                self._scope = trio.CancelScope()
+                try:
+                    await self._consume()
+                except (HandlerError, ConnectionError) as error:
+                    world.log(f"ends with {error!r}", self.name)
+                self._ledger.forget(self.name)
+                await trio.sleep(self._chance.choice((0.05, 0.5, 2)))
+        except Exception as error:
+            self._ledger.report(f"{self.name} has crashed:\n{describe(error)}")
+
+    async def _consume(self) -> None:
+        raise NotImplementedError
+
+    async def _work_on(self, places: list[Place]) -> None:
+        with self._ledger.handler(self.name, {partition for partition, _ in places}):
+            await trio.sleep(self.seconds_per_message * len(places))
+        if self._fails:
+            self._fails = False
+            raise HandlerError
+
+    async def _handle(self, places: list[Place]) -> None:
+        await self._work_on(places)
+        self._ledger.note_handled(self.name, places)
+
+    def _on_assign(self, stream: str, partition: int) -> None:
+        self._ledger.assign(self.name, partition)
+
+    def _on_revoke(self, stream: str, partition: int) -> None:
+        self._ledger.revoke(self.name, partition)
+
+
+class PythonMember(Member):
+    async def _consume(self) -> None:
+        with self._scope:
+            async with self._joined() as consumer:
+                await self._read(consumer)
+
+    @asynccontextmanager
+    async def _joined(self) -> AsyncIterator[Consumer]:
+        options = self._options() | {"checkpoint_interval": self._chance.choice((0.5, 5))}
+        consumer = None
+        try:
+            async with (
+                self._cluster.client() as client,
+                client.consumer(GROUP, self.name, streams=[STREAM], start="earliest", **options) as consumer,
+            ):
+                yield consumer
+        except RpcError as error:
+            if consumer is None and error.code in OUTAGE:
+                raise ConnectionError(f"cannot join: {error}") from error
+            raise
+
+    def _options(self) -> dict[str, Any]:
+        return {"on_assign": self._on_assign, "on_revoke": self._on_revoke}
+
+    async def _read(self, consumer: Consumer) -> None:
+        raise NotImplementedError
+
+    async def _next_batch(self, consumer: Consumer) -> list[Place]:
+        size = self._chance.randint(1, 8) if self.seconds_per_message else 200
+        batch = await consumer.batch(max_messages=size, max_wait=self._chance.choice((0, 0.3)))
+        assert 0 < len(batch) <= size
+        return [(message.partition, message.offset) for message in batch]
+
+
+class LoopMember(PythonMember):
+    """Uses only what release 0.6.0 has."""
+
+    def _options(self) -> dict[str, Any]:
+        return {}
+
+    async def _read(self, consumer: Consumer) -> None:
+        async for message in consumer:
+            await self._handle([(message.partition, message.offset)])
+
+
+class BatchMember(PythonMember):
+    def _options(self) -> dict[str, Any]:
+        return self._chance.choice(({}, super()._options()))
+
+    async def _read(self, consumer: Consumer) -> None:
+        while True:
+            await self._handle(await self._next_batch(consumer))
+
+
+class CommittingMember(PythonMember):
+    """Collects several batches in a transaction, from which it drops the partitions that it loses."""
+
+    _transaction: list[Place]
+
+    def _options(self) -> dict[str, Any]:
+        return super()._options() | {"auto_checkpoint": False}
+
+    def _on_revoke(self, stream: str, partition: int) -> None:
+        super()._on_revoke(stream, partition)
+        self._transaction = [place for place in self._transaction if place[0] != partition]
+
+    async def _read(self, consumer: Consumer) -> None:
+        self._transaction = []
+        while True:
+            places = await self._next_batch(consumer)
+            await self._work_on(places)
+            self._transaction += places
+            if self._chance.random() < 0.4 or any(offset == MESSAGES - 1 for _, offset in places):
+                await self._commit(consumer)
+
+    async def _commit(self, consumer: Consumer) -> None:
+        self._ledger.note_handled(self.name, self._transaction)
+        self._transaction = []
+        try:
+            await consumer.checkpoint()
+        except RpcError as error:
+            if error.code not in (StatusCode.ABORTED, *OUTAGE):
+                raise
+            world.log(f"cannot commit: {error}", self.name)
+
+
+class StubMember(Member):
+    """Reaches a random server with each call. Some calls supply their own start positions."""
+
+    async def _consume(self) -> None:
+        sender, responses = trio.open_memory_channel[Any](math.inf)
+        async with open_balanced_call(self._cluster, "Consume") as call, trio.open_nursery() as tasks:
+            limits = {"maxUncommitted": self._chance.randint(4, 10), "timeoutMs": 20_000}
+            await call.send(open={"groupId": GROUP, "consumerId": self.name, "streams": [STREAM], **limits})
+            tasks.start_soon(self._answer, call, responses)
+            try:
+                while True:
+                    sender.send_nowait(await call.receive())
+            except CallEndedError as error:
+                if error.code is not StatusCode.OK or not call.is_half_closed:
+                    raise
+
+    async def _answer(self, call: RawCall, responses: trio.MemoryReceiveChannel[Any]) -> None:
+        kinds = api_pb2.ConsumeResponse
+        has_own_positions = self._chance.random() < 0.3
+        with self._scope, suppress(HandlerError):
+            async for response in responses:
+                partition = response.partition
+                starts = []
+                assert response.kind != kinds.GAP, response
+                if response.kind == kinds.RECORDS:
+                    with trio.CancelScope(shield=True):  # a handler does not notice the end of the call
+                        await self._handle([(partition, record.offset) for record in response.records])
+                elif response.kind == kinds.REVOKED:
+                    self._on_revoke(STREAM, partition)
+                elif response.kind == kinds.ASSIGNED:
+                    self._on_assign(STREAM, partition)
+                    if has_own_positions:
+                        offset = self._ledger.first_unhandled[partition]
+                        starts = [{"stream": STREAM, "partition": partition, "offset": offset}]
+                with trio.CancelScope(shield=True):  # leaving must not cut a request in half
+                    await call.send(commit=response.id, starts=starts)
+        await call.half_close()
+
+
+KINDS = {"loop": LoopMember, "batch": BatchMember, "own": CommittingMember, "stub": StubMember}
