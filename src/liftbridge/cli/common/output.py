@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import select
 import signal
+import stat
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -33,6 +34,9 @@ class CommandOutput:
         self.terminal = os.isatty(descriptor)
         # https://no-color.org: any non-empty value disables colour.
         self.color = self.terminal and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+
+    def is_pipe(self) -> bool:
+        return stat.S_ISFIFO(os.fstat(self._descriptor).st_mode)
 
     def write(self, data: bytes) -> None:
         """Write all of `data`, blocking while the reader is slow.

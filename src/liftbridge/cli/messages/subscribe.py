@@ -10,7 +10,7 @@ are read from their first message. The current values of `--from latest-per-key`
 
 The server applies `--subject`, `--key` and `--header`, and this command applies `--key-match`. Without a stop
 position, the command waits for new messages and reconnects until the client's retry timeout expires, or
-forever with `--follow`.
+forever with `--follow`. `group_member.py` implements `--group`.
 
 Invariant: the output consists of complete messages, each once, in offset order within a partition.
 """
@@ -31,9 +31,10 @@ from liftbridge.admin.reading.time_order import Batches, start_of_newest
 from liftbridge.admin.values import check_text
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
-from liftbridge.cli.common.session import add_connection, completes, run
+from liftbridge.cli.common.session import add_connection, completes, fail, run
 from liftbridge.cli.messages.filters import SubscribeCommandFilter, add_header_filter
 from liftbridge.cli.messages.formats import add_format_flags, formatter_of
+from liftbridge.cli.messages.group_member import add_group_flags, group_flags_problem, subscribe_as_member
 from liftbridge.cli.messages.positions import add_positions, check_offsets, check_positions
 from liftbridge.util.progress import ProgressBar
 from liftbridge.util.time_order import in_time_order
@@ -42,8 +43,6 @@ if TYPE_CHECKING:
     from liftbridge.client import Message, StartPosition, StopPosition, StreamInfo
 
 _LIVENESS_POLL_INTERVAL = 0.5  # seconds
-# Options that conflict with --group, because the consumer group decides what each member reads.
-_NOT_WITH_GROUP = ("partition", "all_partitions", "stop", "reverse", "resume", "read_replica", "follow")
 
 
 def parser() -> argparse.ArgumentParser:
@@ -66,18 +65,12 @@ def parser() -> argparse.ArgumentParser:
     partitions.add_argument(
         "--all-partitions", "-a", action="store_true", help="read all partitions, merged by time"
     )
-    top.add_argument(
-        "--group",
-        "-g",
-        type=argument(check_text),
-        metavar="ID",
-        help="read as a member of this consumer group, continuing from the group's position",
-    )
     add_positions(top)
     top.add_argument("--reverse", action="store_true", help="read from newest to oldest")
     top.add_argument("--count", "-n", type=integer(1), metavar="N", help="stop after N messages")
     top.add_argument("--resume", action="store_true", help="resume the partition if it is paused")
     top.add_argument("--read-replica", action="store_true", help="allow reading from any in-sync replica")
+    add_group_flags(top)
     chosen = top.add_argument_group("filters", "A message is printed only if it matches all filters.")
     chosen.add_argument(
         "--subject",
@@ -100,54 +93,13 @@ def parser() -> argparse.ArgumentParser:
 
 
 def _command(options: argparse.Namespace) -> int:
+    if problem := group_flags_problem(options):
+        return fail(options, ExitStatus.USAGE, problem)
     # If the command would stop by itself, Ctrl-C counts as an interruption rather than as success.
     endless = options.stop is None and options.count is None and not options.reverse
     if options.group is not None:
-        return run(options, _subscribe_as_member, endless=endless, streaming=True)
+        return run(options, subscribe_as_member, endless=endless, streaming=True)
     return run(options, _subscribe, endless=endless, retry_forever=options.follow, streaming=True)
-
-
-async def _subscribe_as_member(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    """Print the messages of the partitions that the group assigns to this member.
-
-    The group stores its position, so the next run continues after the last printed message. Messages that the
-    filters skip also count as read.
-    """
-    start = _start_of_group(options)
-    filters, form = SubscribeCommandFilter(options), formatter_of(options, several=True)
-    left = options.count
-    await client.stream(options.stream)  # fail if the stream is missing, since the group would wait for it
-    async with client.consumer(
-        options.group,
-        streams=[options.stream],
-        start=start,
-        subjects=filters.subjects,
-        keys=filters.keys,
-        headers=filters.headers,
-    ) as messages:
-        async for message in messages:
-            if filters.wanted(message):
-                await output.stream(form(message))
-                left = None if left is None else left - 1
-            if left == 0:
-                # Requesting the next message marks this one as processed.
-                with trio.move_on_after(0):
-                    await anext(messages, None)
-                return
-
-
-def _start_of_group(options: argparse.Namespace) -> StartPosition:
-    """Return the start position for partitions in which the group has no position. Raises CommandError."""
-    for name in _NOT_WITH_GROUP:
-        if options.stop is not None if name == "stop" else getattr(options, name):
-            flag = {"stop": "--to"}.get(name, f"--{name.replace('_', '-')}")
-            text = f"{flag} cannot be used with --group: the group decides what this member reads"
-            raise CommandError(text, ExitStatus.USAGE)
-    if isinstance(options.start, LastNStartPosition):
-        raise CommandError("--group cannot be combined with --last or --from -N", ExitStatus.USAGE)
-    if options.start == "latest_per_key":
-        raise CommandError("--group cannot be combined with --from latest-per-key", ExitStatus.USAGE)
-    return "earliest" if options.start is None else options.start
 
 
 async def _subscribe(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
