@@ -31,7 +31,7 @@ import (
 var (
 	system   = flag.String("system", "liftbridge", "liftbridge, jetstream, batches or kafka")
 	address  = flag.String("address", "", "host:port")
-	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, replay, steady, plain or audit")
+	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, replay, steady, plain, audit, subscribe or consume")
 	window   = flag.Int("window", 1000, "messages of a pipelined publisher that may wait for their acks")
 	direct   = flag.Bool("direct", false, "whether a singleClient publishes to the leader instead of a follower")
 	cleanUp  = flag.Bool("delete", false, "whether to delete the streams at the end")
@@ -263,6 +263,8 @@ func main() {
 	switch *mode {
 	case "plain":
 		publishPlain()
+	case "subscribe", "consume":
+		measureReader()
 	case "audit":
 		audit(connect())
 	default:

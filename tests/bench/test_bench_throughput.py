@@ -1,4 +1,4 @@
-"""`benchmarks/throughput.py` and `plain_messages.py`."""
+"""`benchmarks/throughput.py`, `group_reading.py` and `plain_messages.py`."""
 
 import struct
 import subprocess
@@ -66,3 +66,12 @@ def test_audit_counts_distinct_doubled_and_reordered_messages(part, running_serv
             client.publish("s", struct.pack(">II", publisher, number))
     flags = ["--mode=audit", "--clients=2", f"--address={address}", f"--messages={len(stored)}"]
     assert subprocess.check_output([part("real_clients").build_go_load(tmp_path), *flags]) == b"5 2 1\n"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_member_and_subscriptions_read_all_events(part, monkeypatch, capsys):
+    program("go")
+    run(part, monkeypatch, "group_reading", "--messages=12000", "--turns=1")
+    readers = [row[0] for row in rows(capsys.readouterr().out, "consumer groups")]
+    assert readers == ["SubscribeBatches from the leaders", "Consume on one server"]
