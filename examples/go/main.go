@@ -121,15 +121,21 @@ func main() {
 	for partition := range int32(partitions) {
 		go func() { check(read(ctx, client, stream, partition)) }()
 	}
-	bill := func(order *lb.Message) error {
-		id := fmt.Sprintf("billed %d/%d", order.Partition, order.Offset)
-		return record(ctx, client, history, order.Key, id, "billed "+string(order.Value))
+	bill := func(batch *lb.ConsumeResponse) error {
+		for _, order := range batch.Records {
+			id := fmt.Sprintf("billed %d/%d", batch.Partition, order.Offset)
+			if err := record(ctx, client, history, order.Key, id, "billed "+string(order.Value)); err != nil {
+				return err
+			}
+		}
+		return nil
 	}
 	ship := func(order *lb.Job) error {
 		id := fmt.Sprintf("shipped %d/%d", order.Partition, order.Offset)
 		return record(ctx, client, history, order.Key, id, "shipped "+string(order.Value))
 	}
-	go func() { check(lb.Consume(ctx, conn, stream+"-billing", []string{stream}, bill)) }()
+	billing := lb.Member{Group: stream + "-billing", Streams: []string{stream}, MaxUncommitted: 100, Handle: bill}
+	go func() { check(lb.Consume(ctx, client, billing)) }()
 	go func() { check(lb.Work(ctx, conn, stream, "shipping", ship)) }()
 	check(publish(ctx, client, stream))
 	select {}

@@ -1,7 +1,7 @@
 // A member of a consumer group, a queue worker, and the retries that both need.
 //
 // Copy this file as it is, and generate the stubs of api.proto and queue.proto into stubs/ (package.json).
-// Messages and jobs are handled at least once, and one at a time in each partition.
+// Messages and jobs are handled at least once, and one batch or job at a time in each partition.
 import { randomUUID } from "node:crypto";
 import { setTimeout } from "node:timers/promises";
 import { type CallOptions, Metadata, type ServiceError } from "@grpc/grpc-js";
@@ -58,80 +58,59 @@ export async function* responses<T>(stream: NodeJS.ReadableStream & { cancel(): 
   }
 }
 
-/**
- * Handles the messages of the partitions that a group assigns to it, until `stop` aborts or `handle` throws.
- * A new group begins at the oldest message. A member that has expired joins again.
- */
-export async function consume(
-  client: api.APIClient, groupId: string, streams: string[], handle: (message: api.Message) => unknown, stop?: AbortSignal,
-) {
-  const member = { groupId, consumerId: randomUUID(), instance: "" };
+/** A member of a consumer group. A new group begins at the oldest message. */
+export interface Member {
+  group: string;
+  streams: string[];
+  /** No more records than `handle` can finish in half a minute; 5000 by default. */
+  maxUncommitted?: number;
+  /** Gets records of one partition, which are committed unless it throws. */
+  handle(batch: api.ConsumeResponse): unknown;
+  /** Returns the first offset to read in an assigned partition, instead of the group's position. */
+  start?(stream: string, partition: number): bigint | Promise<bigint>;
+}
+
+const MAX_SILENCE_MS = 20_000; // an idle call has a heartbeat every 5 s
+
+/** Runs a member until one of its functions throws, or until the first response after `stop` has aborted. */
+export async function consume(client: api.APIClient, member: Member, stop?: AbortSignal) {
+  const { group, streams, maxUncommitted } = member;
+  const open = { groupId: group, consumerId: randomUUID(), streams, maxUncommitted };
   const failure = new AbortController();
   const signal = AbortSignal.any(stop ? [stop, failure.signal] : [failure.signal]);
-  let readers = new AbortController();
-  let readersDone: Promise<unknown> = Promise.resolve();
 
-  /** Joins the group, and fetches the assignments until that fails. Each fetch is also a heartbeat. */
-  async function stay() {
-    // `replace` makes a retry safe.
-    const joined = await call(client, client.joinConsumerGroup, { ...member, streams, replace: true }, signal);
-    const start = api.GroupStart.create({ position: api.StartPosition.EARLIEST });
-    for (let epoch = joined.epoch, reading = false; ; ) {
-      try {
-        const assigned = await call(client, client.fetchConsumerGroupAssignments, { ...member, epoch, start }, signal);
-        if (!reading) startReaders(assigned);
-        reading = true;
-        await sleep(Math.min(1000, Number(joined.consumerTimeout) / 3e6), signal);
-      } catch (error) {
-        if (!hasReason(error, "WRONG_GROUP_EPOCH")) throw error;
-        await sleep(100, signal); // until the server that answers knows the new epoch
-        const known = await call(client, client.fetchMetadata, { streams, groups: [groupId] }, signal);
-        [epoch, reading] = [known.groupMetadata[0].epoch, false];
+  async function handle(response: api.ConsumeResponse) {
+    const { kind, stream, partition } = response;
+    const commit = api.ConsumeRequest.create({ commit: response.id });
+    if (kind === api.ConsumeResponse_Kind.RECORDS) {
+      await member.handle(response);
+    } else if (kind === api.ConsumeResponse_Kind.ASSIGNED && member.start) {
+      commit.starts = [{ stream, partition, offset: await member.start(stream, partition) }];
+    } else if (kind === api.ConsumeResponse_Kind.GAP) {
+      console.error(`${stream}/${partition}: offsets ${response.gapFirst} to ${response.gapNext - 1n} were removed unread`);
+    }
+    return commit;
+  }
+
+  async function runCall() {
+    const call = client.consume();
+    const watch = () => globalThis.setTimeout(() => call.cancel(), MAX_SILENCE_MS);
+    let watchdog = watch();
+    call.write(api.ConsumeRequest.create({ open }));
+    try {
+      for await (const response of responses<api.ConsumeResponse>(call)) {
+        if (call.writableEnded) continue;
+        clearTimeout(watchdog);
+        await handle(response).then((commit) => call.write(commit), (error) => failure.abort(error));
+        watchdog = watch();
+        if (signal.aborted) call.end(); // the server stores the commits and leaves the group
       }
+    } finally {
+      clearTimeout(watchdog);
     }
   }
 
-  /** Replaces the readers. The new ones wait for the old ones, so a slow handler delays no heartbeat. */
-  function startReaders({ assignments, epoch }: api.FetchConsumerGroupAssignmentsResponse) {
-    readers.abort();
-    const stopped = (readers = new AbortController()).signal;
-    const keepReading = async (stream: string, partition: number) => {
-      for (; !stopped.aborted; await sleep(1000, stopped)) {
-        await retry(() => read(stream, partition, epoch, stopped), stopped).catch((error) => {
-          // If the group has changed, the next heartbeat stops this reader.
-          if (!stopped.aborted && !hasReason(error, "WRONG_GROUP_EPOCH", "NOT_A_MEMBER")) failure.abort(error);
-        });
-      }
-    };
-    readersDone = readersDone.then(() =>
-      Promise.all(assignments.flatMap(({ stream, partitions }) => partitions.map((each) => keepReading(stream, each)))));
-  }
-
-  /** Handles the messages after the group's position, and stores the position after each one. */
-  async function read(stream: string, partition: number, groupEpoch: bigint, stopped: AbortSignal) {
-    const cursor = { stream, partition, cursorId: `__group:${groupId}` };
-    const { offset } = await call(client, client.fetchCursor, cursor, stopped);
-    const subscription = client.subscribe(api.SubscribeRequest.create({
-      stream, partition, resume: true, consumer: { ...member, groupEpoch },
-      startPosition: api.StartPosition.OFFSET, startOffset: offset < 0n ? 0n : offset + 1n,
-    }));
-    for await (const message of responses<api.Message>(subscription, stopped)) {
-      if (!message.stream) continue; // an empty message confirms the subscription
-      await handle(message);
-      await call(client, client.setCursor, api.SetCursorRequest.create({ ...cursor, offset: message.offset }), stopped);
-    }
-  }
-
-  while (!signal.aborted) {
-    await stay().catch((error) => {
-      if (hasReason(error, "NOT_A_MEMBER", "GROUP_NOT_FOUND")) console.error(`joining again: ${error}`);
-      else if (!signal.aborted) failure.abort(error);
-    });
-    readers.abort();
-  }
-  await readersDone;
-  // If this call fails, the member expires.
-  await call(client, client.leaveConsumerGroup, member, AbortSignal.timeout(5000)).catch(() => {});
+  while (!signal.aborted) await retry(runCall, signal).catch((error) => signal.aborted || failure.abort(error));
   failure.signal.throwIfAborted();
 }
 

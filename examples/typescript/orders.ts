@@ -47,10 +47,10 @@ async function read(partition: number) {
 }
 
 /** Appends a numbered step to a customer's history, provided that nobody has appended since it was read. */
-async function record(verb: string, order: api.Message | Job) {
+async function record(verb: string, partition: number, order: api.Record | Job) {
   const customer = { stream: history, key: order.key };
   // With its id, a step that is retried or delivered again is stored once.
-  const headers = { "Nats-Msg-Id": Buffer.from(`${verb} ${order.partition}/${order.offset}`) };
+  const headers = { "Nats-Msg-Id": Buffer.from(`${verb} ${partition}/${order.offset}`) };
   for (;;) {
     const found = await call(client, client.fetchKey, api.FetchKeyRequest.create({ ...customer, newestOnly: true }));
     const newest = found.messages.at(0);
@@ -63,6 +63,10 @@ async function record(verb: string, order: api.Message | Job) {
       if (!hasReason(error, "KEY_CONFLICT")) throw error;
     }
   }
+}
+
+async function bill(batch: api.ConsumeResponse) {
+  for (const order of batch.records) await record("billed", batch.partition, order);
 }
 
 async function create(name: string, settings: api.DeepPartial<api.CreateStreamRequest> = {}) {
@@ -78,8 +82,8 @@ async function main() {
   await create(stream);
   await create(history, { keyed: { value: true } });
   for (let partition = 0; partition < PARTITIONS; partition++) void retry(() => read(partition));
-  void consume(client, `${stream}-billing`, [stream], (order) => record("billed", order));
-  void work(client, queues, stream, "shipping", (order) => record("shipped", order));
+  void consume(client, { group: `${stream}-billing`, streams: [stream], maxUncommitted: 100, handle: bill });
+  void work(client, queues, stream, "shipping", (order) => record("shipped", order.partition, order));
   await produce(client, stream, readOrders(), report);
 }
 

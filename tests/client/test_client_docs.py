@@ -127,4 +127,5 @@ def test_documented_worker_leaves_its_group_on_sigterm(tmp_path):
 
 def test_document_contains_the_expected_examples():
     assert len(EXAMPLES) == 11
-    assert FILES.keys() == {*COMMANDS, "conftest.py", "worker.py"}
+    # tests/system/clients/test_sinks.py runs sink.py.
+    assert FILES.keys() == {*COMMANDS, "conftest.py", "sink.py", "worker.py"}

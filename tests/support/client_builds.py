@@ -25,7 +25,14 @@ BUILD_SECONDS = 900
 REQUIREMENTS = ("python-liftbridge==0.0.7", "protobuf<4", "grpcio<2", "setuptools<81")
 # By language: the program that builds the example, and its arguments for each step.
 EXAMPLES = {
-    "go": ("go", [["generate"], ["build", "-o", "orders"], ["build", "-o", "bulk", "./bulk"]]),
+    "go": (
+        "go",
+        [
+            ["generate"],
+            ["build", "-o", "orders"],
+            *(["build", "-o", name, f"./{name}"] for name in ("bulk", "sink")),
+        ],
+    ),
     "typescript": ("npm", [["ci", "--no-audit"], ["run", "build"], ["prune", "--omit=dev", "--no-audit"]]),
 }
 _PIP = ("-m", "pip", "--quiet", "--disable-pip-version-check")

@@ -1,7 +1,7 @@
 // Package liftbridge has a member of a consumer group, a queue worker, and the retries that both need.
 //
 // Copy this file as it is, and generate the stubs of api.proto and queue.proto beside it (../generate.sh).
-// Messages and jobs are handled at least once, and one at a time in each partition.
+// Messages and jobs are handled at least once, and one batch or job at a time in each partition.
 package liftbridge
 
 import (
@@ -11,7 +11,6 @@ import (
 	"log"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -74,124 +73,65 @@ func sleep(ctx context.Context, delay time.Duration) {
 	}
 }
 
-// Consume handles the messages of the partitions that a group assigns to it, until ctx ends or handle fails.
-// A new group begins at the oldest message. A member that has expired joins again.
-func Consume(ctx context.Context, conn grpc.ClientConnInterface, group string, streams []string,
-	handle func(*Message) error) error {
+// Member describes a member of a consumer group. A new group begins at the oldest message.
+type Member struct {
+	Group          string
+	Streams        []string
+	MaxUncommitted uint32 // no more records than Handle can finish in half a minute; 0 means 5000
+	// Handle gets records of one partition, which are committed if it returns nil.
+	Handle func(batch *ConsumeResponse) error
+	// Start is optional. It returns the first offset to read in an assigned partition, instead of the group's position.
+	Start func(stream string, partition int32) (int64, error)
+}
+
+// Consume runs a member until one of its functions fails, or until the first response after ctx has ended.
+func Consume(ctx context.Context, client APIClient, member Member) error {
+	const silence = 20 * time.Second // an idle call has a heartbeat every 5 s
+	open := &ConsumeOpen{GroupId: member.Group, ConsumerId: rand.Text(), Streams: member.Streams,
+		MaxUncommitted: member.MaxUncommitted}
 	ctx, fail := context.WithCancelCause(ctx)
-	m := &member{NewAPIClient(conn), group, rand.Text(), handle, fail, func() {}, new(sync.WaitGroup)}
-	for ctx.Err() == nil {
-		if err := m.stay(ctx, streams); HasReason(err, "NOT_A_MEMBER", "GROUP_NOT_FOUND") {
-			log.Printf("joining again: %v", err)
-		} else {
-			fail(err)
+	defer fail(nil)
+	return Retry(ctx, func(ctx context.Context, trailer grpc.CallOption) error {
+		callCtx, cancel := context.WithCancel(context.WithoutCancel(ctx)) // a cancelled call could not leave
+		defer cancel()
+		watchdog := time.AfterFunc(silence, cancel)
+		defer watchdog.Stop()
+		call, err := client.Consume(callCtx, trailer)
+		if err != nil {
+			return err
 		}
-		m.stopReaders()
-	}
-	m.readers.Wait()
-	leaving, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-	defer cancel() // if this call fails, the member expires
-	_, _ = m.client.LeaveConsumerGroup(leaving, &LeaveConsumerGroupRequest{GroupId: group, ConsumerId: m.id})
-	return context.Cause(ctx)
-}
-
-type member struct {
-	client      APIClient
-	group, id   string
-	handle      func(*Message) error
-	fail        context.CancelCauseFunc
-	stopReaders context.CancelFunc
-	readers     *sync.WaitGroup
-}
-
-// stay joins the group, and fetches the assignments until that fails. Each fetch is also a heartbeat.
-func (m *member) stay(ctx context.Context, streams []string) error {
-	joined, err := Call(ctx, m.client.JoinConsumerGroup, &JoinConsumerGroupRequest{
-		GroupId: m.group, ConsumerId: m.id, Streams: streams, Replace: true}) // Replace makes a retry safe
-	if err != nil {
-		return err
-	}
-	for epoch, reading := joined.Epoch, false; ; {
-		assigned, err := Call(ctx, m.client.FetchConsumerGroupAssignments, &FetchConsumerGroupAssignmentsRequest{
-			GroupId: m.group, ConsumerId: m.id, Epoch: epoch, Start: &GroupStart{Position: StartPosition_EARLIEST}})
-		if HasReason(err, "WRONG_GROUP_EPOCH") {
-			sleep(ctx, 100*time.Millisecond) // until the server that answers knows the new epoch
-			known, err := Call(ctx, m.client.FetchMetadata,
-				&FetchMetadataRequest{Streams: streams, Groups: []string{m.group}})
+		_ = call.Send(&ConsumeRequest{Open: open}) // Recv reports why a call has ended
+		for ; ctx.Err() == nil; watchdog.Reset(silence) {
+			response, err := call.Recv()
 			if err != nil {
 				return err
 			}
-			epoch, reading = known.GroupMetadata[0].Epoch, false
-			continue
-		} else if err != nil {
-			return err
-		}
-		if !reading {
-			m.startReaders(ctx, assigned)
-			reading = true
-		}
-		sleep(ctx, min(time.Second, time.Duration(joined.ConsumerTimeout)/3))
-	}
-}
-
-// startReaders replaces the readers. The new ones wait for the old ones, so a slow handler delays no heartbeat.
-func (m *member) startReaders(ctx context.Context, assigned *FetchConsumerGroupAssignmentsResponse) {
-	m.stopReaders()
-	previous := m.readers
-	m.readers = new(sync.WaitGroup)
-	m.readers.Go(previous.Wait)
-	ctx, m.stopReaders = context.WithCancel(ctx)
-	for _, each := range assigned.Assignments {
-		for _, partition := range each.Partitions {
-			m.readers.Go(func() {
-				for previous.Wait(); ctx.Err() == nil; sleep(ctx, time.Second) {
-					// If the group has changed, the next heartbeat stops this reader.
-					err := m.read(ctx, each.Stream, partition, assigned.Epoch)
-					if ctx.Err() == nil && !HasReason(err, "WRONG_GROUP_EPOCH", "NOT_A_MEMBER") {
-						m.fail(err)
-					}
-				}
-			})
-		}
-	}
-}
-
-// read handles the messages after the group's position, and stores the position after each one.
-func (m *member) read(ctx context.Context, stream string, partition int32, epoch uint64) error {
-	cursor := "__group:" + m.group
-	return Retry(ctx, func(ctx context.Context, trailer grpc.CallOption) error {
-		position, err := Call(ctx, m.client.FetchCursor,
-			&FetchCursorRequest{Stream: stream, Partition: partition, CursorId: cursor})
-		if err != nil {
-			return m.failUnlessStopped(ctx, err)
-		}
-		messages, err := m.client.Subscribe(ctx, &SubscribeRequest{
-			Stream: stream, Partition: partition, Resume: true,
-			StartPosition: StartPosition_OFFSET, StartOffset: max(position.Offset+1, 0),
-			Consumer: &Consumer{GroupId: m.group, ConsumerId: m.id, GroupEpoch: epoch}}, trailer)
-		if err == nil {
-			_, err = messages.Recv() // an empty message confirms the subscription
-		}
-		for err == nil {
-			var message *Message
-			if message, err = messages.Recv(); err != nil {
-				break
+			watchdog.Stop()
+			if commit, err := member.process(response); err != nil {
+				fail(err)
+			} else {
+				_ = call.Send(commit)
 			}
-			if err = m.handle(message); err == nil {
-				_, err = Call(ctx, m.client.SetCursor,
-					&SetCursorRequest{Stream: stream, Partition: partition, CursorId: cursor, Offset: message.Offset})
-			}
-			err = m.failUnlessStopped(ctx, err)
 		}
-		return err
+		for err = call.CloseSend(); err == nil; { // the server stores the commits and leaves the group
+			_, err = call.Recv()
+		}
+		return nil // Retry adds why ctx has ended
 	})
 }
 
-func (m *member) failUnlessStopped(ctx context.Context, err error) error {
-	if err != nil && ctx.Err() == nil {
-		m.fail(err)
+func (m Member) process(response *ConsumeResponse) (commit *ConsumeRequest, err error) {
+	commit = &ConsumeRequest{Commit: response.Id}
+	switch {
+	case response.Kind == ConsumeResponse_RECORDS:
+		err = m.Handle(response)
+	case response.Kind == ConsumeResponse_ASSIGNED && m.Start != nil:
+		commit.Starts = []*PartitionStart{{Stream: response.Stream, Partition: response.Partition}}
+		commit.Starts[0].Offset, err = m.Start(response.Stream, response.Partition)
+	case response.Kind == ConsumeResponse_GAP:
+		log.Printf("messages were removed before they were read: %v", response)
 	}
-	return err
+	return commit, err
 }
 
 // Work runs the jobs of a queue in all partitions of a stream, until ctx ends. If handle fails, the job is retried later.

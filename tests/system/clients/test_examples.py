@@ -1,7 +1,6 @@
-"""The programs of examples/, behind one nginx address while servers are killed and a member expires."""
+"""The programs of examples/, behind one nginx address while servers are killed and members change."""
 
 import contextlib
-import signal
 import subprocess
 import zlib
 
@@ -9,7 +8,6 @@ import client_builds
 import pytest
 from calls import TIMEOUT, drain, read_all
 from deploy_tools import program
-from harness import freeze
 from ports import free_port
 from proxies import NGINX, documented, fix_ports, running
 from record_batches import subscribe_batches
@@ -20,6 +18,18 @@ from liftbridge.proto import api_pb2
 
 PARTITIONS = 3
 ORDERS = [(f"customer-{number % 7}", "eu" if number % 2 else "us", f"item-{number}") for number in range(60)]
+FAILING_MEMBER = """
+const [address, first] = process.argv.slice(1);
+const { APIClient } = require("./dist/stubs/api");
+const client = new APIClient(address, require("@grpc/grpc-js").credentials.createInsecure());
+function handle({ records: [{ value }] }) {
+  if (`${value}` === "bad") throw new Error("refused");
+  console.log(`${value}`);
+}
+const start = first && (() => BigInt(first));
+const member = { group: "failing", streams: ["failing"], maxUncommitted: 1, handle, start };
+require("./dist/consumers").consume(client, member).catch((error) => console.log(error.message));
+"""
 
 
 class Example:
@@ -37,14 +47,6 @@ class Example:
         """End the input, and return the exit status and the output."""
         self._process.stdin.close()
         return self._process.wait(TIMEOUT), self._output.read_text()
-
-    @contextlib.contextmanager
-    def suspended(self):
-        freeze(self._process.pid)
-        try:
-            yield
-        finally:
-            self._process.send_signal(signal.SIGCONT)
 
     def items(self, verb):
         """The items of the lines that begin with a word."""
@@ -111,7 +113,7 @@ def _servers(cluster):
 
 
 @pytest.mark.timeout(client_builds.BUILD_SECONDS)
-def test_members_share_the_orders_and_rejoin_after_expiring(command, cluster, servers, tmp_path):
+def test_members_share_the_orders_and_hand_them_over_without_repeats(command, cluster, servers, tmp_path):
     stream = command[-1].name.replace(".", "-") + "-shared"
     command, group = [*command, cluster[1], stream], f"{stream}-billing"
 
@@ -120,27 +122,38 @@ def test_members_share_the_orders_and_rejoin_after_expiring(command, cluster, se
         found = client.cluster.groups().groups.get(group)
         return sorted(len(each.streams.get(stream, ())) for each in found.members) if found else []
 
-    def billed(orders):
-        return {item for _, _, item in orders} <= {*first.items("billed"), *second.items("billed")}
+    def billed(*examples):
+        return sorted(item for each in examples for item in each.items("billed"))
 
-    with (
-        sync.connect(cluster[1]) as client,
-        started(command, tmp_path / "first") as first,
-        started(command, tmp_path / "second") as second,
-    ):
-        until(lambda: assigned() == [1, 2])
-        with second.suspended():
-            until(lambda: assigned() == [3])
-            first.order(ORDERS[:20])
-            until(lambda: billed(ORDERS[:20]))
-        until(lambda: assigned() == [1, 2])
-        with first.suspended(), second.suspended():
-            until(lambda: assigned() == [])  # the group ends with its last member
-        until(lambda: assigned() == [1, 2])
-        first.order(ORDERS[20:])
-        until(lambda: billed(ORDERS))
-        assert second.items("billed")
-        assert "joining again" in (tmp_path / "second").read_text()
+    items = [item for _, _, item in ORDERS]
+    with sync.connect(cluster[1]) as client, started(command, tmp_path / "first") as first:
+        until(lambda: assigned() == [3])
+        first.order(ORDERS[:20])
+        with started(command, tmp_path / "second") as second:
+            until(lambda: assigned() == [1, 2])
+            first.order(ORDERS[20:40])
+            until(lambda: set(billed(first, second)) == set(items[:40]))
+            assert billed(first, second) == sorted(items[:40])
+            assert billed(second)
+        first.order(ORDERS[40:])
+        until(lambda: set(items[40:]) <= set(billed(first)))
+        assert assigned() == [3]
+
+
+@pytest.mark.timeout(client_builds.BUILD_SECONDS)
+def test_typescript_member_starts_at_its_own_offset_and_leaves_when_its_handler_fails(cluster, servers):
+    def run(*start):
+        command = [program("node"), "-e", FAILING_MEMBER, cluster[1], *start]
+        return subprocess.check_output(command, cwd=directory, text=True, timeout=TIMEOUT).split()
+
+    directory = client_builds.example("typescript")
+    with sync.connect(cluster[1]) as client:
+        client.create_stream("failing")
+        for value in (b"zero", b"one", b"two", b"bad", b"four"):
+            client.publish("failing", value)
+        assert run("1") == ["one", "two", "refused"]
+        assert not client.cluster.groups().groups["failing"].members
+        assert run() == ["refused"]
 
 
 @pytest.mark.timeout(client_builds.BUILD_SECONDS)
