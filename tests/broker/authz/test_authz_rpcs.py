@@ -102,7 +102,7 @@ async def test_method_with_several_actions_requires_all_of_them(tmp_path, method
     context, request = call(f"/proto.API/{method}"), request_of(method, "r1")
     known = f"p, somebody, else, {RECORD_SUBJECT}"  # a policy that knows the action
     over = authorizer(tmp_path, known, *rules).admit(context, request, lambda status: None)
-    assert (over is not None) == method.startswith("Subscribe")
+    assert (over is not None) == method.startswith(("Subscribe", "Consume"))
     for missing in rules:
         some = authorizer(tmp_path, known, *(rule for rule in rules if rule != missing))
         with pytest.raises(RpcFailedError) as error:

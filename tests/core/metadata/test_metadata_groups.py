@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import random
 
 import pytest
 from hypothesis import given, settings
@@ -15,12 +16,14 @@ from liftbridge.core.metadata import groups as limits
 from liftbridge.core.metadata.assignment import RebalanceBudget, assign
 from liftbridge.core.metadata.coordinator_reports import CoordinatorFailureTracker
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, GroupMemberRecord, choose_coordinator
+from liftbridge.core.metadata.groups import ConsumerGroupTable
 from liftbridge.core.metadata.operations import (
     ChangeCoordinatorOperation,
     DeleteStreamOperation,
     JoinGroupOperation,
     LeaveGroupOperation,
     OperationError,
+    ReleasePartitionsOperation,
     decode,
 )
 from liftbridge.core.metadata.placement import ReplicaPlacement
@@ -540,3 +543,35 @@ def test_reports_about_one_coordinator_do_not_count_against_the_next():
         forget()
         assert not reports.add(group_of(3), "c0", 0.0)
         assert reports.add(group_of(3), "c1", 0.0)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_cooperative_member_owns_a_partition_until_it_releases_it_or_leaves(seed):
+    def owners():
+        group = state.groups["g"]
+        found = [[name for name in group.members if group.owns(name, "a", each)] for each in range(7)]
+        return [name for (name,) in found]
+
+    draw = random.Random(seed)
+    state = with_streams(a=7)
+    join(state, "old client", "a")
+    releases = {name: [] for name in CONSUMERS}
+    for _ in range(200):
+        name = draw.choice(CONSUMERS)
+        member = state.groups["g"].members.get(name)
+        before = owners()
+        given_up = ()
+        if member is None:
+            act(state, decode(JoinGroupOperation("g", name, ("a",), "alpha", name, 0, 1000).encode()))
+        elif draw.random() < 0.4:
+            leave(state, name)
+            given_up = range(7)
+        else:
+            releases[name].append(member.revoked)
+            release = draw.choice(releases[name][-3:])  # perhaps a delayed duplicate
+            group = act(state, decode(ReleasePartitionsOperation("g", name, release).encode()))
+            assert set(group.members[name].revoked) == set(member.revoked) - set(release)
+            given_up = [each.partition for each in release if each in member.revoked]
+        for partition, (old, new) in enumerate(zip(before, owners(), strict=True)):
+            assert old in (new, "old client") or (old == name and partition in given_up)
+        assert ConsumerGroupTable.decode(state._groups.encode()).by_id == state.groups

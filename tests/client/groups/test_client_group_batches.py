@@ -1,0 +1,58 @@
+"""What counts as handled when a member of a group takes batches."""
+
+import itertools
+import threading
+from contextlib import suppress
+
+import pytest
+from calls import fresh
+from harness import Server
+
+from liftbridge.client.sync import connect
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("server") / "server"
+    with Server(directory, {"cursors.stream.partitions": 1}) as server, connect(server.address) as connected:
+        yield connected
+
+
+@pytest.fixture
+def member(client):
+    client.create_stream(name := fresh())
+    for _ in range(10):
+        client.publish(name, b"event")
+    return lambda **arguments: client.consumer(name, streams=[name], start="earliest", **arguments)
+
+
+def next_offset(member):
+    with member() as consumer:
+        return consumer.batch()[0].offset
+
+
+@pytest.mark.parametrize("error", [ConnectionError, KeyboardInterrupt])
+@pytest.mark.parametrize(("automatic", "expected"), [(True, 6), (False, 3)])
+def test_failed_batch_is_delivered_again(member, error, automatic, expected, caplog):
+    with suppress(error), member(auto_checkpoint=automatic, checkpoint_interval=0) as consumer:
+        for batch in consumer.batches(3, 10):
+            if batch[0].offset == 0:
+                consumer.checkpoint()
+            if batch[0].offset == 6:
+                raise error
+    assert next_offset(member) == expected
+    assert "auto_checkpoint" not in caplog.text
+
+
+def test_loop_over_messages_warns_when_it_stores_positions_after_an_error(member, caplog):
+    with suppress(ConnectionError), member(checkpoint_interval=0) as consumer:
+        list(itertools.islice(consumer, 5))
+        raise ConnectionError
+    assert next_offset(member) == 4
+    assert "consumer.batches()" in caplog.text
+
+
+def test_start_comes_from_a_callback_in_the_thread_of_the_program(member):
+    starts = {threading.current_thread(): 7}
+    with member(on_assign=lambda stream, partition: starts[threading.current_thread()]) as consumer:
+        assert [each.offset for each in consumer.batch(3, 10)] == [7, 8, 9]

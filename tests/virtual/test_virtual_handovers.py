@@ -1,0 +1,176 @@
+"""The handover of partitions in a consumer group, for Python members and through the `Consume` call."""
+
+import pytest
+import trio
+from virtual_cluster.calls import create, send_all
+from virtual_cluster.raw_rpc import CallEndedError, open_call
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.servers import form_quiet, wait_isr
+from virtual_cluster.steps import STREAM, until
+
+from liftbridge.client import RpcError, StatusCode
+from liftbridge.proto.api_pb2 import ConsumeResponse
+
+COUNT = 20  # messages in each of two partitions
+
+
+async def form(cluster, settings=None):
+    await form_quiet(cluster, {"cursors.stream.partitions": 1} | (settings or {}))
+    await wait_isr(cluster, stream="__cursors")
+    await create("s1", partitions=2, replicationFactor=3)
+    for partition in (0, 1):
+        await send_all("s1", [b"event"] * COUNT, partition=partition)
+
+
+def member(client, **arguments):
+    return client.consumer("g", streams=[STREAM], start="earliest", **arguments)
+
+
+def consume(server, **fields):
+    return open_call(server, "Consume", open={"groupId": "g", "streams": [STREAM]} | fields)
+
+
+async def positions(client):
+    return [await client.fetch_cursor("__group:g", STREAM, partition) for partition in (0, 1)]
+
+
+async def next_of(call, kind):
+    """Commit the responses before the next one of a kind, and return that."""
+    while (response := await call.receive()).kind != kind:
+        await call.send(commit=response.id)
+    return response
+
+
+async def end_of(call):
+    with pytest.raises(CallEndedError) as ended:  # noqa: PT012
+        while True:
+            await call.receive()
+    return ended.value.code
+
+
+@scenario
+async def test_partition_moves_when_its_batch_is_committed(cluster):
+    await form(cluster)
+    async with cluster.client() as client, member(client) as first:
+        assert len(await first.batch(2 * COUNT, 5)) == 2 * COUNT
+        async with member(client) as second:
+            await trio.sleep(20)
+            assert not second.assignments
+            assert await positions(client) == [-2, -2]
+            await first.checkpoint()
+            await trio.sleep(1)
+            (moved,) = second.assignments[STREAM]
+            await send_all("s1", [b"new"], partition=moved)
+            assert [each.offset for each in await second.batch()] == [COUNT]
+
+
+@scenario
+async def test_overdue_member_loses_the_partition_and_its_commit_is_refused(cluster):
+    await form(cluster)
+    async with cluster.client() as client, member(client, handover_timeout=3) as first:
+        await first.batch(2 * COUNT, 5)
+        async with member(client) as second:
+            (message,) = await second.batch(1)
+            assert message.offset == 0
+            with pytest.raises(RpcError, match="no longer owns") as refused:
+                await first.checkpoint()
+            assert refused.value.code is StatusCode.ABORTED
+            stored = await positions(client)
+            assert (stored[message.partition], stored[1 - message.partition]) == (-2, COUNT - 1)
+
+
+@scenario
+async def test_program_supplies_starts_and_commits_when_it_loses_a_partition(cluster):
+    async def on_revoke(stream, partition):
+        assert await positions(client) == [14, 14]
+        await first.checkpoint()
+
+    await form(cluster)
+    own = {"auto_checkpoint": False, "on_assign": lambda stream, partition: 15, "on_revoke": on_revoke}
+    async with cluster.client() as client, member(client, **own) as first:
+        assert {each.offset for each in await first.batch(10, 5)} == set(range(15, COUNT))
+        with trio.move_on_after(7):
+            await first.batch()
+        async with member(client) as second:
+            with trio.move_on_after(1):
+                await first.batch()
+            assert second.assignments
+            assert await positions(client) == [COUNT - 1] * 2
+
+
+@scenario
+async def test_call_has_flow_control_and_hands_over_after_its_commit(cluster):
+    await form(cluster)
+    async with cluster.client() as client, consume("s2", maxUncommitted=5) as call:
+        await next_of(call, ConsumeResponse.ASSIGNED)
+        assigned = await call.receive()
+        starts = [{"stream": STREAM, "partition": each, "offset": 3} for each in (0, 1)]
+        await call.send(commit=assigned.id, starts=starts)
+        batch = await next_of(call, ConsumeResponse.RECORDS)
+        assert [each.offset for each in batch.records] == [3, 4, 5, 6, 7]
+        async with member(client) as second:
+            revoked = await call.receive()
+            assert revoked.kind == ConsumeResponse.REVOKED
+            await trio.sleep(5)
+            assert not second.assignments
+            await call.send(commit=revoked.id)
+            (message,) = await second.batch(1)
+            assert message.offset == (8 if revoked.partition == batch.partition else 3)
+
+
+@scenario
+async def test_client_that_hangs_loses_its_partitions(cluster):
+    await form(cluster)
+    async with cluster.client() as client, consume("s2", timeoutMs=2000) as call:
+        await next_of(call, ConsumeResponse.RECORDS)
+        assert await end_of(call) is StatusCode.DEADLINE_EXCEEDED
+        async with member(client) as second:
+            assert len(await second.batch(2 * COUNT, 1)) == 2 * COUNT
+
+
+@scenario
+async def test_call_reports_gaps_and_passes_what_its_filter_skips(cluster):
+    await form(cluster)
+    async with cluster.client() as client:
+        await client.set_cursor("__group:g", STREAM, 0, 4)
+        await client.cluster.purge_stream(STREAM, everything=True)
+        for partition in (0, 1):
+            for key in (b"wanted", b"other"):
+                await client.publish(STREAM, b"x" * 900_000, key=key, partition=partition)
+        async with consume("s3", keys=[b"wanted"]) as call:
+            gaps = []
+            records = []
+            while await positions(client) != [COUNT + 1] * 2:
+                response = await call.receive()
+                records += [(each.offset, len(each.value)) for each in response.records]
+                if response.kind == ConsumeResponse.GAP:
+                    gaps.append((response.partition, response.gapFirst, response.gapNext))
+                await call.send(commit=response.id)
+    assert gaps == [(0, 5, COUNT)]
+    assert records == [(COUNT, 900_000)] * 2
+
+
+@scenario
+async def test_broken_call_keeps_its_partitions_until_it_expires(cluster):
+    await form(cluster)
+    async with consume("s2") as call:
+        await next_of(call, ConsumeResponse.RECORDS)
+    async with cluster.client() as client, member(client) as second:
+        await trio.sleep(5)
+        assert not second.assignments
+        await until(lambda: second.assignments == {STREAM: (0, 1)})
+
+
+@scenario
+async def test_call_is_slowed_by_the_read_quota(cluster):
+    await form(cluster, {"quotas.client.read.bytes": 10_000})
+    for _ in range(10):
+        await send_all("s1", [bytes(10_000)])
+    began = trio.current_time()
+    async with consume("s2") as call:
+        count = 0
+        while count < 2 * COUNT + 10:
+            response = await next_of(call, ConsumeResponse.RECORDS)
+            count += len(response.records)
+            await call.send(commit=response.id)
+    assert trio.current_time() - began > 5  # in virtual time
