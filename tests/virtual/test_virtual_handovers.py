@@ -42,7 +42,7 @@ async def next_of(call, kind):
 
 
 async def end_of(call):
-    with pytest.raises(CallEndedError) as ended:  # noqa: PT012
+    with pytest.raises(CallEndedError) as ended:
         while True:
             await call.receive()
     return ended.value.code

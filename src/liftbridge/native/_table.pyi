@@ -6,6 +6,7 @@ from typing import Final, Protocol
 from typing_extensions import Buffer
 
 from liftbridge.client._tables.columns import TableColumnSpec
+from liftbridge.client.values import Message
 
 class PartitionScanCursor:
     next_offset: Final[int]
@@ -51,3 +52,6 @@ class _Scan(Protocol):
 
 def stream_capsule(scan: _Scan) -> object: ...
 def close_streams() -> int: ...
+def decode_records(
+    batch: bytes, stream: str, partition: int, plain_type: type[Message], continued_type: type[Message]
+) -> list[Message]: ...

@@ -8,6 +8,8 @@ and releases the GIL.
 * `ArrowBatchBuilder` filters them, parses their JSON, and appends them to columns.
 * `stream_capsule` offers the batches of columns to Polars, DuckDB and others.
 
+`decode_records` uses the same parser to create the client's `Message` objects.
+
 Invariants: the bounds of all input are checked before it is used. One thread at a time uses an object.
 """
 
@@ -18,7 +20,7 @@ from cpython.ref cimport Py_INCREF, Py_XDECREF, PyObject
 from libc.errno cimport EINTR, EIO, ENOMEM
 from libc.stdint cimport INT64_MAX, INT64_MIN, UINT32_MAX, int32_t, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
-from libc.string cimport memcpy, memset, strdup
+from libc.string cimport memcmp, memcpy, memset, strdup
 
 include "shared/filter_rules.pxi"
 
@@ -50,8 +52,9 @@ cdef extern from "native/table/rows.h" nogil:
 
     ctypedef struct message:
         int64_t offset, timestamp
-        slice_t value
+        slice_t key, value, subject, reply
         uint64_t skipped
+        cbool continued
 
     ctypedef struct tally:
         int64_t count, partition, offset
@@ -287,3 +290,4 @@ cdef class ArrowBatchBuilder:
 
 include "table/span.pxi"
 include "table/stream.pxi"
+include "table/objects.pxi"

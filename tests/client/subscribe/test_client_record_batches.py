@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import random
 
 import pytest
 from calls import TIMEOUT, create, nullable, publish, publish_many, read
@@ -10,6 +11,7 @@ from harness import Server
 from server.raw_peers import RawNats
 
 from liftbridge.client import Options
+from liftbridge.client._subscribe.responses import ReceivedBatch
 from liftbridge.client.sync import connect
 from liftbridge.client.values import message_from
 from liftbridge.proto import api_pb2
@@ -48,3 +50,26 @@ def test_batches_stay_below_the_limit_for_one_message(server):
         client.subscribe(name, start="earliest", stop="latest") as messages,
     ):
         assert len(list(messages)) == 100
+
+
+def test_compiled_and_python_decoders_agree():
+    draw = random.Random(1)
+    texts = ["", "a", "b", "zurück", "subject", "reply", "x\0y", "long" * 50]
+    records = [
+        api_pb2.Record(
+            offset=draw.getrandbits(draw.randrange(64)),
+            timestamp=draw.getrandbits(64) - 2**63,
+            key=draw.randbytes(draw.randrange(3)),
+            value=draw.randbytes(draw.randrange(300)),
+            subject=draw.choice(texts),
+            replySubject=draw.choice(texts),
+            headers={name: draw.choice(texts).encode() for name in draw.sample(texts, draw.randrange(5))},
+            continued=draw.random() < 0.5,
+        )
+        for _ in range(2000)
+    ]
+    batch = ReceivedBatch(api_pb2.RecordBatch(records=records).SerializeToString(), "s", 3)
+    batch.decode(compiled := [])
+    batch.decode_in_python(expected := [])
+    assert compiled == expected
+    assert [each.continued for each in compiled] == [each.continued for each in records]

@@ -15,8 +15,12 @@ from rounds import soak
 from liftbridge.core.metadata import groups as limits
 from liftbridge.core.metadata.assignment import RebalanceBudget, assign
 from liftbridge.core.metadata.coordinator_reports import CoordinatorFailureTracker
-from liftbridge.core.metadata.groups import ConsumerGroupRecord, GroupMemberRecord, choose_coordinator
-from liftbridge.core.metadata.groups import ConsumerGroupTable
+from liftbridge.core.metadata.groups import (
+    ConsumerGroupRecord,
+    ConsumerGroupTable,
+    GroupMemberRecord,
+    choose_coordinator,
+)
 from liftbridge.core.metadata.operations import (
     ChangeCoordinatorOperation,
     DeleteStreamOperation,

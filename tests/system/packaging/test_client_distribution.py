@@ -26,6 +26,7 @@ OPTIONAL = {
     "_client.py": {"typing_extensions"},
     "client.py": {"typing_extensions"},
     "compiled.py": {"liftbridge.native"},
+    "responses.py": {"liftbridge.native"},
     "launcher.py": {"trio"},
     "__init__.py": {"pytest"},
 }

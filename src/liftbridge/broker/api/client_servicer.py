@@ -70,7 +70,7 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.net.rpc.call import Guard
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.assignments import decode_assignments, encode_assignments
+from liftbridge.client._groups.assignments import decode_assignments, encode_assignments
 from liftbridge.protocol.keys import MAX_KEY_BYTES, partition_of_key
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GAPS_HEADER

@@ -15,7 +15,7 @@ BATCH_BYTES = 512 * 1024
 class EncodedBatch(ReceivedBatch):
     """A response of `SubscribeBatches`, of which only the first and the last record are decoded."""
 
-    __slots__ = ("count", "data")
+    __slots__ = ("count",)
 
     def __init__(self, response: bytes, stream: str = "", partition: int = 0) -> None:
         records = internal_pb2.EncodedRecordBatch.FromString(response).records

@@ -29,7 +29,7 @@ from liftbridge.client._util.time_slice import TimeSliceTimer
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.options import Options
 from liftbridge.client.values import Message, StartPosition, names_of
-from liftbridge.protocol.assignments import encode_assignments
+from liftbridge.client._groups.assignments import encode_assignments
 from liftbridge.protocol.filters import SubscriptionFilter
 
 logger = logging.getLogger("liftbridge.client")

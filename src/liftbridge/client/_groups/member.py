@@ -33,6 +33,7 @@ from liftbridge.client.errors import (
     LiftbridgeError,
     NotFoundError,
     PartitionPausedError,
+    Reason,
     RpcError,
     StatusCode,
 )
@@ -83,7 +84,14 @@ class Member:
         return self._now() < self._lease_end
 
     async def join(self) -> None:
-        await self.membership.join()
+        """Join the group. Raises RpcError."""
+        try:
+            await self.membership.join()
+        except RpcError as error:
+            if error.reason != Reason.INTERNAL:
+                raise
+            # That is how the loss of the controller is reported. The instance id makes a repetition safe.
+            await self.membership.join()
 
     async def run(self) -> None:
         """Send heartbeats and read partitions, until cancelled or replaced by another instance."""

@@ -24,7 +24,7 @@ from liftbridge.client.errors import (
     StreamNotFoundError,
 )
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.assignments import decode_assignments, encode_assignments
+from liftbridge.client._groups.assignments import decode_assignments, encode_assignments
 from liftbridge.protocol.names import CURSORS_STREAM
 
 

@@ -13,19 +13,33 @@ from collections.abc import Iterable
 from liftbridge.client.values import ContinuedMessage, Message, message_of
 from liftbridge.proto import api_pb2
 
+try:
+    from liftbridge.native._table import decode_records
+except ModuleNotFoundError:  # liftbridge-client has no compiled code
+    _IS_COMPILED = False
+else:
+    _IS_COMPILED = True
+
 
 class ReceivedBatch:
     """A response of `SubscribeBatches` that has records."""
 
-    __slots__ = ("_partition", "_stream", "records", "size")
+    __slots__ = ("_partition", "_stream", "data", "records")
 
     def __init__(self, response: bytes, stream: str, partition: int) -> None:
         self.records = api_pb2.RecordBatch.FromString(response).records
-        self.size = len(response)
+        self.data = response
         self._stream, self._partition = stream, partition
 
     def decode(self, messages: list[Message]) -> None:
-        """Append the records to a list. The loop runs for each message, so it avoids calls."""
+        """Append the records to a list."""
+        if _IS_COMPILED:
+            messages += decode_records(self.data, self._stream, self._partition, Message, ContinuedMessage)
+        else:
+            self.decode_in_python(messages)
+
+    def decode_in_python(self, messages: list[Message]) -> None:
+        """Like `decode`. The loop runs for each message, so it avoids calls."""
         stream, partition, new = self._stream, self._partition, tuple.__new__
         for r in self.records[:]:  # a slice is faster to iterate
             subject, reply = r.subject, r.replySubject

@@ -23,6 +23,7 @@ typedef struct {
     slice key, value, subject, reply;
     slice headers;    /* from the first header to the end of the last one; other fields may be between them */
     uint64_t skipped; /* set only in the progress report of a server-side filter */
+    bool continued;
 } message;
 
 typedef struct {
@@ -137,6 +138,7 @@ PER_FIELD bool message_read(slice rest, message *m)
             m->headers.size = (size_t)(rest.at - m->headers.at);
             break;
         case FIELD_TAG(MESSAGE_SKIPPED_FIELD, WIRE_VARINT): m->skipped = field.number; break;
+        case FIELD_TAG(MESSAGE_CONTINUED_FIELD, WIRE_VARINT): m->continued = field.number != 0; break;
         }
     }
     return true;
