@@ -322,11 +322,11 @@ cdef class ClockSkewPeriodTable:
         for i in range(self.known.count):
             self.known.errors[i].first, self.known.errors[i].last, self.known.errors[i].behind = errors[i]
 
-    def confirmed_until(self, int64_t time):
-        """Return a copy by which no record has expired whose stored expiry is after `time`."""
+    def confirmed_until(self, int64_t moment):
+        """Return a copy by which no record has expired whose stored expiry is after `moment`."""
         cdef ClockSkewPeriodTable limited = ClockSkewPeriodTable()
         limited.known = self.known
-        limited.known.confirmed = time
+        limited.known.confirmed = moment
         return limited
 
     def stored(self, int64_t timestamp, int64_t bound):

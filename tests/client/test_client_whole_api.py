@@ -9,7 +9,6 @@ from client_support import both_backends, in_thread, on_asyncio, on_trio, run, t
 from harness import Server
 
 import liftbridge.client as lc
-from liftbridge.client._groups import consumer
 from liftbridge.proto import api_pb2
 
 
@@ -17,11 +16,6 @@ from liftbridge.proto import api_pb2
 def server(tmp_path_factory):
     with Server(tmp_path_factory.mktemp("server")) as running:
         yield running
-
-
-@pytest.fixture(autouse=True)
-def _members_poll_often(monkeypatch):
-    monkeypatch.setattr(consumer, "_POLL_FRACTION", 0.005)
 
 
 @on_asyncio

@@ -95,7 +95,7 @@ async def test_program_supplies_starts_and_commits_when_it_loses_a_partition(clu
             with trio.move_on_after(1):
                 await first.batch()
             assert second.assignments
-            assert await positions(client) == [COUNT - 1] * 2
+            assert sorted(await positions(client)) == [14, COUNT - 1]
 
 
 @scenario
@@ -174,3 +174,17 @@ async def test_call_is_slowed_by_the_read_quota(cluster):
             count += len(response.records)
             await call.send(commit=response.id)
     assert trio.current_time() - began > 5  # in virtual time
+
+
+@scenario
+async def test_collected_messages_delay_the_handover_and_their_loss_is_reported(cluster):
+    await form(cluster)
+    async with cluster.client() as client, member(client, auto_checkpoint=False, handover_timeout=8) as first:
+        await first.batch(2 * COUNT, 5)
+        async with member(client) as second:
+            for has_moved in (False, True):
+                with trio.move_on_after(5):
+                    await first.batch()
+                assert bool(second.assignments) == has_moved
+        with pytest.raises(RpcError, match="no longer owns"):
+            await first.checkpoint()

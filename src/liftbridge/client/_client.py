@@ -773,8 +773,9 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             auto_checkpoint: If False, messages count as handled only when the program calls `checkpoint`.
             on_assign: Called with the stream and the number of each new partition. It may return the first
                 offset to read, instead of the group's position.
-            on_revoke: Called likewise before a partition is released, but not when the block exits. It can
-                write what the program has collected, and call `checkpoint`. Both callbacks run in the
+            on_revoke: Called likewise before a partition is released, but not when the block exits. With
+                `auto_checkpoint=False`, it can write what the program has collected and call `checkpoint`;
+                without it, the handover then waits for the next checkpoint. Both callbacks run in the
                 program's own task or thread, when it requests messages.
             handover_timeout: Seconds that this member has to finish with a revoked partition, at least 1.
 
@@ -810,7 +811,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 with consumer._spans or nullcontext():
                     yield consumer
         except BaseException:
-            consumer._note_error()
+            consumer._warn_after_error()
             raise
         finally:
             with anyio.CancelScope(shield=True), anyio.move_on_after(self._options.timeout):

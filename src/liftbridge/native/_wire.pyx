@@ -33,7 +33,7 @@ from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strcspn, strlen
 from posix.unistd cimport close as close_file, read as read_file, write as write_file
 
-from liftbridge._log cimport ATTRIBUTE_IDS, NEW_ID, NO_ID, NUMBER_NEXT, NUMBER_PASSED, NUMBER_UNKNOWN, crc32c_update
+from liftbridge._log cimport ATTRIBUTE_IDS, NEW_ID, NO_ID, NUMBER_NEXT, NUMBER_PASSED, crc32c_update
 from liftbridge._log cimport LINKED_BATCH_BYTES, OFFSET_UNKNOWN, partition_of_key
 
 cdef extern from "native/shared/clock.h" nogil:

@@ -54,6 +54,7 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica, Rep
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.client._groups.assignments import decode_assignments, encode_assignments
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import PartitionRecord, settings_of_request, subjects_of_request
@@ -70,7 +71,6 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.net.rpc.call import Guard
 from liftbridge.proto import api_pb2
-from liftbridge.client._groups.assignments import decode_assignments, encode_assignments
 from liftbridge.protocol.keys import MAX_KEY_BYTES, partition_of_key
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GAPS_HEADER
@@ -528,6 +528,7 @@ class ApiServicer(PublishServicer):
             group = await self._groups.exchange(group.group_id, member, input_message.epoch, released, wait)
             member = group.members[member.consumer_id]
             response.revoked.extend(encode_assignments(each[:2] for each in member.revoked))
+            response.incomplete = len(group.granted(member)) < sum(map(len, member.share.values()))
             response.allCooperative = all(each.is_cooperative for each in group.members.values())
         if input_message.HasField("start"):
             await self._group_starts.store(group.group_id, member.share, input_message.start)

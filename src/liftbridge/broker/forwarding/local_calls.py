@@ -4,7 +4,7 @@ The handlers forward each call to the responsible server as usual, so `LocalRout
 authorizes nothing: the caller must be allowed to make the calls.
 
 Invariant: responses wait within the server's budget until their reader takes them. The subscriptions of a
-router take turns, so only one of them holds responses outside of the budget.
+router take turns, so only one of them holds responses outside of the budget, unless its leader has stalled.
 
 Tests: tests/virtual/test_virtual_handovers.py.
 """
@@ -35,6 +35,7 @@ from liftbridge.protocol.names import API_SERVICE
 from liftbridge.protocol.reasons import Reason
 
 _INLINE_BYTES = 4096  # the most that an idle subscription takes without waking its handler
+_STALL_TIMEOUT = 0.5  # a leader that pauses this long inside a message loses the turn
 _AGENT = "Consume"
 
 
@@ -161,6 +162,7 @@ class _LocalCall:
         self._outlet = _LocalOutlet(connection.caller)
         self._takes_turns = False  # not for a unary response or a handshake
         self._has_turn = False
+        self._received: list[bytes] = []
         self.method = method
         self.leading = self._outlet.leading
 
@@ -199,9 +201,23 @@ class _LocalCall:
 
     async def receive(self) -> list[bytes]:
         """Return the next responses, or an empty list after the status OK. Raises RpcError."""
+        messages = self._received or await self._receive_messages()
+        # An empty message announces a report, which must not be handled before the records that precede it.
+        end = next((index for index, each in enumerate(messages) if index and not each), len(messages))
+        self._received = messages[end:]
+        return messages[:end]
+
+    async def _next_offer(self) -> _Offer | None:
+        if self._has_turn:
+            with trio.move_on_after(_STALL_TIMEOUT):
+                return await anext(self._outlet.receiver, None)
+            self._end_turn()
+        return await anext(self._outlet.receiver, None)
+
+    async def _receive_messages(self) -> list[bytes]:
         self._end_turn()
         begun = bytearray()
-        async for offer in self._outlet.receiver:
+        while offer := await self._next_offer():
             if self._takes_turns and not self._has_turn:
                 await self._connection.turn.acquire_on_behalf_of(self)
                 self._has_turn = True

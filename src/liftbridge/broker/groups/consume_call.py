@@ -49,6 +49,7 @@ from liftbridge.protocol.grpc_messages import message_prefix
 from liftbridge.protocol.reasons import Reason
 
 DEFAULT_UNCOMMITTED = 5_000
+MAX_RESPONSE_RECORDS = 1_000  # so that a slow client can commit something before its timeout
 DEFAULT_TIMEOUT = 60.0
 HEARTBEAT_INTERVAL = 5.0
 CHECKPOINT_INTERVAL = 1.0
@@ -78,13 +79,15 @@ async def consume(
         if authorizer and (on_end := await authorizer.admit_first(request.context, first, request.abort)):
             stack.callback(on_end)
         await services[ClusterService].controller.require_level(HANDOVER_LEVEL, "the Consume call")
-        call = ConsumeCall(request, first.open)
+        timeout = first.open.timeoutMs / 1000 or DEFAULT_TIMEOUT
+        # The member may learn of a revocation one heartbeat timeout late.
+        handover_timeout = timeout + services.config.groups.consumer_timeout / 1e9
         async with BackgroundTaskGroup() as tasks:
-            router = LocalRouter(servicer, request, tasks, _OPTIONS)
-            # The member may learn of a revocation one heartbeat timeout late.
-            handover_timeout = call.timeout + services.config.groups.consumer_timeout / 1e9
-            member = Member(_settings(router, first.open, handover_timeout), call)
-            await call.run(member, requests)
+            settings = _settings(
+                LocalRouter(servicer, request, tasks, _OPTIONS), first.open, handover_timeout
+            )
+            max_records = first.open.maxUncommitted or DEFAULT_UNCOMMITTED
+            await ConsumeCall(request, settings, timeout, max_records).run(requests)
 
 
 def _settings(router: LocalRouter, asked: api_pb2.ConsumeOpen, handover_timeout: float) -> MemberSettings:
@@ -135,10 +138,13 @@ class _UncommittedResponse:
 class ConsumeCall:
     """The `MemberHandler` of one call."""
 
-    def __init__(self, request: RpcRequest, asked: api_pb2.ConsumeOpen) -> None:
-        self.timeout = asked.timeoutMs / 1000 or DEFAULT_TIMEOUT
+    def __init__(
+        self, request: RpcRequest, settings: MemberSettings, timeout: float, max_records: int
+    ) -> None:
         self._request = request
-        self._max_records = asked.maxUncommitted or DEFAULT_UNCOMMITTED
+        self._member = Member(settings, self)
+        self._timeout = timeout
+        self._max_records = max_records
         self._last_id = 0
         self._uncommitted: deque[_UncommittedResponse] = deque()
         self._uncommitted_records = 0
@@ -152,9 +158,9 @@ class ConsumeCall:
             math.inf
         )
 
-    async def run(self, member: Member, requests: AsyncIterator[ConsumeRequest]) -> None:
+    async def run(self, requests: AsyncIterator[ConsumeRequest]) -> None:
         """Be a member until the client closes its side of the call. Raises RpcFailedError."""
-        self._member = member
+        member = self._member
         try:
             await member.join()
         except RpcError as error:
@@ -170,6 +176,7 @@ class ConsumeCall:
                     tasks.cancel_scope.cancel()
                 self._outbox.close()
                 failure = await member.leave()
+                sending.cancel_scope.deadline = trio.current_time() + self._timeout
         except BaseException:
             with trio.move_on_after(_CLEANUP_TIMEOUT) as cleanup:
                 cleanup.shield = True
@@ -193,7 +200,7 @@ class ConsumeCall:
             if self._uncommitted and self._uncommitted[0].deadline <= now:
                 self._is_hung = True
                 text = (
-                    f"a response was not committed within {self.timeout:g} s, so the member has left its "
+                    f"a response was not committed within {self._timeout:g} s, so the member has left its "
                     "group; commit every response, lower maxUncommitted, or raise timeoutMs"
                 )
                 raise rpc_error(Reason.DEADLINE_EXCEEDED, text)
@@ -207,7 +214,7 @@ class ConsumeCall:
                 heartbeat_at = now + HEARTBEAT_INTERVAL
                 if not self._uncommitted:
                     self._respond(ConsumeResponse(kind=ConsumeResponse.HEARTBEAT))
-            deadline = self._uncommitted[0].deadline if self._uncommitted else now + self.timeout
+            deadline = self._uncommitted[0].deadline if self._uncommitted else now + self._timeout
             with trio.CancelScope() as self._watching:
                 await trio.sleep_until(min(deadline, heartbeat_at))
 
@@ -216,7 +223,7 @@ class ConsumeCall:
     ) -> _UncommittedResponse:
         self._last_id += 1
         header.id = self._last_id
-        response = _UncommittedResponse(header, trio.current_time() + self.timeout, records)
+        response = _UncommittedResponse(header, trio.current_time() + self._timeout, records)
         self._uncommitted.append(response)
         self._uncommitted_records += records
         fields = [header.SerializeToString(), *pieces]
@@ -267,11 +274,13 @@ class ConsumeCall:
     async def deliver(self, owned: OwnedPartition, responses: list[Response], end: int) -> None:
         self._deliveries += 1
         try:
-            for batch in regrouped(responses, self._max_records):
+            for batch in regrouped(responses, min(self._max_records, MAX_RESPONSE_RECORDS)):
                 while not self._may_send:
                     await self._commits.wait()
                 await trio.lowlevel.checkpoint_if_cancelled()
-                response = self._respond(_header(ConsumeResponse.RECORDS, owned), batch.pieces, batch.records)
+                response = self._respond(
+                    _header(ConsumeResponse.RECORDS, owned), batch.pieces, batch.record_count
+                )
                 response.progress[owned.position] = batch.last_offset
                 await response.sent.wait()
         finally:
@@ -291,13 +300,13 @@ class ConsumeCall:
             self._announced.remove(owned)
             await self._respond(_header(ConsumeResponse.REVOKED, owned)).committed.wait()
 
-    def note_gap(self, gap: Gap) -> None:
+    def on_gap(self, gap: Gap) -> None:
         header = _header(ConsumeResponse.GAP, gap)
         header.gapFirst = gap.first
         header.gapNext = gap.next
         self._respond(header)
 
-    def note_change(self) -> None:
+    def on_change(self) -> None:
         self._commits.wake()
         self._watching.cancel()
 

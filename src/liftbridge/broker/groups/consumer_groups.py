@@ -311,8 +311,8 @@ class ConsumerGroupManager:
         """Remove silent members until cancelled. All current members start with the full timeout."""
         self._watch_all()
         self._controller.subscribe(self._on_operation, self._watch_all)
-        self._handovers.note_all()
-        self._controller.subscribe(self._handovers.note, self._handovers.note_all)
+        self._handovers.on_snapshot()
+        self._controller.subscribe(self._handovers.on_operation, self._handovers.on_snapshot)
         task_status.started()
         async with trio.open_nursery() as tasks:
             tasks.start_soon(retrying, "group", self._handovers.run)

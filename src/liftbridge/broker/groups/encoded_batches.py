@@ -9,11 +9,11 @@ from liftbridge.client._subscribe.responses import ReceivedBatch, Response
 from liftbridge.client._subscribe.subscription import Subscription
 from liftbridge.proto import internal_pb2
 
-BATCH_BYTES = 512 * 1024
+BATCH_BYTES = 256 * 1024
 
 
 class EncodedBatch(ReceivedBatch):
-    """A response of `SubscribeBatches`, of which only the first and the last record are decoded."""
+    """A response of `SubscribeBatches`, whose `records` are only the first and the last one."""
 
     __slots__ = ("count",)
 
@@ -36,7 +36,7 @@ class EncodedRecords(NamedTuple):
     """The field `records` of one response, in pieces."""
 
     pieces: list[bytes]
-    records: int
+    record_count: int
     last_offset: int
 
 

@@ -45,7 +45,7 @@ class HandoverSupervisor:
         while (group := self._controller.state.groups.get(group_id)) is not None and group.epoch == epoch:
             await self._changes.setdefault(group_id, trio.Event()).wait()
 
-    def note(self, index: int, operation: Operation, outcome: Outcome) -> None:
+    def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         """Handle an applied operation."""
         if isinstance(outcome, ConsumerGroupRecord):
             self._update(outcome.group_id)
@@ -54,7 +54,7 @@ class HandoverSupervisor:
                 if group.epoch == index:
                     self._update(group.group_id)
 
-    def note_all(self) -> None:
+    def on_snapshot(self) -> None:
         """Handle a snapshot, which may have changed any group."""
         for group_id in [*self._changes, *self._deadlines, *self._controller.state.groups]:
             self._update(group_id)

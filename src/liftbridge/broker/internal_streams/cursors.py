@@ -359,6 +359,7 @@ class CursorStore:
                     current = self._state.streams.get(CURSORS_STREAM)
                     if current is not None and current.partitions[number].paused:
                         continue  # it was paused meanwhile, and `wait_ready` resumes it
+                    await wait_ready(number)  # if the leader has changed, this sends the client there
                     text = f"the cursor could not be stored: {error}"
                     raise rpc_error(Reason.INTERNAL, text) from error
                 assert ack is not None, "a message with the policy ALL has an ack"

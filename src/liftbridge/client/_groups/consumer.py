@@ -17,6 +17,7 @@ from functools import partial
 import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._groups.assignments import encode_assignments
 from liftbridge.client._groups.heartbeats import HeartbeatThread
 from liftbridge.client._groups.inbox import Inbox, Notice, PartitionCallback
 from liftbridge.client._groups.member import Member
@@ -29,7 +30,6 @@ from liftbridge.client._util.time_slice import TimeSliceTimer
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.options import Options
 from liftbridge.client.values import Message, StartPosition, names_of
-from liftbridge.client._groups.assignments import encode_assignments
 from liftbridge.protocol.filters import SubscriptionFilter
 
 logger = logging.getLogger("liftbridge.client")
@@ -97,6 +97,7 @@ class Consumer:
         self._member = Member(self._settings, self._inbox)
         self._time_slice = TimeSliceTimer()
         self._spans = reading_of(options, group, consumer)
+        self._running = anyio.CancelScope()
         self._in_batches = False
         self._ended = False
         self._closed = False
@@ -171,16 +172,13 @@ class Consumer:
         """Store the positions of the handled messages now.
 
         That includes the latest batch. In a loop over messages, it includes the current one only with
-        `auto_checkpoint=False`.
+        `auto_checkpoint=False`. During `on_revoke`, it includes only the revoked partition.
 
         Raises:
             RpcError: A position cannot be stored. With the code ABORTED, this member has lost the partition.
         """
-        required = []
-        if self._in_batches or not self._inbox.automatic:
-            required = list(self._inbox.returned)
-            self._inbox.finish(handled=True)
-        await self._member.checkpoint(required)
+        committed = self._inbox.commit() if self._in_batches or not self._inbox.automatic else []
+        await self._member.checkpoint(committed)
 
     def _begin_batch(self, max_messages: int, max_wait: float) -> None:
         check_seconds("max_wait", max_wait)
@@ -211,6 +209,7 @@ class Consumer:
                 return notice
             if not (inbox.count and member.has_lease):
                 if member.failure is not None and (self._ended or not inbox.count):
+                    self._running.cancel()  # so that it expires even if the program stays in the block
                     raise member.failure
                 if self._ended:
                     return []
@@ -251,15 +250,16 @@ class Consumer:
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(protected(heartbeats.tick_forever))
-                await self._member.run()
+                with self._running:
+                    await self._member.run()
                 tasks.cancel_scope.cancel()
         finally:
             self._ended = True
-            self._inbox.note_change()
+            self._inbox.on_change()
             with anyio.CancelScope(shield=True):
                 await heartbeats.stop()
 
-    def _note_error(self) -> None:
+    def _warn_after_error(self) -> None:
         """Warn a program that seems to expect that an error stores no positions."""
         if self._settings.checkpoint_interval or self._in_batches or not self._inbox.automatic:
             return

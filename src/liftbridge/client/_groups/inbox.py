@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import inspect
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -80,10 +81,11 @@ class Inbox:
         self._on_gap = on_gap
         self._deliveries: deque[_Delivery] = deque()
         self._size = 0
-        self._wanted = 1
+        self._capacity = 1
         self._has_revoked = False
         self._is_busy = False  # the program is working on what was returned
         self._announced: set[OwnedPartition] = set()
+        self._unhandled: set[OwnedPartition] = set()  # those in `returned` with more than skipped offsets
         self._room = ReusableEvent()
         self._finished = ReusableEvent()
 
@@ -123,32 +125,52 @@ class Inbox:
                 notice = self.notices[owned] = Notice(self._on_revoke, owned, is_assignment=False)
                 self.changed.wake()
                 await notice.done.wait()
-        while self._is_busy and owned in self.returned:
+        await self._wait_until_unused(owned)
+
+    async def _wait_until_unused(self, owned: OwnedPartition) -> None:
+        # A program that commits by itself may have collected messages, and without a callback it is not told.
+        may_collect = not self.automatic and self._on_revoke is None
+        while owned in self._unhandled and (self._is_busy or (may_collect and not owned.lost)):
             await self._finished.wait()
+        if not (may_collect and owned in self._unhandled):  # otherwise the next checkpoint reports the loss
+            self._forget(owned)
+
+    def _forget(self, owned: OwnedPartition) -> None:
+        self._unhandled.discard(owned)
         self.returned.pop(owned, None)
 
-    def note_gap(self, gap: Gap) -> None:
+    def on_gap(self, gap: Gap) -> None:
         self.missing += gap.count
         if self._on_gap is not None:
             self._on_gap(gap)
 
-    def note_change(self) -> None:
+    def on_change(self) -> None:
+        self._finished.wake()
         self.changed.wake()
 
     # The program's side.
 
     @property
     def is_full(self) -> bool:
-        return self.count >= self._wanted or self._size >= _MAX_BYTES
+        return self.count >= self._capacity or self._size >= _MAX_BYTES
 
-    def finish(self, *, handled: bool) -> None:
-        """Note that the program is done with what was returned, and perhaps count that as handled."""
-        if handled:
-            for position, offset in self.returned.values():
+    def commit(self) -> list[OwnedPartition]:
+        """Count what was returned as handled, and return the partitions with such messages.
+
+        During `on_revoke`, that is only its partition, because the program may not have written the others.
+        """
+        notice = next(iter(self.notices.values()), None)
+        is_revoking = notice is not None and notice.has_begun and not notice.is_assignment
+        committed = []
+        for owned in [notice.owned] if notice and is_revoking else list(self.returned):
+            if owned in self.returned:
+                position, offset = self.returned.pop(owned)
                 position.handled = offset
-            self.returned.clear()
-        self._is_busy = False
+            if owned in self._unhandled:
+                self._unhandled.remove(owned)
+                committed.append(owned)
         self._finished.wake()
+        return committed
 
     def next_notice(self) -> Notice | None:
         """Return the oldest notice, which stays until `complete`."""
@@ -158,25 +180,31 @@ class Inbox:
         return notice
 
     def complete(self, notice: Notice, result: object) -> None:
-        """Take the result of a notice's callback. Raises ValueError."""
+        """Take the result of a notice's callback. Raises TypeError and ValueError."""
+        if inspect.isawaitable(result):
+            raise TypeError("the synchronous client needs plain functions for on_assign and on_revoke")
         if notice.is_assignment:
             if result is not None and (not isinstance(result, int) or result < 0):
                 raise ValueError(f"on_assign must return None or the first offset to read, not {result!r}")
             notice.start = result
             self._announced.add(notice.owned)
-        del self.notices[notice.owned]
+        else:
+            self._forget(notice.owned)  # the program has dropped what it has not committed
+        self.notices.pop(notice.owned, None)
         notice.done.set()
 
-    def request(self, wanted: int) -> None:
-        """Make room for this many messages, and pass over what is revoked or was filtered out."""
-        self._wanted = wanted
+    def request(self, capacity: int) -> None:
+        """Make room for this many messages. With automatic checkpoints, all earlier ones are now handled."""
+        self._capacity = capacity
         if self._has_revoked:
             self._has_revoked = False
             self._deliveries = deque(each for each in self._deliveries if not each.owned.revoked)
             self.count = sum(each.left for each in self._deliveries)
             self._size = sum(each.size for each in self._deliveries)
-        self.take(0)
-        self.finish(handled=self.automatic)
+        self.take(0)  # passes the deliveries without messages
+        self._finished.wake()
+        if self.automatic:
+            self.commit()
 
     def take(self, most: int) -> list[Message]:
         """Remove and return up to `most` messages."""
@@ -192,6 +220,8 @@ class Inbox:
                 taken += delivery.messages[first : first + count]
                 last = delivery.end if count == delivery.left else taken[-1].offset
                 self.returned[delivery.owned] = delivery.position, last
+                if count:
+                    self._unhandled.add(delivery.owned)
             delivery.left -= count
             self.count -= count
             if not delivery.left:

@@ -43,6 +43,7 @@ from liftbridge.proto import api_pb2
 logger = logging.getLogger("liftbridge.client")
 
 _POLL_FRACTION = 0.3  # the interval of heartbeats as a fraction of the lease
+_LEASE_FRACTION = 2 / 3  # the rest of the timeout lets the program finish what it has received
 _MIN_POLL_INTERVAL = 0.01
 _RETRY_DELAY = 2.0
 
@@ -72,6 +73,7 @@ class Member:
         self.polled = anyio.Event()
         self._now = settings.router.tasks.now
         self._lease_end = -math.inf
+        self._informed_until = -math.inf  # no partition can move without its knowledge before then
         self._has_news = False  # a partition has ended since the last heartbeat was sent
         self._waiting = anyio.CancelScope()
 
@@ -106,7 +108,7 @@ class Member:
         finally:
             self._lease_end = -math.inf
             self.polled.set()
-            self._handler.note_change()
+            self._handler.on_change()
 
     async def leave(self, *, keep_partitions: bool = False) -> LiftbridgeError | None:
         """Store the final positions, and leave unless `keep_partitions`. Return why they are not stored."""
@@ -128,12 +130,12 @@ class Member:
 
     # Positions.
 
-    async def checkpoint(self, required: Iterable[OwnedPartition] = ()) -> None:
+    async def checkpoint(self, committed: Iterable[OwnedPartition] = ()) -> None:
         """Store all positions concurrently, and then raise the first error.
 
-        Lost partitions are skipped, unless they are `required` and the server can refuse them.
+        Lost partitions are skipped, which is an error for those that the program has just `committed`.
         """
-        errors: list[LiftbridgeError] = []
+        errors: list[LiftbridgeError] = [_loss_error(owned) for owned in committed if owned.lost]
 
         async def store(owned: OwnedPartition) -> None:
             try:
@@ -141,11 +143,9 @@ class Member:
             except LiftbridgeError as error:
                 errors.append(error)
 
-        kept = (owned for owned in self.owned.values() if not owned.lost)
-        partitions = dict.fromkeys([*kept, *(required if self.membership.cooperative else ())])
         async with anyio.create_task_group() as tasks:
-            for owned in partitions:
-                if owned.position.is_newer:
+            for owned in self.owned.values():
+                if owned.position.is_newer and not owned.lost:
                     tasks.start_soon(protected(store), owned)
         if errors:
             raise errors[0]
@@ -186,11 +186,12 @@ class Member:
     async def _heartbeat(self, tasks: anyio.abc.TaskGroup) -> None:
         """Release finished partitions, or else wait for a change, and apply the answer. Raises RpcError."""
         membership = self.membership
-        lease = min(membership.consumer_timeout, membership.handover_timeout)
+        lease = _LEASE_FRACTION * min(membership.consumer_timeout, membership.handover_timeout)
         released = sorted(membership.assignment.revoked - self.owned.keys())
         # Behind a proxy, a longer wait would look like a frozen server.
         wait = min(lease * _POLL_FRACTION, self._settings.options.keepalive_timeout / 4)
         sent = self._now()
+        epoch = membership.assignment.epoch
         is_urgent = self._has_news or released or sent + 2 * wait > self._lease_end
         self._has_news = False
         if is_urgent or membership.failed_heartbeats or not membership.cooperative:
@@ -200,13 +201,23 @@ class Member:
                 await membership.heartbeat(wait=wait)
             if self._waiting.cancelled_caught:
                 return
+        if (
+            membership.cooperative
+            and epoch != membership.assignment.epoch
+            and self._now() >= self._informed_until
+        ):
+            # A whole handover may have passed unseen, and the partition may have come back since.
+            for owned in self.owned.values():
+                owned.lost = True
+                owned.revoke()
+        self._informed_until = sent + membership.handover_timeout
         self._lease_end = sent + lease if membership.cooperative else math.inf
         self._revoke_unassigned()
-        self.reader.note_assigned(membership.assignment.granted)
+        self.reader.on_assignment(membership.assignment.granted)
         for key in sorted(membership.assignment.granted - self.owned.keys()):
             self.owned[key] = OwnedPartition(*key)
             tasks.start_soon(protected(self._own), self.owned[key])
-        self._handler.note_change()
+        self._handler.on_change()
 
     def _revoke_unassigned(self) -> None:
         assignment = self.membership.assignment
@@ -271,13 +282,15 @@ class Member:
             await self.reader.read(owned)
         except LiftbridgeError as error:
             if _is_fenced(error):
+                if self.membership.cooperative:  # a revocation ends this early
+                    await anyio.sleep(_RETRY_DELAY)
                 return
             if _is_temporary(error):  # the stream or its leader is gone
                 logger.warning("consumer %s: %s; trying again", self._settings.consumer, error)
                 await anyio.sleep(_RETRY_DELAY)
                 return
             self.reader.failure = self.failure or error
-            self._handler.note_change()
+            self._handler.on_change()
             await anyio.sleep_forever()  # the program may still handle what was delivered
 
     async def _store_last(self, owned: OwnedPartition) -> bool:
@@ -303,6 +316,14 @@ def _encoded(start: StartPosition) -> api_pb2.GroupStart:
             f'a group\'s start must be "new", "earliest", "latest", an offset or a time, not {start!r}'
         )
     return api_pb2.GroupStart(position=words[start])
+
+
+def _loss_error(owned: OwnedPartition) -> RpcError:
+    text = (
+        f"this member no longer owns partition {owned.partition} of stream {owned.stream!r}, so the next "
+        "owner repeats its uncommitted messages; commit sooner, or raise handover_timeout"
+    )
+    return RpcError.of(Reason.ABORTED, text)
 
 
 def _is_fenced(error: LiftbridgeError) -> bool:

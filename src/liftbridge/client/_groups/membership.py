@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._groups.assignments import decode_assignments, encode_assignments
 from liftbridge.client.errors import (
     AlreadyMemberError,
     ConsumerFencedError,
@@ -24,7 +25,6 @@ from liftbridge.client.errors import (
     StreamNotFoundError,
 )
 from liftbridge.proto import api_pb2
-from liftbridge.client._groups.assignments import decode_assignments, encode_assignments
 from liftbridge.protocol.names import CURSORS_STREAM
 
 
@@ -47,6 +47,7 @@ class Assignment:
     granted: frozenset[tuple[str, int]] = frozenset()
     revoked: frozenset[tuple[str, int]] = frozenset()
     all_cooperative: bool = False
+    incomplete: bool = False
 
 
 @dataclass
@@ -163,7 +164,9 @@ class GroupMembershipClient:
             self.epoch = response.epoch
         granted = decode_assignments(response.assignments)
         revoked = decode_assignments(response.revoked)
-        self.assignment = Assignment(self.epoch, granted, revoked, response.allCooperative)
+        self.assignment = Assignment(
+            self.epoch, granted, revoked, response.allCooperative, response.incomplete
+        )
 
     async def standing(self, error: RpcError) -> GroupMemberStatus:
         """Determine why a heartbeat failed. Raises RpcError if no server responds."""

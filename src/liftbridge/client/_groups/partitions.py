@@ -121,7 +121,7 @@ class MemberHandler(Protocol):
     async def revoke(self, owned: OwnedPartition) -> None:
         """Wait until the program has finished with a partition. `assign` may not have been called."""
 
-    def note_gap(self, gap: Gap) -> None: ...
+    def on_gap(self, gap: Gap) -> None: ...
 
-    def note_change(self) -> None:
+    def on_change(self) -> None:
         """Note that the member's lease was renewed, or that the member has failed."""

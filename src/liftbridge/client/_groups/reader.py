@@ -123,7 +123,7 @@ class PartitionReader:
         start = self._start_after(last)
         wanted = SubscriptionSpec(*owned.key, start=start, resume=True, member=member, filter=settings.filter)
         subscription = settings.subscription_type(
-            settings.router, wanted, settings.options, self._handler.note_gap
+            settings.router, wanted, settings.options, self._handler.on_gap
         )
         async with self._opening:
             await stack.enter_async_context(subscription)
@@ -210,15 +210,20 @@ class PartitionReader:
     async def _wait_until_writable(self, owned: OwnedPartition) -> bool:
         """Wait at the end of a read-only partition. Return False if no partition can deliver any more."""
         owned.at_end = True
-        if all(each.at_end for each in self._owned.values()):
+        if self._has_read_all():
             self._settings.router.forget(owned.stream)  # it may have become read-only just now
         while owned.at_end:
-            if all(each.at_end for each in self._owned.values()) and await self._are_all_readonly():
+            if self._has_read_all() and await self._are_all_readonly() and self._has_read_all():
                 return False
             await anyio.sleep(self._settings.options.metadata_interval)
             partition = (await self._settings.router.stream(owned.stream)).partitions.get(owned.partition)
             owned.at_end = partition is not None and partition.readonly
         return True
+
+    def _has_read_all(self) -> bool:
+        return not self._membership.assignment.incomplete and all(
+            each.at_end for each in self._owned.values()
+        )
 
     async def _are_all_readonly(self) -> bool:
         streams = [await self._settings.router.stream(name) for name in self._settings.streams]
@@ -252,7 +257,7 @@ class PartitionReader:
             last,
         )
 
-    def note_assigned(self, assigned: Collection[tuple[str, int]]) -> None:
+    def on_assignment(self, assigned: Collection[tuple[str, int]]) -> None:
         self._unread = {key for key in assigned if key in self._unread or key[0] in self._unread_streams}
         self._unread_streams.clear()
 

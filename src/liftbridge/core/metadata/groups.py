@@ -7,7 +7,8 @@ fetches its assignment again.
 
 A partition that leaves the share of a cooperative member is revoked. That member remains its owner until it
 releases the partition or leaves, and only then is the partition granted to the next one. Members of older
-clients release nothing, so their partitions move at once.
+clients release nothing, so their partitions move at once. So do those of a member that another instance
+with its id replaces.
 
 A `ConsumerGroupRecord` is an immutable value. Only `ClusterState` changes `ConsumerGroupTable`, the table of
 all groups, when it applies an operation: a member joins or leaves, the coordinator changes, or a stream is

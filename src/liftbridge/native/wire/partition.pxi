@@ -658,12 +658,13 @@ cdef class PartitionSink(SubscriptionSink):
     cdef const Refusal* check_number(self, IncomingMessage* message, int64_t place) noexcept nogil:
         """Return why a message with this number cannot be stored, or NULL. `place` is the result of `find_number`."""
         cdef const ProducerNumber* numbered = &message.envelope.numbered
+        cdef int64_t first_sent = message.timestamp - <int64_t> numbered.age * 1000000
         if place == NUMBER_PASSED:
             # If the message is invalid, so was its first attempt.
             return &NUMBER_IN_DOUBT if message.refusal.error == ACK_OK else NULL
-        if numbered.age:  # only a resent message can be a duplicate
-            if not self.deduplication.rules_out(numbered.producer, message.timestamp - <int64_t> numbered.age * 1000000):
-                return &NUMBER_IN_DOUBT
+        # Only a resent message can be a duplicate.
+        if numbered.age and not self.deduplication.rules_out(numbered.producer, first_sent):
+            return &NUMBER_IN_DOUBT
         if message.outcome != NULL and message.outcome.allows_gaps:
             return NULL
         # Accept a gap in the numbers if the producer has no older unacked message, because it will never resend the
