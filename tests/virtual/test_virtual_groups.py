@@ -56,7 +56,8 @@ class Group:
         getattr(member, action)()
         if action != "fail":
             self._members.remove(member)
-        if action in ("kill", "freeze") and world.choices.random() < 0.5:
+        # A frozen member may have a join pending, which would replace a successor with the same id.
+        if action == "kill" and world.choices.random() < 0.5:
             self._start(type(member), member.name)
 
     async def change_members(self):

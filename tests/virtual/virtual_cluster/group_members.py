@@ -18,6 +18,7 @@ import trio
 
 from liftbridge.client import Consumer, RpcError, StatusCode
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.reasons import Reason
 from virtual_cluster.balancer import open_balanced_call
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.group_ledger import GroupLedger, Place
@@ -114,7 +115,7 @@ class PythonMember(Member):
             ):
                 yield consumer
         except RpcError as error:
-            if consumer is None and error.code in OUTAGE:
+            if consumer is None and (error.code in OUTAGE or error.reason == Reason.NO_CONTROLLER):
                 raise ConnectionError(f"cannot join: {error}") from error
             raise
 
