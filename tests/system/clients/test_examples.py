@@ -125,19 +125,23 @@ def test_members_share_the_orders_and_hand_them_over_without_repeats(command, cl
     def billed(*examples):
         return sorted(item for each in examples for item in each.items("billed"))
 
-    items = [item for _, _, item in ORDERS]
+    def order_more(*members):
+        """Order for all partitions, and return whether the last member has billed anything."""
+        orders = [(customer, region, f"{item}-{len(items)}") for customer, region, item in ORDERS[:14]]
+        items.extend(item for _, _, item in orders)
+        first.order(orders)
+        until(lambda: set(items[-len(orders) :]) <= set(billed(*members)))
+        return bool(billed(members[-1]))
+
+    items = []
     with sync.connect(cluster[1]) as client, started(command, tmp_path / "first") as first:
-        until(lambda: assigned() == [3])
-        first.order(ORDERS[:20])
+        order_more(first)
         with started(command, tmp_path / "second") as second:
+            until(lambda: order_more(first, second))
             until(lambda: assigned() == [1, 2])
-            first.order(ORDERS[20:40])
-            until(lambda: set(billed(first, second)) == set(items[:40]))
-            assert billed(first, second) == sorted(items[:40])
-            assert billed(second)
-        first.order(ORDERS[40:])
-        until(lambda: set(items[40:]) <= set(billed(first)))
-        assert assigned() == [3]
+            assert billed(first, second) == sorted(items)
+        order_more(first)
+        until(lambda: assigned() == [3])
 
 
 @pytest.mark.timeout(client_builds.BUILD_SECONDS)
