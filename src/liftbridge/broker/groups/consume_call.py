@@ -318,7 +318,8 @@ def _header(kind: ConsumeResponse.Kind, where: OwnedPartition | Gap) -> ConsumeR
 def _status_of(error: LiftbridgeError) -> RpcFailedError:
     if not isinstance(error, RpcError):
         return rpc_error(Reason.INTERNAL, str(error))
-    if error.reason in (Reason.DEADLINE_EXCEEDED, Reason.NO_CONTROLLER, Reason.NOT_LEADER):
+    # INTERNAL is how the member's calls report an unknown outcome.
+    if error.reason in (Reason.DEADLINE_EXCEEDED, Reason.NO_CONTROLLER, Reason.NOT_LEADER, Reason.INTERNAL):
         return rpc_error(Reason.UNAVAILABLE, f"{error.message}; call again")
     failure = relayed_error(error.code, error.message, error.reason)
     failure.status.damaged_offsets = error.damaged_offsets

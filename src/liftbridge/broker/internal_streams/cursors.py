@@ -45,7 +45,11 @@ from liftbridge.broker.internal_streams.cursor_positions import (
     is_obsolete,
     new_position,
 )
-from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher, MessageNotStoredError
+from liftbridge.broker.internal_streams.publisher import (
+    InternalStreamPublisher,
+    MessageNotStoredError,
+    OutcomeUnknownError,
+)
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.availability import unavailable_error, wait_established
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
@@ -355,6 +359,8 @@ class CursorStore:
             with trio.move_on_after(ACK_TIMEOUT):
                 try:
                     ack = await self._publisher.publish(cursors, number, key=key, value=value)
+                except OutcomeUnknownError:
+                    continue  # storing a position twice is harmless
                 except MessageNotStoredError as error:
                     current = self._state.streams.get(CURSORS_STREAM)
                     if current is not None and current.partitions[number].paused:

@@ -28,10 +28,15 @@ from liftbridge.broker.partitions.nats.publisher import (
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.native._wire import MessageCollectingSink, decode_ack_envelope
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.reasons import Reason
 
 
 class MessageNotStoredError(Exception):
     """The internal stream has probably not stored the message."""
+
+
+class OutcomeUnknownError(MessageNotStoredError):
+    """The leader has appended the message, but cannot commit it, as after a pause or an election."""
 
 
 class MessageTooLargeError(MessageNotStoredError):
@@ -104,9 +109,8 @@ class InternalStreamPublisher:
             raise MessageTooLargeError("the message is larger than clustering.replication.max.bytes allows")
         if ack.ackError != api_pb2.Ack.OK:
             reason = f": {ack.reason}" if ack.reason else ""
-            raise MessageNotStoredError(
-                f"the leader of stream {stream.name} could not store the message{reason}"
-            )
+            kind = OutcomeUnknownError if ack.reasonCode == Reason.OUTCOME_UNKNOWN else MessageNotStoredError
+            raise kind(f"the leader of stream {stream.name} could not store the message{reason}")
         return ack
 
 

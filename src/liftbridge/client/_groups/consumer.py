@@ -106,13 +106,15 @@ class Consumer:
     def assignments(self) -> Mapping[str, tuple[int, ...]]:
         """The partitions that are currently assigned to this member, by stream.
 
-        It is empty while the coordinator has been unreachable for so long that others may have them.
+        It is empty while the coordinator has been unreachable for so long that others may have them. If a
+        partition of the current batch was lost and has returned, it is omitted until the next batch.
         """
         if not (self._member.has_lease or self._closed):
             return {}
-        entries = encode_assignments(
-            sorted(key for key, owned in self._member.owned.items() if not owned.revoked)
-        )
+        granted = self._member.membership.assignment.granted
+        if self._in_batches:
+            granted -= {key for key, owned in self._member.owned.items() if owned.revoked}
+        entries = encode_assignments(sorted(granted))
         return {entry.stream: tuple(entry.partitions) for entry in entries}
 
     @property
