@@ -188,3 +188,15 @@ async def test_collected_messages_delay_the_handover_and_their_loss_is_reported(
                 assert bool(second.assignments) == has_moved
         with pytest.raises(RpcError, match="no longer owns"):
             await first.checkpoint()
+
+
+@scenario
+async def test_start_beyond_the_end_is_an_error(cluster):
+    await form(cluster)
+    async with cluster.client() as client, member(client, on_assign=lambda stream, partition: 1000) as first:
+        with trio.move_on_after(1):
+            await first.batch()
+        await send_all("s1", [b"new"])
+        with pytest.raises(RpcError, match=f"continues at offset {COUNT}") as refused:
+            await first.batch()
+        assert refused.value.code is StatusCode.OUT_OF_RANGE

@@ -40,6 +40,7 @@ from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, StartPosition, Timestamp
 from liftbridge.core.metadata.features import HANDOVER_LEVEL
 from liftbridge.core.metadata.groups import check_join
+from liftbridge.core.metadata.validation import shown
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest, rpc_error
 from liftbridge.net.rpc.errors import relayed_error
 from liftbridge.proto import api_grpc, api_pb2
@@ -101,6 +102,8 @@ def _settings(router: LocalRouter, asked: api_pb2.ConsumeOpen, handover_timeout:
     }
     if asked.start.position not in starts:
         raise _invalid("a group starts at NEW_ONLY, EARLIEST, LATEST, an OFFSET or a TIMESTAMP")
+    if asked.start.position == api_pb2.NEW_ONLY and (asked.start.offset or asked.start.timestamp):
+        raise _invalid("start has an offset or a timestamp, so set its position to OFFSET or TIMESTAMP")
     try:
         only = SubscriptionFilter.of_request(asked)
     except ValueError as error:
@@ -245,13 +248,11 @@ class ConsumeCall:
             if each.header.kind == ConsumeResponse.ASSIGNED
         }
         for start in request.starts:
-            if (
-                start.offset < 0
-                or (assignment := assigned.pop((start.stream, start.partition), None)) is None
-            ):
-                raise _invalid(
-                    "a start needs an offset of at least 0, and the commit of its ASSIGNED response"
-                )
+            name = f"the start of partition {start.partition} of stream {shown(start.stream)}"
+            if start.offset < 0:
+                raise _invalid(f"{name} is negative; omit it to start at the group's position")
+            if (assignment := assigned.pop((start.stream, start.partition), None)) is None:
+                raise _invalid(f"{name} must come once, with the commit of its ASSIGNED response")
             assignment.start = start.offset
         for response in committed:
             self._uncommitted.popleft()

@@ -245,7 +245,8 @@ class ConsumerGroupManager:
         Raises RpcFailedError UNAVAILABLE, after which clients try again.
         """
         group = self._controller.state.groups.get(group_id)
-        if group is None or epoch > group.epoch:
+        # The epoch 0 may be that of a new group with the id of one that has ended.
+        if group is None or epoch > group.epoch or epoch == 0 < group.epoch:
             await self._controller.require_current(f"the epoch of group {shown(group_id)} cannot be verified")
 
     async def report(self, group_id: str, consumer_id: str, coordinator: str, epoch: int) -> None:

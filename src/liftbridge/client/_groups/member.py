@@ -286,7 +286,8 @@ class Member:
                     await anyio.sleep(_RETRY_DELAY)
                 return
             if _is_temporary(error):  # the stream or its leader is gone
-                logger.warning("consumer %s: %s; trying again", self._settings.consumer, error)
+                cause = error.message if isinstance(error, RpcError) else error  # without its advice
+                logger.warning("consumer %s: %s; trying again", self._settings.consumer, cause)
                 await anyio.sleep(_RETRY_DELAY)
                 return
             self.reader.failure = self.failure or error

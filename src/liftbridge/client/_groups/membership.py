@@ -117,6 +117,7 @@ class GroupMembershipClient:
         self.joined = True
         self.answered_at = time.monotonic()
         self.cooperative = response.cooperative
+        self.assignment = Assignment(response.epoch)  # a coordinator that is behind then catches up
         self.coordinator, self.epoch = response.coordinator, response.epoch
         self.consumer_timeout = response.consumerTimeout / 1e9
         self.coordinator_timeout = response.coordinatorTimeout / 1e9

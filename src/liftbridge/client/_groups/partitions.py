@@ -94,6 +94,8 @@ class OwnedPartition:
     """Whether the assignment has ended, so that no more of its messages may be delivered."""
     at_end: bool = False
     """Whether the partition is read-only and was read to its end."""
+    has_own_start: bool = False
+    """Whether the program has supplied the start position."""
     lost: bool = False
     """Whether another member may have it already, so that its position is no longer stored."""
 

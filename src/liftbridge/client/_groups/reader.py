@@ -27,6 +27,7 @@ from liftbridge.client.errors import (
     LogTruncatedError,
     PartitionReadonlyError,
     Reason,
+    RpcError,
     StreamDeletedError,
 )
 from liftbridge.client.values import StartPosition
@@ -109,6 +110,7 @@ class PartitionReader:
                     last = await self._store_start(owned, last, subscription)
         if (start := await self._handler.assign(owned)) is not None:
             last = position.handled = _cursor_before(start)
+            owned.has_own_start = True
             self._unread.discard(owned.key)
         while True:
             last = await self._read_after(owned, last)
@@ -181,6 +183,17 @@ class PartitionReader:
         Returns the offset after which reading continues, or FROM_OLDEST.
         """
         await self._check_not_recreated(owned)
+        # A new object, so that messages which were delivered earlier do not advance it.
+        owned.position = Position(owned.position.created, handled=_cursor_before(next_offset))
+        self._positions[owned.key] = owned.position
+        await self.store(owned)
+        if owned.has_own_start:  # the program would take the next messages for duplicates
+            text = (
+                f"partition {owned.partition} of stream {owned.stream!r} continues at offset {next_offset}, "
+                "before the position that this program keeps. The stream was recreated or has lost messages; "
+                "correct that position, and join again"
+            )
+            raise RpcError.of(Reason.OFFSETS_REUSED, text)
         logger.warning(
             "consumer %s: partition %d of stream %r has lost messages, as after an unclean election; group "
             "%s continues at offset %d, before its stored position",
@@ -190,10 +203,6 @@ class PartitionReader:
             self._settings.group,
             next_offset,
         )
-        # A new object, so that messages which were delivered earlier do not advance it.
-        owned.position = Position(owned.position.created, handled=_cursor_before(next_offset))
-        self._positions[owned.key] = owned.position
-        await self.store(owned)
         return owned.position.stored
 
     async def _check_not_recreated(self, owned: OwnedPartition) -> None:
