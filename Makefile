@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-all test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-repeat planted-bugs chaos chaos-mirrors busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-all test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-groups virtual-repeat planted-bugs chaos chaos-mirrors busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -132,9 +132,9 @@ chaos: $(VENV)/.test
 	  $(if $(SERVER_SOURCE),--server-source $(SERVER_SOURCE))
 
 # MINUTES is the CPU time of all workers together, and 0 means no limit. A search continues where the last one stopped.
-virtual-matrix virtual-random virtual-damage virtual-repeat planted-bugs: MINUTES = 60
-virtual-matrix virtual-random virtual-damage virtual-repeat planted-bugs: WORKERS ?= $(CORES)
-virtual-matrix virtual-random virtual-damage virtual-repeat: $(VENV)/.test
+virtual-matrix virtual-random virtual-damage virtual-groups virtual-repeat planted-bugs: MINUTES = 60
+virtual-matrix virtual-random virtual-damage virtual-groups virtual-repeat planted-bugs: WORKERS ?= $(CORES)
+virtual-matrix virtual-random virtual-damage virtual-groups virtual-repeat: $(VENV)/.test
 	$(BIN)/python tests/virtual/search.py $(@:virtual-%=%) --minutes $(MINUTES) --workers $(WORKERS) --lines \
 	  $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only '$(ONLY)') $(if $(FAILURES),--failures $(FAILURES))
 

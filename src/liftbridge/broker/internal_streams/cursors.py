@@ -147,8 +147,15 @@ class CursorStore:
                 await self._check_owner(cursor_id.removeprefix(GROUP_CURSORS), instance, stream, partition)
             elif instance and cursor_id.startswith(GROUP_CURSORS):
                 await self._check_member(cursor_id.removeprefix(GROUP_CURSORS), instance)
-            if not is_obsolete(self._state, stream, cursor_id):
+            if is_obsolete(self._state, stream, cursor_id):
+                return
+            try:
                 await self._store_led(cursors, number, CursorKey(cursor_id, stream, partition), offset)
+            except RpcFailedError as error:
+                # Older clients expect INTERNAL. A member should retry, as the leader may soon be replaced.
+                if as_owner and isinstance(error.__cause__, MessageNotStoredError):
+                    raise rpc_error(Reason.UNAVAILABLE, error.status.status_message) from error
+                raise
 
     async def _store_led(
         self, cursors: StreamRecord, number: int, cursor: CursorKey, offset: int, *, copied: bool = False
