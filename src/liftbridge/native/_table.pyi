@@ -1,7 +1,7 @@
 """Types of the C core for tables. `_table.pyx` documents the functions."""
 
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from typing_extensions import Buffer
 
@@ -55,3 +55,4 @@ def close_streams() -> int: ...
 def decode_records(
     batch: bytes, stream: str, partition: int, plain_type: type[Message], continued_type: type[Message]
 ) -> list[Message]: ...
+def outline_records(batch: Buffer) -> tuple[int, dict[str, Any], dict[str, Any]]: ...

@@ -33,6 +33,7 @@ from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.names import API_SERVICE
 from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.record_batches import RECORDS_TAG
 
 _INLINE_BYTES = 4096  # the most that an idle subscription takes without waking its handler
 _STALL_TIMEOUT = 0.5  # a leader that pauses this long inside a message loses the turn
@@ -244,7 +245,9 @@ def _split(frames: memoryview) -> list[bytes]:
     messages = []
     while frames:
         end = PREFIX_SIZE + PREFIX.unpack_from(frames)[1]
-        messages.append(bytes(frames[PREFIX_SIZE:end]))
+        message = frames[PREFIX_SIZE:end]
+        # Records are only passed on, for which a view is as good as a copy.
+        messages.append(cast("bytes", message) if message[:1] == RECORDS_TAG else bytes(message))
         frames = frames[end:]
     return messages
 

@@ -27,7 +27,7 @@ import trio
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.local_calls import LocalRouter
-from liftbridge.broker.groups.encoded_batches import EncodedSubscription, regrouped
+from liftbridge.broker.groups.encoded_batches import regrouped
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client._client import Client
 from liftbridge.client._groups.member import Member
@@ -121,7 +121,6 @@ def _settings(router: LocalRouter, asked: api_pb2.ConsumeOpen, handover_timeout:
         handover_timeout=handover_timeout,
         fetch_cursor=client.fetch_cursor,
         set_cursor=client._set_position,
-        subscription_type=EncodedSubscription,
     )
 
 

@@ -5,31 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from liftbridge.client._groups.reader import BATCH_BYTES
 from liftbridge.client._subscribe.responses import ReceivedBatch, Response
-from liftbridge.client._subscribe.subscription import Subscription
 from liftbridge.proto import internal_pb2
-
-BATCH_BYTES = 256 * 1024
-
-
-class EncodedBatch(ReceivedBatch):
-    """A response of `SubscribeBatches`, whose `records` are only the first and the last one."""
-
-    __slots__ = ("count",)
-
-    def __init__(self, response: bytes, stream: str = "", partition: int = 0) -> None:
-        records = internal_pb2.EncodedRecordBatch.FromString(response).records
-        ends = internal_pb2.EncodedRecordBatch(records=(records[0], records[-1]))
-        super().__init__(ends.SerializeToString(), stream, partition)
-        self.data = response
-        self.count = len(records)
-
-
-class EncodedSubscription(Subscription):
-    """A subscription whose responses are `EncodedBatch`es."""
-
-    _batch_type = EncodedBatch
-    _batch_bytes = BATCH_BYTES
 
 
 class EncodedRecords(NamedTuple):
@@ -52,18 +30,18 @@ def regrouped(batches: Iterable[Response], max_records: int) -> Iterator[Encoded
         pieces.append(batch.data)
         count += batch.count
         size += len(batch.data)
-        last_offset = batch.records[-1].offset
+        last_offset = batch.ends[-1].offset
     if pieces:
         yield EncodedRecords(pieces, count, last_offset)
 
 
-def _split(batches: Iterable[Response], max_records: int) -> Iterator[EncodedBatch]:
+def _split(batches: Iterable[Response], max_records: int) -> Iterator[ReceivedBatch]:
     for batch in batches:
-        assert isinstance(batch, EncodedBatch), "all servers of this feature level send batches"
+        assert isinstance(batch, ReceivedBatch), "all servers of this feature level send batches"
         if batch.count <= max_records:
             yield batch
             continue
-        records = internal_pb2.EncodedRecordBatch.FromString(batch.data).records
+        records = internal_pb2.EncodedRecordBatch.FromString(bytes(batch.data)).records
         for first in range(0, batch.count, max_records):
             part = internal_pb2.EncodedRecordBatch(records=records[first : first + max_records])
-            yield EncodedBatch(part.SerializeToString())
+            yield ReceivedBatch(part.SerializeToString(), "", 0)

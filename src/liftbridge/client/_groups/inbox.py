@@ -101,7 +101,7 @@ class Inbox:
         return notice.start
 
     async def deliver(self, owned: OwnedPartition, responses: list[Response], end: int) -> None:
-        count = sum(1 if isinstance(each, bytes) else len(each.records) for each in responses)
+        count = sum(1 if isinstance(each, bytes) else each.count for each in responses)
         size = (
             sum(len(each if isinstance(each, bytes) else each.data) for each in responses) + _OVERHEAD_BYTES
         )

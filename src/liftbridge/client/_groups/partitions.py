@@ -10,7 +10,6 @@ import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.responses import Response
-from liftbridge.client._subscribe.subscription import Subscription
 from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, StartPosition
 from liftbridge.protocol.filters import SubscriptionFilter
@@ -50,7 +49,6 @@ class MemberSettings:
     handover: float = 0.5
     fetch_cursor: CursorFetcher
     set_cursor: CursorSetter
-    subscription_type: type[Subscription] = Subscription
 
 
 @dataclass(eq=False)

@@ -37,6 +37,7 @@ logger = logging.getLogger("liftbridge.client")
 
 # Limits concurrent subscribes and cursor calls. Thousands at once would queue up until they time out.
 _MAX_CONCURRENT_PARTITIONS = 64
+BATCH_BYTES = 256 * 1024
 
 
 class PartitionReader:
@@ -123,10 +124,15 @@ class PartitionReader:
         settings = self._settings
         member = GroupMember(settings.group, settings.consumer, self._membership.epoch)
         start = self._start_after(last)
-        wanted = SubscriptionSpec(*owned.key, start=start, resume=True, member=member, filter=settings.filter)
-        subscription = settings.subscription_type(
-            settings.router, wanted, settings.options, self._handler.on_gap
+        wanted = SubscriptionSpec(
+            *owned.key,
+            start=start,
+            resume=True,
+            member=member,
+            filter=settings.filter,
+            batch_bytes=BATCH_BYTES,
         )
+        subscription = Subscription(settings.router, wanted, settings.options, self._handler.on_gap)
         async with self._opening:
             await stack.enter_async_context(subscription)
         await self._check_not_recreated(owned)

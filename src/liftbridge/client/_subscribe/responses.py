@@ -8,13 +8,14 @@ Tests: tests/client/subscribe/test_client_record_batches.py.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from functools import cached_property
 
 from liftbridge.client.values import ContinuedMessage, Message, message_of
 from liftbridge.proto import api_pb2
 
 try:
-    from liftbridge.native._table import decode_records
+    from liftbridge.native._table import decode_records, outline_records
 except ModuleNotFoundError:  # liftbridge-client has no compiled code
     _IS_COMPILED = False
 else:
@@ -22,14 +23,26 @@ else:
 
 
 class ReceivedBatch:
-    """A response of `SubscribeBatches` that has records."""
+    """A response of `SubscribeBatches` that has records.
 
-    __slots__ = ("_partition", "_stream", "data", "records")
+    Attributes:
+        ends: The first and the last record, of which only the offset and the timestamp may be decoded.
+    """
 
     def __init__(self, response: bytes, stream: str, partition: int) -> None:
-        self.records = api_pb2.RecordBatch.FromString(response).records
         self.data = response
-        self._stream, self._partition = stream, partition
+        self._stream = stream
+        self._partition = partition
+        if _IS_COMPILED:
+            self.count, first, last = outline_records(response)
+            self.ends = api_pb2.Record(**first), api_pb2.Record(**last)
+        else:
+            self.count = len(self.records)
+            self.ends = self.records[0], self.records[-1]
+
+    @cached_property
+    def records(self) -> Sequence[api_pb2.Record]:
+        return api_pb2.RecordBatch.FromString(self.data).records
 
     def decode(self, messages: list[Message]) -> None:
         """Append the records to a list."""
@@ -90,4 +103,4 @@ def encoded(responses: Iterable[Response]) -> list[bytes]:
 
 def record_at(response: Response, index: int) -> api_pb2.Message | api_pb2.Record:
     """Return the first (0) or the last (-1) message of a response, for its offset and timestamp."""
-    return api_pb2.Message.FromString(response) if isinstance(response, bytes) else response.records[index]
+    return api_pb2.Message.FromString(response) if isinstance(response, bytes) else response.ends[index]

@@ -130,6 +130,7 @@ class SubscriptionSpec:
     keep_paused: bool = False
     for_copy: bool = False
     reader_state: str = ""
+    batch_bytes: int = 64 * 1024  # decoding more at a time would keep other tasks waiting
 
     def __post_init__(self) -> None:
         exact = (int, datetime, Timestamp)  # a float, as from time.time(), is neither an offset nor a time
@@ -189,9 +190,6 @@ class Subscription:
         RpcError: A failure is permanent or lasted longer than `Options.retry_timeout`. The code DATA_LOSS
             means that the log is damaged, and the message says at which offset it continues.
     """
-
-    _batch_type = ReceivedBatch
-    _batch_bytes = 64 * 1024  # decoding more at a time would keep other tasks waiting
 
     def __init__(
         self,
@@ -394,8 +392,7 @@ class Subscription:
     def _parse_batches(self, received: list[bytes]) -> list[Response]:
         stream, partition = self._wanted.stream, self._wanted.partition
         return [
-            self._batch_type(each, stream, partition) if each[:1] == RECORDS_TAG else each
-            for each in received
+            ReceivedBatch(each, stream, partition) if each[:1] == RECORDS_TAG else each for each in received
         ]
 
     def _announce_caught_up(self) -> None:
@@ -505,7 +502,7 @@ class Subscription:
             keepPaused=wanted.keep_paused,
             forCopy=wanted.for_copy,
             readerState=wanted.reader_state,
-            maxBatchBytes=min(self._batch_bytes, self._options.max_message_bytes),
+            maxBatchBytes=min(wanted.batch_bytes, self._options.max_message_bytes),
         )
         if wanted.member is not None:
             request.consumer.groupId = wanted.member.group

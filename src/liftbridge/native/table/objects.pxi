@@ -10,6 +10,10 @@ cdef extern from "native/table/message.h" nogil:
     bint message_headers(const message*, buffer_t*)
 
 
+cdef extern from "Python.h":
+    void PyObject_GC_UnTrack(void*)
+
+
 cdef inline bytes _to_bytes(slice_t data):
     return PyBytes_FromStringAndSize(<const char*> data.at, data.size)
 
@@ -29,6 +33,31 @@ cdef class _RepeatedText:
             self.encoded = _to_bytes(data)
             self.text = self.encoded.decode()
         return 0
+
+
+cdef dict _place_of(slice_t encoded):
+    cdef message record
+    if not message_read(encoded, &record):
+        raise ValueError("a record is malformed")
+    return {"offset": record.offset, "timestamp": record.timestamp}
+
+
+def outline_records(const uint8_t[::1] batch not None) -> tuple:
+    """Return the number of records in a `RecordBatch`, and the places of the first and last. Raises ValueError."""
+    cdef slice_t rest = _slice_of(batch)
+    cdef slice_t first = slice_t(NULL, 0)
+    cdef slice_t last = first
+    cdef proto_field field
+    cdef size_t count = 0
+    while rest.size:
+        if not proto_next(&rest, &field):
+            raise ValueError("a record batch is malformed")
+        if field.tag == RECORD_BATCH_RECORDS_FIELD << 3 | WIRE_BYTES:
+            last = field.bytes
+            if not count:
+                first = last
+            count += 1
+    return count, _place_of(first), _place_of(last)
 
 
 def decode_records(bytes batch not None, stream, partition, plain_type, continued_type) -> list:
@@ -64,7 +93,10 @@ def decode_records(bytes batch not None, stream, partition, plain_type, continue
                 record.offset, _to_bytes(record.key), _to_bytes(record.value), record.timestamp, stream, partition,
                 subject.text, reply.text, headers,
             )
-            messages.append(new(continued_type if record.continued else plain_type, fields))
+            created = new(continued_type if record.continued else plain_type, fields)
+            # Numbers, strings and bytes form no cycles, and scanning a large batch would cost more than decoding it.
+            PyObject_GC_UnTrack(<void*> created)
+            messages.append(created)
     finally:
         free(entries.data)
     return messages
