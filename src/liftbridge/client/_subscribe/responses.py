@@ -9,17 +9,21 @@ Tests: tests/client/subscribe/test_client_record_batches.py.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from functools import cached_property
+from functools import cache, cached_property
+from types import ModuleType
 
 from liftbridge.client.values import ContinuedMessage, Message, message_of
 from liftbridge.proto import api_pb2
 
-try:
-    from liftbridge.native._table import decode_records, outline_records
-except ModuleNotFoundError:  # liftbridge-client has no compiled code
-    _IS_COMPILED = False
-else:
-    _IS_COMPILED = True
+
+@cache
+def _compiled() -> ModuleType | None:
+    """Return the compiled decoder, which only programs that read have to load."""
+    try:
+        from liftbridge.native import _table
+    except ImportError:  # liftbridge-client has no compiled code
+        return None
+    return _table
 
 
 class ReceivedBatch:
@@ -33,8 +37,8 @@ class ReceivedBatch:
         self.data = response
         self._stream = stream
         self._partition = partition
-        if _IS_COMPILED:
-            self.count, first, last = outline_records(response)
+        if compiled := _compiled():
+            self.count, first, last = compiled.outline_records(response)
             self.ends = api_pb2.Record(**first), api_pb2.Record(**last)
         else:
             self.count = len(self.records)
@@ -46,8 +50,10 @@ class ReceivedBatch:
 
     def decode(self, messages: list[Message]) -> None:
         """Append the records to a list."""
-        if _IS_COMPILED:
-            messages += decode_records(self.data, self._stream, self._partition, Message, ContinuedMessage)
+        if compiled := _compiled():
+            messages += compiled.decode_records(
+                self.data, self._stream, self._partition, Message, ContinuedMessage
+            )
         else:
             self.decode_in_python(messages)
 
