@@ -223,7 +223,7 @@ def test_keyed_streams_wait_for_the_end_of_the_upgrade_and_a_rollback_keeps_the_
         restart(server)
         said = cli(server, "cluster", "upgrade", "hold").out
         assert (
-            "; keyed streams; giving up lost messages on all replicas, erasing keys, ordered queues." in said
+            "; keyed streams; giving up lost messages on all replicas, erasing keys, ordered queues;" in said
         )
         for command in (
             ["create", "orders", "--keyed"],
@@ -268,6 +268,7 @@ def test_keyed_streams_of_0_5_work_during_the_upgrade_and_a_rollback_keeps_the_h
             "the agreed removal of tombstones and expired messages",
             "producer numbers with PARTITION_BY_KEY",
             "giving up lost messages on all replicas, erasing keys, ordered queues",
+            "the agreed handover in consumer groups, the Consume call",
         ]
 
 
