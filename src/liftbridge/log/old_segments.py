@@ -24,11 +24,16 @@ from liftbridge.log.header import SegmentHeader
 from liftbridge.log.manifest import ManifestEntry
 from liftbridge.log.range_repair import undamaged_parts
 from liftbridge.log.recovery import DamagedLogRange, RecoveredLog
-from liftbridge.log.segments import CodecFactory, SealedSegment, key_slots, pieces, truncate_segment
+from liftbridge.log.segments import (
+    BATCH_HEADER_BYTES,
+    CodecFactory,
+    SealedSegment,
+    key_slots,
+    pieces,
+    truncate_segment,
+)
 from liftbridge.log.set_aside import set_aside
 from liftbridge.util.durable_files import sync_directory
-
-_CONTROL_BATCH_BYTES = 80
 
 
 def reject_old_segments(directory: Path, sealed: Sequence[SealedSegment]) -> list[DamagedLogRange]:
@@ -93,7 +98,7 @@ def _before_truncated_records(segment: LogSegment, promised: ManifestEntry) -> t
         while position < stop:
             first, next_offset, epoch, _, size = segment.batch_at(position)
             position += size
-            if size > _CONTROL_BATCH_BYTES:
+            if size > BATCH_HEADER_BYTES:  # it has records
                 if _was_truncated(promised, epoch, first, next_offset):
                     return valid_end
                 valid_end = position, next_offset

@@ -35,6 +35,7 @@ from liftbridge.util.durable_files import write_all
 if TYPE_CHECKING:
     from liftbridge._log import BodyCodec
 
+BATCH_HEADER_BYTES = 80
 DEFAULT_OPEN_SEGMENTS = 512
 MAX_TIMESTAMP = (1 << 63) - 1
 ZEROS_REASON = "zeros in the middle of the log"

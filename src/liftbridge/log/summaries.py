@@ -31,7 +31,7 @@ from typing import NamedTuple
 from liftbridge._log import CorruptBatchError, LogSegment, RecordFilter, admitted_ranges, chunk_at, summarise
 from liftbridge.log.derived_blocks import DerivedBlock
 from liftbridge.log.files import FILE_MODE, summary_path
-from liftbridge.log.segments import is_in_place
+from liftbridge.log.segments import BATCH_HEADER_BYTES, is_in_place
 from liftbridge.log.state import LogState
 from liftbridge.util.durable_files import write_all
 
@@ -43,7 +43,6 @@ _CHUNKS_AT_ONCE = 64
 _MAGIC = b"LBSUMRY1"
 _IDENTITY = struct.Struct("<16sIqqqQqQqQ")
 _END = struct.Struct("<Qq")
-_BATCH_HEADER_BYTES = 80
 
 
 class _SegmentChunk(NamedTuple):
@@ -139,7 +138,7 @@ class ChunkSummaryStore:
         log = self._state.stream_id.bytes, self._state.partition
         identity = _IDENTITY.pack(*log, segment.base_offset, segment.created, segment.end_offset, *chunk)
         if chunk.stop < segment.end:
-            identity += segment.read(chunk.stop, _BATCH_HEADER_BYTES)
+            identity += segment.read(chunk.stop, BATCH_HEADER_BYTES)
         else:
             identity += _END.pack(segment.count, segment.last_crc)
         place = {"base_offset": chunk.first_offset, "max_timestamp": chunk.next_offset, "count": 0}

@@ -23,6 +23,7 @@ from liftbridge.cli.common.parsing import argument, integer
 from liftbridge.cli.messages.batch_program import BatchProgram
 from liftbridge.cli.messages.filters import SubscribeCommandFilter
 from liftbridge.cli.messages.formats import formatter_of
+from liftbridge.util.backoff import ExponentialBackoff
 
 if TYPE_CHECKING:
     from liftbridge.client import Message, StartPosition
@@ -113,7 +114,7 @@ class _BatchHandler:
         # Messages are printed singly, so that the run after an interruption repeats at most one.
         self._batch_size: int = 1 if options.exec is None else options.batch_size or _DEFAULT_BATCH_SIZE
         self._batch_wait: float = options.batch_wait or 0.0
-        self._backoff = _FIRST_BACKOFF
+        self._backoff = ExponentialBackoff(_FIRST_BACKOFF, _MAX_BACKOFF)
 
     async def consume(self, consumer: lc.Consumer) -> None:
         """Handle batches until `--count` is reached, or the member has to join again."""
@@ -140,19 +141,19 @@ class _BatchHandler:
         first = batch[0]
         partitions = {message.partition for message in batch}
         while failure := await program.run(data, partial(self._commit, consumer)):
+            delay = self._backoff.next_delay()
             self._output.note(
                 f"the program {failure}; the batch of {len(batch)} that begins at offset {first.offset} of "
-                f"partition {first.partition} is not committed; retrying in {self._backoff:g} s"
+                f"partition {first.partition} is not committed; retrying in {delay:g} s"
             )
-            await trio.sleep(self._backoff)
-            self._backoff = min(2 * self._backoff, _MAX_BACKOFF)
+            await trio.sleep(delay)
             if not partitions.issubset(consumer.assignments.get(first.stream, ())):
                 self._output.note(
                     "this member no longer has all partitions of the failed batch; "
                     "joining again to continue from the group's position"
                 )
                 return False
-        self._backoff = _FIRST_BACKOFF
+        self._backoff.reset()
         return True
 
     async def _commit(self, consumer: lc.Consumer) -> None:

@@ -59,7 +59,6 @@ class Inbox:
 
     Attributes:
         count: How many messages it has.
-        returned: The position and last offset of each partition with returned messages that are not handled.
     """
 
     def __init__(
@@ -74,8 +73,9 @@ class Inbox:
         self.missing = 0
         self.count = 0
         self.changed = ReusableEvent()
-        self.notices: dict[OwnedPartition, Notice] = {}
-        self.returned: dict[OwnedPartition, tuple[Position, int]] = {}
+        self._notices: dict[OwnedPartition, Notice] = {}
+        # The position and last offset of each partition with returned messages that are not handled.
+        self._returned: dict[OwnedPartition, tuple[Position, int]] = {}
         self._on_assign = on_assign
         self._on_revoke = on_revoke
         self._on_gap = on_gap
@@ -85,7 +85,7 @@ class Inbox:
         self._has_revoked = False
         self._is_busy = False  # the program is working on what was returned
         self._announced: set[OwnedPartition] = set()
-        self._unhandled: set[OwnedPartition] = set()  # those in `returned` with more than skipped offsets
+        self._unhandled: set[OwnedPartition] = set()  # those in `_returned` with more than skipped offsets
         self._room = ReusableEvent()
         self._finished = ReusableEvent()
 
@@ -95,7 +95,7 @@ class Inbox:
         if self._on_assign is None:
             self._announced.add(owned)
             return None
-        notice = self.notices[owned] = Notice(self._on_assign, owned, is_assignment=True)
+        notice = self._notices[owned] = Notice(self._on_assign, owned, is_assignment=True)
         self.changed.wake()
         await notice.done.wait()
         return notice.start
@@ -115,14 +115,14 @@ class Inbox:
     async def revoke(self, owned: OwnedPartition) -> None:
         self._has_revoked = True
         self.changed.wake()
-        if (notice := self.notices.get(owned)) is not None:
+        if (notice := self._notices.get(owned)) is not None:
             if notice.has_begun or not notice.is_assignment:
                 await notice.done.wait()
-            self.notices.pop(owned, None)
+            self._notices.pop(owned, None)
         if owned in self._announced:
             self._announced.remove(owned)
             if self._on_revoke is not None:
-                notice = self.notices[owned] = Notice(self._on_revoke, owned, is_assignment=False)
+                notice = self._notices[owned] = Notice(self._on_revoke, owned, is_assignment=False)
                 self.changed.wake()
                 await notice.done.wait()
         await self._wait_until_unused(owned)
@@ -137,7 +137,7 @@ class Inbox:
 
     def _forget(self, owned: OwnedPartition) -> None:
         self._unhandled.discard(owned)
-        self.returned.pop(owned, None)
+        self._returned.pop(owned, None)
 
     def on_gap(self, gap: Gap) -> None:
         self.missing += gap.count
@@ -159,12 +159,12 @@ class Inbox:
 
         During `on_revoke`, that is only its partition, because the program may not have written the others.
         """
-        notice = next(iter(self.notices.values()), None)
+        notice = next(iter(self._notices.values()), None)
         is_revoking = notice is not None and notice.has_begun and not notice.is_assignment
         committed = []
-        for owned in [notice.owned] if notice and is_revoking else list(self.returned):
-            if owned in self.returned:
-                position, offset = self.returned.pop(owned)
+        for owned in [notice.owned] if notice and is_revoking else list(self._returned):
+            if owned in self._returned:
+                position, offset = self._returned.pop(owned)
                 position.handled = offset
             if owned in self._unhandled:
                 self._unhandled.remove(owned)
@@ -174,7 +174,7 @@ class Inbox:
 
     def next_notice(self) -> Notice | None:
         """Return the oldest notice, which stays until `complete`."""
-        notice = next(iter(self.notices.values()), None)
+        notice = next(iter(self._notices.values()), None)
         if notice is not None:
             notice.has_begun = True
         return notice
@@ -190,7 +190,7 @@ class Inbox:
             self._announced.add(notice.owned)
         else:
             self._forget(notice.owned)  # the program has dropped what it has not committed
-        self.notices.pop(notice.owned, None)
+        self._notices.pop(notice.owned, None)
         notice.done.set()
 
     def request(self, capacity: int) -> None:
@@ -219,7 +219,7 @@ class Inbox:
                 first = len(delivery.messages) - delivery.left
                 taken += delivery.messages[first : first + count]
                 last = delivery.end if count == delivery.left else taken[-1].offset
-                self.returned[delivery.owned] = delivery.position, last
+                self._returned[delivery.owned] = delivery.position, last
                 if count:
                     self._unhandled.add(delivery.owned)
             delivery.left -= count
@@ -233,15 +233,15 @@ class Inbox:
 
     def advance(self) -> Message | None:
         """Finish one message and take the next, if both lie inside one delivery. This is the fast path."""
-        if not self._deliveries or not self.automatic or len(self.returned) != 1:
+        if not self._deliveries or not self.automatic or len(self._returned) != 1:
             return None
         delivery = self._deliveries[0]
-        previous = self.returned.get(delivery.owned)
+        previous = self._returned.get(delivery.owned)
         if previous is None or delivery.left < 2 or delivery.owned.revoked or not delivery.messages:
             return None
         previous[0].handled = previous[1]
         message = delivery.messages[-delivery.left]
-        self.returned[delivery.owned] = delivery.position, message.offset
+        self._returned[delivery.owned] = delivery.position, message.offset
         delivery.left -= 1
         self.count -= 1
         return message

@@ -74,7 +74,7 @@ class Member:
         self._now = settings.router.tasks.now
         self._lease_end = -math.inf
         self._informed_until = -math.inf  # no partition can move without its knowledge before then
-        self._has_news = False  # a partition has ended since the last heartbeat was sent
+        self._poll_now = False  # a partition has ended since the last heartbeat was sent
         self._waiting = anyio.CancelScope()
 
     @property
@@ -179,7 +179,7 @@ class Member:
             if not is_changed:
                 self.polled.set()
             await anyio.sleep(_MIN_POLL_INTERVAL)
-            if not self._has_news:
+            if not self._poll_now:
                 with anyio.CancelScope() as self._waiting:
                     await anyio.sleep(pause)
 
@@ -192,8 +192,8 @@ class Member:
         wait = min(lease * _POLL_FRACTION, self._settings.options.keepalive_timeout / 4)
         sent = self._now()
         epoch = membership.assignment.epoch
-        is_urgent = self._has_news or released or sent + 2 * wait > self._lease_end
-        self._has_news = False
+        is_urgent = self._poll_now or released or sent + 2 * wait > self._lease_end
+        self._poll_now = False
         if is_urgent or membership.failed_heartbeats or not membership.cooperative:
             await membership.heartbeat(released)
         else:
@@ -274,7 +274,7 @@ class Member:
             owned.lost = True
             await self._handler.revoke(owned)
         del self.owned[owned.key]
-        self._has_news = True
+        self._poll_now = True
         self._waiting.cancel()
 
     async def _read(self, owned: OwnedPartition) -> None:
