@@ -46,7 +46,7 @@ _ATTRIBUTES = CODEC_MASK | ENCRYPTED | CONTROL | HAS_TOMBSTONES | HAS_EXPIRY | H
 _LZ4_MAX_RATIO = 255  # the best compression ratio that LZ4 can reach
 _SEALED_EXTRA = 12 + 16  # nonce and tag of an encrypted body
 
-MARK_UNAWAITED = 1  # see native/shared/unawaited.h
+MARK_NO_ACK = 1  # see native/shared/no_ack.h
 _RECORD = struct.Struct("<IIHHHH")
 _RECORD_KEY = struct.Struct("<QI")
 _RECORD_EXPIRY = struct.Struct("<q")
@@ -306,7 +306,7 @@ def _record_bounds(body: bytes, at: int) -> tuple[int, int]:
 
 def _parse_record(data: memoryview, offset: int) -> ParsedLogRecord:
     _, _, flags, subject_size, reply_size, marks = _RECORD.unpack_from(data)
-    if flags & ~(HAS_KEY | HAS_VALUE | HAS_EXPIRES | HAS_NUMBER | HAS_LINK) or marks & ~MARK_UNAWAITED:
+    if flags & ~(HAS_KEY | HAS_VALUE | HAS_EXPIRES | HAS_NUMBER | HAS_LINK) or marks & ~MARK_NO_ACK:
         raise LogFormatError("the record has flags this version does not know")
     fields = _ProtobufFieldReader(data, _RECORD.size)
     key_hash, key_size = fields.unpack(_RECORD_KEY) if flags & HAS_KEY else (0, 0)

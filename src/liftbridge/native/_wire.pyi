@@ -102,7 +102,8 @@ class NatsRepublishBuffer:
     is_urgent: bool
     is_overdue: bool
     enabled: bool
-    marks_unawaited: bool
+    marks_no_ack: bool
+    marks_shared: bool
     generation: Final[int]
     count: Final[int]
     size: Final[int]
@@ -118,7 +119,7 @@ class NatsRepublishBuffer:
 class StandbyMode(IntEnum):
     STANDBY_FOLLOW = 0
     STANDBY_HOLD_ALL = 1
-    STANDBY_HOLD_UNAWAITED = 2
+    STANDBY_HOLD_NO_ACK = 2
     STANDBY_NOTE = 3
     STANDBY_LEAD = 4
 
@@ -153,8 +154,10 @@ class StandbyBuffer:
 
 class PartitionSink(SubscriptionSink):
     standby: StandbyBuffer | None
-    on_unawaited: Callable[[], object] | None
-    unawaited_end: int
+    on_no_ack: Callable[[], object] | None
+    batch_has_no_ack: bool
+    shares_envelope_acks: bool
+    shares_json_acks: bool
     copies: NatsRepublishBuffer | None
     builder: BatchBuilder
     leader_acks: AckQueue

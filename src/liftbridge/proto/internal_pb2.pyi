@@ -29,6 +29,7 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CHANGE_LEADERS: _ClassVar[OperationKind]
     REASSIGN_PARTITIONS: _ClassVar[OperationKind]
     WITHDRAW_REPLICAS: _ClassVar[OperationKind]
+    RECORD_GAPS: _ClassVar[OperationKind]
     JOIN_GROUP: _ClassVar[OperationKind]
     LEAVE_GROUP: _ClassVar[OperationKind]
     CHANGE_GROUP_COORDINATOR: _ClassVar[OperationKind]
@@ -63,6 +64,7 @@ ALTER_ISR: OperationKind
 CHANGE_LEADERS: OperationKind
 REASSIGN_PARTITIONS: OperationKind
 WITHDRAW_REPLICAS: OperationKind
+RECORD_GAPS: OperationKind
 JOIN_GROUP: OperationKind
 LEAVE_GROUP: OperationKind
 CHANGE_GROUP_COORDINATOR: OperationKind
@@ -689,7 +691,7 @@ class BrokerRecord(_message.Message):
     def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ..., machine: _Optional[str] = ..., unfit: bool = ...) -> None: ...
 
 class PartitionState(_message.Message):
-    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids", "given_up", "erased_keys", "deletions")
+    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids", "given_up", "erased_keys", "deletions", "gaps")
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     ISR_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -716,6 +718,7 @@ class PartitionState(_message.Message):
     GIVEN_UP_FIELD_NUMBER: _ClassVar[int]
     ERASED_KEYS_FIELD_NUMBER: _ClassVar[int]
     DELETIONS_FIELD_NUMBER: _ClassVar[int]
+    GAPS_FIELD_NUMBER: _ClassVar[int]
     replicas: _containers.RepeatedScalarFieldContainer[str]
     isr: _containers.RepeatedScalarFieldContainer[str]
     leader: str
@@ -742,7 +745,8 @@ class PartitionState(_message.Message):
     given_up: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     erased_keys: _containers.RepeatedScalarFieldContainer[bytes]
     deletions: Deletions
-    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ...) -> None: ...
+    gaps: NatsGaps
+    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ..., gaps: _Optional[_Union[NatsGaps, _Mapping]] = ...) -> None: ...
 
 class StreamState(_message.Message):
     __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas", "key_fence", "earlier_counts")
@@ -1482,7 +1486,7 @@ class PartitionsLeft(_message.Message):
     def __init__(self, partitions: _Optional[_Iterable[_Union[PartitionLeft, _Mapping]]] = ...) -> None: ...
 
 class PartitionLeft(_message.Message):
-    __slots__ = ("partition", "group", "messages", "later", "nats_cluster", "overflowed", "interrupted", "suspected_gap")
+    __slots__ = ("partition", "group", "messages", "later", "nats_cluster", "overflowed", "interrupted", "unreported_gap", "next_offset")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
@@ -1490,7 +1494,8 @@ class PartitionLeft(_message.Message):
     NATS_CLUSTER_FIELD_NUMBER: _ClassVar[int]
     OVERFLOWED_FIELD_NUMBER: _ClassVar[int]
     INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
-    SUSPECTED_GAP_FIELD_NUMBER: _ClassVar[int]
+    UNREPORTED_GAP_FIELD_NUMBER: _ClassVar[int]
+    NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     partition: ReplicaId
     group: str
     messages: bytes
@@ -1498,10 +1503,11 @@ class PartitionLeft(_message.Message):
     nats_cluster: str
     overflowed: bool
     interrupted: bool
-    suspected_gap: SuspectedGap
-    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., group: _Optional[str] = ..., messages: _Optional[bytes] = ..., later: bool = ..., nats_cluster: _Optional[str] = ..., overflowed: bool = ..., interrupted: bool = ..., suspected_gap: _Optional[_Union[SuspectedGap, _Mapping]] = ...) -> None: ...
+    unreported_gap: NatsGap
+    next_offset: int
+    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., group: _Optional[str] = ..., messages: _Optional[bytes] = ..., later: bool = ..., nats_cluster: _Optional[str] = ..., overflowed: bool = ..., interrupted: bool = ..., unreported_gap: _Optional[_Union[NatsGap, _Mapping]] = ..., next_offset: _Optional[int] = ...) -> None: ...
 
-class SuspectedGap(_message.Message):
+class NatsGap(_message.Message):
     __slots__ = ("since_ns", "until_ns", "reason")
     SINCE_NS_FIELD_NUMBER: _ClassVar[int]
     UNTIL_NS_FIELD_NUMBER: _ClassVar[int]
@@ -1510,6 +1516,29 @@ class SuspectedGap(_message.Message):
     until_ns: int
     reason: str
     def __init__(self, since_ns: _Optional[int] = ..., until_ns: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class NatsGaps(_message.Message):
+    __slots__ = ("reported", "unreported", "skips")
+    REPORTED_FIELD_NUMBER: _ClassVar[int]
+    UNREPORTED_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
+    reported: NatsGap
+    unreported: NatsGap
+    skips: int
+    def __init__(self, reported: _Optional[_Union[NatsGap, _Mapping]] = ..., unreported: _Optional[_Union[NatsGap, _Mapping]] = ..., skips: _Optional[int] = ...) -> None: ...
+
+class RecordGaps(_message.Message):
+    __slots__ = ("changes",)
+    class Change(_message.Message):
+        __slots__ = ("partition", "gaps")
+        PARTITION_FIELD_NUMBER: _ClassVar[int]
+        GAPS_FIELD_NUMBER: _ClassVar[int]
+        partition: ReplicaId
+        gaps: NatsGaps
+        def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., gaps: _Optional[_Union[NatsGaps, _Mapping]] = ...) -> None: ...
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
+    changes: _containers.RepeatedCompositeFieldContainer[RecordGaps.Change]
+    def __init__(self, changes: _Optional[_Iterable[_Union[RecordGaps.Change, _Mapping]]] = ...) -> None: ...
 
 class ReadRange(_message.Message):
     __slots__ = ("partition", "leader_epoch", "first", "next", "skip", "epochs", "same_epochs_only", "unclean_epoch")

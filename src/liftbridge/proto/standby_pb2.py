@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x1eliftbridge/proto/standby.proto\x12\x12liftbridge.standby\"d\n\nPartitions\x12\x31\n\npartitions\x18\x01 \x03(\x0b\x32\x1d.liftbridge.standby.Partition\x12\x0e\n\x06\x62roker\x18\x02 \x01(\t\x12\x13\n\x0bnats_server\x18\x03 \x01(\t\"\x8d\x01\n\tPartition\x12\x11\n\tstream_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x14\n\x0cleader_epoch\x18\x03 \x01(\x04\x12\x10\n\x08\x63omplete\x18\x04 \x01(\x08\x12\x0b\n\x03\x65nd\x18\x05 \x01(\x03\x12\x13\n\x0brepetitions\x18\x06 \x01(\r\x12\x10\n\x08unneeded\x18\x07 \x01(\x08\"^\n\x05\x46\x65tch\x12\x30\n\tpartition\x18\x01 \x01(\x0b\x32\x1d.liftbridge.standby.Partition\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x11\n\tmax_bytes\x18\x03 \x01(\r\"n\n\x04Held\x12\x10\n\x08\x63omplete\x18\x01 \x01(\x08\x12\x10\n\x08messages\x18\x02 \x01(\x0c\x12\x10\n\x08position\x18\x03 \x01(\x04\x12\x0c\n\x04more\x18\x04 \x01(\x08\x12\x13\n\x0bnats_server\x18\x05 \x01(\t\x12\r\n\x05later\x18\x06 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x1eliftbridge/proto/standby.proto\x12\x12liftbridge.standby\"u\n\nPartitions\x12\x31\n\npartitions\x18\x01 \x03(\x0b\x32\x1d.liftbridge.standby.Partition\x12\x0e\n\x06\x62roker\x18\x02 \x01(\t\x12\x13\n\x0bnats_server\x18\x03 \x01(\t\x12\x0f\n\x07streams\x18\x04 \x03(\x0c\"\x96\x01\n\tPartition\x12\x11\n\tstream_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x14\n\x0cleader_epoch\x18\x03 \x01(\x04\x12\x10\n\x08\x63omplete\x18\x04 \x01(\x08\x12\x0b\n\x03\x65nd\x18\x05 \x01(\x03\x12\x1c\n\x14\x61lignment_generation\x18\x06 \x01(\r\x12\x10\n\x08unneeded\x18\x07 \x01(\x08\"m\n\x05\x46\x65tch\x12\x30\n\tpartition\x18\x01 \x01(\x0b\x32\x1d.liftbridge.standby.Partition\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x11\n\tmax_bytes\x18\x03 \x01(\r\x12\r\n\x05skips\x18\x04 \x01(\x04\"n\n\x04Held\x12\x10\n\x08\x63omplete\x18\x01 \x01(\x08\x12\x10\n\x08messages\x18\x02 \x01(\x0c\x12\x10\n\x08position\x18\x03 \x01(\x04\x12\x0c\n\x04more\x18\x04 \x01(\x08\x12\x13\n\x0bnats_server\x18\x05 \x01(\t\x12\r\n\x05later\x18\x06 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,11 +32,11 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'liftbridge.proto.standby_pb
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_PARTITIONS']._serialized_start=54
-  _globals['_PARTITIONS']._serialized_end=154
-  _globals['_PARTITION']._serialized_start=157
-  _globals['_PARTITION']._serialized_end=298
-  _globals['_FETCH']._serialized_start=300
-  _globals['_FETCH']._serialized_end=394
-  _globals['_HELD']._serialized_start=396
-  _globals['_HELD']._serialized_end=506
+  _globals['_PARTITIONS']._serialized_end=171
+  _globals['_PARTITION']._serialized_start=174
+  _globals['_PARTITION']._serialized_end=324
+  _globals['_FETCH']._serialized_start=326
+  _globals['_FETCH']._serialized_end=435
+  _globals['_HELD']._serialized_start=437
+  _globals['_HELD']._serialized_end=547
 # @@protoc_insertion_point(module_scope)

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
 DAY = 86400
-_TIME = r"(\d\d):(\d\d):(\d\d\.\d)"
+_TIME = r"(?:\d{4}-\d\d-\d\d )?(\d\d):(\d\d):(\d\d\.\d)"
 _GAP = re.compile(rf"WARN.* between {_TIME} and {_TIME} UTC may be missing from (\S+)/\d+: ")
 
 Period = tuple[float, float]

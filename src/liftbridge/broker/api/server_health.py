@@ -86,6 +86,7 @@ class ClusterHealthCollector:
     async def _own_health(self, _: None) -> cluster_pb2.BrokerHealth:
         health = cluster_pb2.BrokerHealth(version=__version__, notices=self._access.notices())
         health.notices.extend(self._streams.zero_subject_warnings(self._state.streams.values()))
+        health.notices.extend(self._streams.standbys.notices())
         health.quotas.extend(self._services[QuotaService].reached())
         progress = self._scrubber.progress
         health.stored_bytes, health.checked_bytes = progress.stored, progress.checked

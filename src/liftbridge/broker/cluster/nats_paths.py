@@ -4,7 +4,7 @@ The servers may use different NATS servers. If the route between those breaks, m
 not reach the partitions whose leader uses the other, and NATS reports no error. Each server therefore asks
 the others, over their direct connections, to publish a probe for it on NATS. If two consecutive probes are
 lost, the path is reported as a problem. When probes arrive again, the outage is recorded
-(`net/nats/gaps.py`).
+(`broker/connections/gaps.py`).
 
 Invariants:
 - A path is checked only while both servers are connected to a responsive NATS server. Other failures are
@@ -23,10 +23,10 @@ from dataclasses import dataclass
 
 import trio
 
+from liftbridge.broker.connections.gaps import DeliveryGap, DeliveryGapTracker
 from liftbridge.broker.requests import BYTES, TEXT, NoResponse, PeerRequest, RequestRouter
 from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection
-from liftbridge.net.nats.gaps import DeliveryGap, DeliveryGapTracker
 
 NATS_PATH = PeerRequest("nats.path", BYTES, TEXT)
 PROBE_INTERVAL = 5.0
@@ -151,7 +151,9 @@ class NatsRouteMonitor:
         path = self._paths.setdefault(broker, _NatsRouteStatus(now))
         if path.reason:
             logger.info("NATS delivers again: the route from the NATS server of %s has recovered", broker)
-            self._gaps.add(DeliveryGap(path.arrived, now, path.reason))
+            gap = DeliveryGap(path.arrived, now, path.reason)
+            gap.log()
+            self._gaps.show(gap, is_new=True)
         path.arrived, path.server, path.misses, path.reason = now, server, 0, ""
 
     def _fails(self, broker: str, server: str) -> None:

@@ -13,6 +13,7 @@ from functools import partial
 
 from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
+from liftbridge.broker.cluster.nats_spread import NatsSpreader
 from liftbridge.broker.cluster.sessions import LocalPartitionCallbacks
 from liftbridge.broker.cluster.stop_wait import SafeShutdownWaiter
 from liftbridge.broker.cluster.upgrade import UpgradeManager
@@ -22,6 +23,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
+from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
 
@@ -51,6 +53,7 @@ class ClusterService(BaseServerService):
             connections.streams.inboxes,
             connections.gaps,
         )
+        self._spreader = NatsSpreader(cluster, (connections.streams, connections.acks, connections.publishes))
 
     async def start(self) -> None:
         """Find the cluster of this server, or create one, and open its metadata. Waits without a time limit.
@@ -70,6 +73,7 @@ class ClusterService(BaseServerService):
         run = partial(self.cluster.run, partitions, power_lost=storage.power_lost, unfit=storage.space.low)
         await self.tasks.start(run)
         self.tasks.start_soon(self.nats_paths.run)
+        self.tasks.start_soon(retrying, "nats", self._spreader.run)
         self.tasks.start_soon(self._run_upgrade)
 
     async def _run_upgrade(self) -> None:

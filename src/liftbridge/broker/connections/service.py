@@ -22,12 +22,12 @@ import trio
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.config import SECRET_VARIABLES, NatsConfig
 from liftbridge.broker.config.tls import nats_ssl_context
+from liftbridge.broker.connections.gaps import DeliveryGapTracker
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses, find_own_addresses
 from liftbridge.broker.connections.port import limits_of, listen
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.embedded import EmbeddedNats
-from liftbridge.net.nats.gaps import DeliveryGapTracker
 from liftbridge.net.nats.transport import NatsCredentials, without_secrets
 from liftbridge.net.poller import allow_spinning
 from liftbridge.net.rpc import HealthServicer, RpcServer
@@ -107,7 +107,6 @@ class ConnectionService(BaseServerService):
             connection.outage = self.acks.outage  # shared, so that an outage is logged only once
             connection.inboxes = f"{config.clustering.namespace}.ack"
         self.gaps = DeliveryGapTracker()
-        self.streams.on_gap = self.gaps.add
         self.health = HealthServicer(lambda: not services.unready())
         self.rpc = RpcServer(
             [self.health],

@@ -34,7 +34,7 @@ from liftbridge.core.metadata.operations import (
     ResumeStreamOperation,
     SetStreamReadonlyOperation,
 )
-from liftbridge.core.metadata.replica_operations import RebalanceOperation
+from liftbridge.core.metadata.replica_operations import RebalanceOperation, RecordGapsOperation
 from liftbridge.core.metadata.stream_operations import (
     EditStreamOperation,
     EraseMessagesOperation,
@@ -77,6 +77,7 @@ _REPEATABLE = (
     RegisterBrokerOperation,
     SetMaintenanceFlagOperation,
     RebalanceOperation,
+    RecordGapsOperation,
     FinishUpgradeOperation,
 )
 

@@ -192,15 +192,12 @@ class ReplicaLifecycle:
     async def _take_over(self, partition: PartitionReplica, role: LeaderRole) -> None:
         """Store what was published before this leadership (`takeover.py`), and become ready."""
         role.commit_stored()
-        own_group = partition.queue_group
         if partition.subscribes_to_nats:
             await Takeover(partition, role, self._standbys).run()
-        else:
-            role.resume()
+        elif not role.ended:
+            partition.intake.lead_without_nats(role.committer)
         if role.ended:
             return
-        if partition.queue_group != own_group:  # a link to NATS was abandoned meanwhile
-            role.set_group(partition.queue_group)
         partition.replica_log.active_at = time.monotonic()
         partition.transition(ReplicaEvent.LEADS)
         if partition.state is ReplicaState.LEADING and partition.subscribes_to_nats:
@@ -247,12 +244,12 @@ class ReplicaLifecycle:
                     partition.withdraw(lost=offline.is_lost)
                 # An offline leader subscribes in order to send negative acks, except in a load-balance group,
                 # where NATS should deliver the messages to another stream of the group.
-                must_refuse = (
-                    partition.is_named_leader and partition.subscribes_to_nats and not partition.stream.group
-                )
-                if must_refuse and not offline.refuses:
+                should_receive = partition.is_named_leader and partition.subscribes_to_nats
+                if should_receive:
+                    partition.intake.note_offline()
+                if should_receive and not (partition.stream.group or partition.intake.is_subscribed):
                     with trio.CancelScope(shield=True):
-                        await offline.refuse(partition.queue_group)
+                        await partition.intake.subscribe_to_reject(str(offline.problem))
                 else:
                     partition.set_ready()
                     await partition.wait_for_change()
@@ -341,11 +338,12 @@ class ReplicaLifecycle:
         with isolated(partition.replica_log, "replica"):
             if partition.leader_role is not None and partition.serves_as_leader:
                 with trio.move_on_after(DRAIN_TIMEOUT):
-                    await partition.leader_role.finish()
+                    await partition.intake.finish()
             if partition.leader_role is not None:
                 partition.leader_role.close()
             else:
                 partition.replica_log.role.end()
+                partition.intake.close()
         try:
             await partition.replica_log.close_log()
         except Exception as error:

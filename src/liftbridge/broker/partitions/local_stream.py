@@ -25,6 +25,7 @@ class LocalStream:
         complete: set when all partitions have been set up.
         resume_all: whether a publish to any partition resumes all paused ones.
         subjects: the subjects of partition 0 when the route was created.
+        acked_subjects: what its neighbours were last told about the subjects on which it acks.
     """
 
     name: bytes
@@ -36,6 +37,7 @@ class LocalStream:
     deleted: bool = False
     resume_all: bool = False
     subjects: tuple[str, ...] = ()
+    acked_subjects: tuple[object, ...] = ()
 
     def has(self, partition: PartitionReplica) -> bool:
         """Whether `partition` is still the current replica object, and its stream has not been deleted."""

@@ -279,7 +279,9 @@ class PartitionService(BaseServerService):
         acks.add(router.acks_malformed, kind="malformed")
         text = "Followers that listen on NATS, and hold all plain messages that their log lacks."
         metrics.gauge("standby_partitions", text, self._standbys.complete_count)
-        metrics.gauge("standby_bytes", "Memory in use for those messages.", self._standbys.memory.used)
+        metrics.gauge(
+            "standby_bytes", "Memory in use for those messages.", self._standbys.intakes.memory.used
+        )
         self._add_copies(metrics)
         self._add_messages(metrics, partitions)
         self._add_checks(metrics)

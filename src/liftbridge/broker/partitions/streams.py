@@ -70,14 +70,14 @@ from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key
-from liftbridge.core.metadata.operations import DeleteStreamOperation, Operation
+from liftbridge.core.metadata.operations import DeleteStreamOperation, FinishUpgradeOperation, Operation
 from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.native._wire import ReceiveCounters
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import internal_pb2
-from liftbridge.util.containment import retrying
+from liftbridge.util.containment import contained, retrying
 
 # The fraction of the file descriptor limit that logs may use. The rest is for connections and for reads
 # of old segments.
@@ -121,14 +121,14 @@ class ReplicaManager:
         self._state = state = controller.state
         self._broker = controller.broker
         self._ingest = ingest = IngestConnection(connections.streams, connections.acks)
-        connections.streams.on_abandoned = self._leave_queue_groups
+        connections.streams.on_interrupted = self._interrupt
         self.ack_latency = ingest.ack_latency
         self._cleaner = cleaner
         self.standbys = standbys
         self._eraser = eraser
         self._expirer = expirer
         self._space = storage.space
-        self.answering = NatsAckSubjectLookup(state, config, publisher.paths.recorders)
+        self.answering = NatsAckSubjectLookup(state, config, publisher.paths)
         self._services = ReplicaDependencies(
             ingest,
             connections.acks,
@@ -161,6 +161,7 @@ class ReplicaManager:
         self._local: dict[uuid.UUID, LocalStream] = {}
         self._paused_readers: Counter[PartitionKey] = Counter()
         self._replicates_paused = False  # whether all servers support replicating paused partitions
+        self._has_started = False  # whether the partitions from before this process have been created
         self._nursery: trio.Nursery | None = None  # None while no tasks may start
         storage.log_resources.open_files.capacity = _max_open_logs()
         requests = replication.repairer.requests
@@ -232,6 +233,9 @@ class ReplicaManager:
                 async for stream in in_slices(self._state.streams.values()):
                     if (current := self._state.stream_by_id(stream.stream_id)) is not None:
                         self._on_stream_changed(current)
+                for stream_id in list(self._local):
+                    await self.wait_created(stream_id)
+                self._has_started = True
                 for stream in list(self._state.streams.values()):
                     await self.wait_ready(stream)
                 task_status.started()
@@ -239,17 +243,19 @@ class ReplicaManager:
             finally:
                 self._nursery = None
 
-    def _leave_queue_groups(self) -> None:
-        """Move all leaders to new NATS queue groups, so that they share no messages with a broken link.
+    def _interrupt(self, covered_until: int, was_silent: bool) -> None:
+        """Tell all intakes that a link to NATS has ended, before the next one subscribes."""
+        self.standbys.intakes.shared.leave_queue_groups()
+        for local in self._local.values():
+            for partition in local.running.values():
+                with contained("standby", partition):
+                    partition.intake.interrupt(covered_until, was_silent=was_silent)
 
-        A leader that is still taking over moves afterwards (`lifecycle.py`). Until then, only the shared
-        group keeps NATS from delivering a message to its predecessor too, and both copies would be stored.
-        """
-        self._ingest.abandoned_links += 1
-        self.standbys.shared.retire()
-        for partition in self:
-            if partition.leader_role is not None and partition.state is not ReplicaState.OPENING:
-                partition.leader_role.set_group(partition.queue_group)
+    def _update_intakes(self, names: Iterable[str]) -> None:
+        """Let the replicas of some streams decide anew which messages nobody will retry for them."""
+        for name in sorted(names):
+            for partition in self.of_stream(name):
+                partition.intake.apply_settings()
 
     async def _maintain_open_files(self) -> None:
         """Periodically restore unlinked segments, and sync logs while too many files are open.
@@ -283,7 +289,7 @@ class ReplicaManager:
         await self.wait_created(stream_id)
         if (partition := self.replica((stream_id, partition_id))) is not None:
             await partition.ready.wait()
-            await partition.replica_log.role.wait_subscribed()
+            await partition.intake.wait_subscribed()
 
     async def ready_leader(self, stream_id: uuid.UUID, partition_id: int) -> PartitionReplica | None:
         """Wait while the local replica is starting as the leader, and return it if it then leads.
@@ -294,7 +300,7 @@ class ReplicaManager:
         await self.wait_created(stream_id)
         if (partition := self.replica(key)) is not None:
             await partition.wait_if_starting_as_leader()
-            await partition.replica_log.role.wait_subscribed()
+            await partition.intake.wait_subscribed()
         partition = self.replica(key)
         leads = partition is not None and partition.leader_role is not None and partition.ready.is_set()
         return partition if leads else None
@@ -354,6 +360,8 @@ class ReplicaManager:
                 stream = self._state.stream_by_id(stream_id)
                 if stream is not None:
                     self._on_partitions_changed(stream, partition_ids)
+        if isinstance(operation, FinishUpgradeOperation):
+            self._update_intakes(self._state.streams)
         if isinstance(operation, BrokerOperation):
             self._on_brokers_changed()
 
@@ -373,7 +381,10 @@ class ReplicaManager:
         """
         local = self._local[stream_id]
         local.deleted = True
+        neighbours = self._paths.neighbours(local.name.decode())
         self.routes.on_stream_deleted(stream_id)
+        self._update_intakes(neighbours)
+        self.standbys.intakes.gaps.forget_stream(stream_id)
         for partition in local.partitions.values():
             partition.mark_deleted()
         self._spawn(partial(self.remover.remove_stream, stream_id, known))
@@ -396,7 +407,18 @@ class ReplicaManager:
         if local.complete.is_set():
             local.created = len(stream.partitions)
         settings = partition_settings(self._config, stream)
+        acked = (
+            stream.partition_subjects(0),
+            len(stream.partitions),
+            settings.nats_acks,
+            stream.mirror is None,
+        )
+        is_same = acked == local.acked_subjects
+        local.acked_subjects = acked
+        neighbours = set() if is_same else self._paths.neighbours(stream.name)
         self.routes.on_stream_changed(stream, settings)
+        if not is_same:
+            self._update_intakes(neighbours | self._paths.neighbours(stream.name))
         self._apply_metadata(local, stream, stream.partitions[: local.created], settings)
 
     def _on_partitions_changed(self, stream: StreamRecord, partition_ids: Iterable[int]) -> None:
@@ -496,7 +518,9 @@ class ReplicaManager:
             self._files.directory(stream.stream_id, metadata.id),
             settings,
             self._services,
+            self.standbys.intakes,
             is_named_leader=self._leads(metadata),
+            is_new=self._has_started,
             replicates_only=replicates_only,
             # Internal streams ignore the free space limit: they are small, and consumers depend on them.
             space=None if stream.name in RESERVED_NAMES else self._space,

@@ -12,7 +12,7 @@ each message to only one member. The transfer has these steps:
    for messages in flight, and sends everything. The new leader stores these messages first and then its own.
 
 Step 2 relies on NATS rerouting messages in flight, which leaf nodes and gateways do not. A new leader that
-has been listening (`broker/partitions/handover/standby.py`) therefore skips it and keeps its own queue group,
+has been listening (`broker/partitions/replica/standby.py`) therefore skips it and keeps its own queue group,
 as does the successor of a leader on shared subscriptions. Its standby cancels the messages that both have
 received.
 
@@ -43,6 +43,7 @@ from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.features import STANDBY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.nats_gaps import Gap, encode_gap
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.native._wire import PartitionSink
 from liftbridge.net.nats.connection import NatsConnection
@@ -68,23 +69,25 @@ class EndedLeadership:
 
     Attributes:
         name: that of the partition, for the log.
-        group: the queue group of the NATS subscriptions.
-        epoch: the leader epoch in which this broker led.
+        sink: holds the messages of the NATS subscriptions `sids`, which are in the queue group `group`.
+        epoch, next_offset: the leader epoch in which this broker led, and the end of its log.
         release: stops the messages that come from subscriptions shared with other partitions.
         refused: the sink's count of refused messages when it began to hold.
-        suspected_gap: returns the gap that the successor has to report if it gets a plain message.
-        report_gap: gets the reason for a possible loss that the version of `successor` does not report.
+        unreported: from the record of gaps, which the metadata lacks until an upgrade is finished.
+        record_loss: gets the reason for a possible loss that the version of `successor` does not record.
     """
 
     name: str
     sink: PartitionSink
+    sids: Sequence[int]
     group: str
     epoch: int
+    next_offset: int = 0
     release: Callable[[], None] = lambda: None
     refused: int = 0
-    suspected_gap: Callable[[], internal_pb2.SuspectedGap | None] = lambda: None
+    unreported: Gap | None = None
     successor: str = ""
-    report_gap: Callable[[str], object] | None = None
+    record_loss: Callable[[str], None] | None = None
 
 
 @dataclass(eq=False)
@@ -94,7 +97,7 @@ class _HeldPartitionMessages:
     Attributes:
         sids: the NATS subscriptions, until this broker unsubscribes.
         until: the deadline at which the messages are dropped.
-        reconnects: that count of the NATS connection when holding began, or None if it was not intact.
+        interruptions: that count of the NATS connection when holding began, or None if it was not intact.
         messages: those that arrived before unsubscribing.
         taken: set when they were taken or dropped.
     """
@@ -102,7 +105,7 @@ class _HeldPartitionMessages:
     leadership: EndedLeadership
     sids: Sequence[int]
     until: float
-    reconnects: int | None
+    interruptions: int | None
     messages: bytes = b""
     taken: trio.Event = field(default_factory=trio.Event)
 
@@ -149,37 +152,40 @@ class LeaderHandoverBuffer:
         """Whether a broker is active, so that messages can be exchanged with it."""
         return self._controller.state.registry.alive(broker)
 
-    def loss_reason(self, peer: str, left: internal_pb2.PartitionLeft | None) -> str:
-        """Return why a handover in a queue group to or from `peer` may have lost messages, or ""."""
+    def loss_reason(self, peer: str, left: internal_pb2.PartitionLeft | None, *, is_joined: bool) -> str:
+        """Return why a handover to or from `peer` may have lost messages, or "".
+
+        `is_joined` says that both leaders were in one queue group.
+        """
         if left is None:
             return "its previous leader has not handed over what it held"
         if left.overflowed:
             return OVERFLOWED
         if left.interrupted:
             return "its previous leader lost the connection to NATS during a transfer"
-        if not self._is_routed_to(peer, left.nats_cluster):
+        if is_joined and not self._is_routed_to(peer, left.nats_cluster):
             return "its leadership moved across a NATS leaf node or gateway"
         return ""
 
     # -- on the old leader
 
-    def hold(self, key: PartitionKey, leadership: EndedLeadership, sids: Sequence[int]) -> None:
-        """Hold new messages from the subscriptions `sids` until the partition's new leader asks for them."""
+    def hold(self, key: PartitionKey, leadership: EndedLeadership) -> None:
+        """Keep the messages of an ended leadership until the partition's new leader asks for them."""
         assert key not in self._held, f"{leadership.name} still has held messages from an earlier handover"
-        leadership.sink.holding = True
         # Decide now, because the successor may be upgraded or removed before the messages expire.
         successor = self._controller.state.brokers.get(leadership.successor)
         if successor is None or successor.feature_level >= STANDBY_LEVEL:
-            leadership = replace(leadership, report_gap=None)
+            leadership = replace(leadership, record_loss=None)
         expiry = trio.current_time() + self.timeouts.handover_expiry
-        reconnects = self._ingest.reconnects if self._ingest.is_intact else None
-        self._held[key] = _HeldPartitionMessages(leadership, sids, expiry, reconnects)
+        interruptions = self._ingest.interruptions if self._ingest.is_intact else None
+        self._held[key] = _HeldPartitionMessages(leadership, leadership.sids, expiry, interruptions)
         self._wakeup.set()
 
     def _report_loss(self, leadership: EndedLeadership, left: internal_pb2.PartitionLeft | None) -> None:
         """Report a possible loss in place of an older successor. `left` is None if that has not asked."""
-        if leadership.report_gap is not None and (reason := self.loss_reason(leadership.successor, left)):
-            leadership.report_gap(reason)
+        reason = self.loss_reason(leadership.successor, left, is_joined=True)
+        if reason and leadership.record_loss is not None:
+            leadership.record_loss(reason)
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
         """Wait until the held messages of these partitions are fetched by their new leaders, or expire."""
@@ -200,7 +206,8 @@ class LeaderHandoverBuffer:
         """Return the held messages of a partition that this broker leads again. Call `finish` first.
 
         They are dropped if another leader has gone on without them, because it may have received them too.
-        `group` is the result of `join`, and `newest_epoch` the leader epoch of the newest message in the log.
+        `group` is the joined queue group, and `newest_epoch` the leader epoch of the newest message in the
+        log.
         """
         held = self._held.pop(key, None)
         if held is None:
@@ -274,7 +281,10 @@ class LeaderHandoverBuffer:
         for key in keys:
             held = self._held.get(key)
             if held is not None:
-                answer.partitions.add(partition=encode_key(key), group=held.leadership.group)
+                ended = held.leadership
+                answer.partitions.add(
+                    partition=encode_key(key), group=ended.group, next_offset=ended.next_offset
+                )
         return answer
 
     async def _answer_take(self, question: internal_pb2.PartitionsMoving) -> internal_pb2.PartitionsLeft:
@@ -295,8 +305,9 @@ class LeaderHandoverBuffer:
                 partition=encode_key(key),
                 messages=held.messages,
                 overflowed=held.leadership.sink.counts.messages_refused > held.leadership.refused,
-                interrupted=not self._ingest.is_intact or self._ingest.reconnects != held.reconnects,
-                suspected_gap=held.leadership.suspected_gap(),
+                interrupted=not self._ingest.is_intact or self._ingest.interruptions != held.interruptions,
+                unreported_gap=encode_gap(held.leadership.unreported),
+                next_offset=held.leadership.next_offset,
             )
             self._report_loss(held.leadership, left)  # which would take `nats_cluster` for the successor's
             left.nats_cluster = self._ingest.cluster_name
@@ -310,10 +321,9 @@ class LeaderHandoverBuffer:
 
     # -- on the new leader
 
-    async def join(self, predecessor: str, key: PartitionKey) -> str:
-        """Return the queue group of the old leader. Empty if it holds no messages."""
-        held = await self._ask_predecessor(predecessor, JOIN, key)
-        return "" if held is None else held.group
+    async def join(self, predecessor: str, key: PartitionKey) -> internal_pb2.PartitionLeft | None:
+        """Return the queue group of the old leader and the end of its log, or None if it holds nothing."""
+        return await self._ask_predecessor(predecessor, JOIN, key)
 
     async def take(self, predecessor: str, key: PartitionKey) -> internal_pb2.PartitionLeft | None:
         """Fetch the old leader's held messages, or None if they are lost. The caller must have subscribed."""

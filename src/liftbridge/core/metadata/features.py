@@ -46,6 +46,7 @@ from liftbridge.core.metadata.replica_operations import (
     ElectionMode,
     ReassignPartitionsOperation,
     RebalanceOperation,
+    RecordGapsOperation,
 )
 from liftbridge.core.metadata.stream_operations import (
     AgreeOnDeletionsOperation,
@@ -95,6 +96,8 @@ STANDBY_LEVEL = 7
 LANES_LEVEL = 8
 # From this level on, members of consumer groups can keep revoked partitions until they release them.
 HANDOVER_LEVEL = 8
+# From this level on, the metadata has the gaps of partitions, and leaders also mark what other streams ack.
+GAPS_LEVEL = 8
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0"}
@@ -106,7 +109,7 @@ _GUARANTEES = {
     NUMBERS_LEVEL: "exactly-once publishing and the direct path",
     TOPOLOGY_LEVEL: "placement that avoids shared machines and full disks",
     DELETIONS_LEVEL: "the agreed removal of tombstones and expired messages",
-    LANES_LEVEL: "producer numbers with PARTITION_BY_KEY",
+    LANES_LEVEL: "producer numbers with PARTITION_BY_KEY, listening for messages that another stream acks",
 }
 _FEATURES = {
     3: "editing and purging streams",
@@ -127,6 +130,7 @@ _LEVELS: dict[type[object], int] = {
     PurgeStreamOperation: 3,
     EraseMessagesOperation: 4,
     ReleasePartitionsOperation: HANDOVER_LEVEL,
+    RecordGapsOperation: GAPS_LEVEL,
     FenceKeysOperation: KEY_FENCE_LEVEL,
     GiveUpOffsetsOperation: MANIFEST_LEVEL,
     AgreeOnDeletionsOperation: DELETIONS_LEVEL,

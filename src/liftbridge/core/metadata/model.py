@@ -13,6 +13,7 @@ import uuid
 from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple, TypeAlias
 
+from liftbridge.core.metadata.nats_gaps import NO_GAPS, GapRecord
 from liftbridge.core.offset_ranges import OffsetRanges
 from liftbridge.proto import api_pb2, internal_pb2
 from liftbridge.protocol.stream_settings import FIELDS
@@ -145,6 +146,7 @@ class PartitionRecord(NamedTuple):
             replica may lack messages, so the replicas' logs are compared when the partition is resumed.
         erasures: the messages that were erased by request. A log may still have them, but hides them.
         deletions: which tombstones and expired records compaction may remove.
+        gaps: when it may have missed messages from NATS.
     """
 
     id: int
@@ -167,6 +169,7 @@ class PartitionRecord(NamedTuple):
     compares_on_resume: bool = False
     erasures: ErasedOffsetList = NO_ERASURES
     deletions: DeletionAgreement = NO_AGREEMENT
+    gaps: GapRecord = NO_GAPS
 
     @property
     def moving(self) -> bool:

@@ -1,9 +1,9 @@
-"""Operations on the replicas of partitions: ISR changes, leader changes and reassignments.
+"""Operations on the replicas of partitions: ISR changes, leader changes, reassignments and gaps.
 
-Each change names the partition epoch on which it was decided. If the epoch differs when it is applied, the
-change is refused. The refusal is a value in the outcome and not an error, because one operation changes many
-partitions, and the other changes remain valid. So nothing has to be checked when an operation is proposed.
-The rules are in `core/metadata/replicas.py`.
+Each change but that of gaps names the partition epoch on which it was decided. If the epoch differs when it
+is applied, the change is refused. The refusal is a value in the outcome and not an error, because one
+operation changes many partitions, and the other changes remain valid. So nothing has to be checked when an
+operation is proposed. The rules are in `core/metadata/replicas.py`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypeAlias
 
-from liftbridge.core.metadata.operation_format import OperationError, decode_stream_id, envelope
+from liftbridge.core.metadata.nats_gaps import GapRecord, decode_gaps, encode_gaps
+from liftbridge.core.metadata.operation_format import (
+    OperationError,
+    decode_key,
+    decode_stream_id,
+    encode_key,
+    envelope,
+)
 from liftbridge.proto import internal_pb2
 
 
@@ -137,6 +144,30 @@ class ReassignPartitionsOperation:
 
 
 @dataclass(frozen=True, slots=True)
+class GapChange:
+    """What is merged into the record of a partition's gaps (`nats_gaps.py`)."""
+
+    stream_id: uuid.UUID
+    partition: int
+    gaps: GapRecord
+
+
+@dataclass(frozen=True, slots=True)
+class RecordGapsOperation:
+    """The idempotent operation that records when partitions may have missed messages from NATS."""
+
+    changes: tuple[GapChange, ...]
+
+    def encode(self) -> bytes:
+        body = internal_pb2.RecordGaps()
+        for change in self.changes:
+            body.changes.add(
+                partition=encode_key((change.stream_id, change.partition)), gaps=encode_gaps(change.gaps)
+            )
+        return envelope(internal_pb2.RECORD_GAPS, body)
+
+
+@dataclass(frozen=True, slots=True)
 class RebalanceOperation:
     """The idempotent operation that starts a cluster rebalance (`moves.py`), or stops it if `end` is true."""
 
@@ -147,7 +178,9 @@ class RebalanceOperation:
 
 
 PartitionChange: TypeAlias = IsrChange | LeaderChange | ReplicaReassignment
-ReplicaOperation: TypeAlias = AlterIsrOperation | ChangeLeadersOperation | ReassignPartitionsOperation
+ReplicaOperation: TypeAlias = (
+    AlterIsrOperation | ChangeLeadersOperation | ReassignPartitionsOperation | RecordGapsOperation
+)
 
 
 def _decode_alter_isr(body: bytes) -> AlterIsrOperation:
@@ -203,6 +236,13 @@ def _decode_reassign_partitions(body: bytes) -> ReassignPartitionsOperation:
     )
 
 
+def _decode_record_gaps(body: bytes) -> RecordGapsOperation:
+    changes = internal_pb2.RecordGaps.FromString(body).changes
+    return RecordGapsOperation(
+        tuple(GapChange(*decode_key(each.partition), decode_gaps(each.gaps)) for each in changes)
+    )
+
+
 def _decode_balance(body: bytes) -> RebalanceOperation:
     return RebalanceOperation(internal_pb2.Balance.FromString(body).end)
 
@@ -212,4 +252,5 @@ DECODERS: dict[int, Callable[[bytes], ReplicaOperation | RebalanceOperation]] = 
     internal_pb2.ALTER_ISR: _decode_alter_isr,
     internal_pb2.CHANGE_LEADERS: _decode_change_leaders,
     internal_pb2.REASSIGN_PARTITIONS: _decode_reassign_partitions,
+    internal_pb2.RECORD_GAPS: _decode_record_gaps,
 }

@@ -50,6 +50,7 @@ from liftbridge.core.metadata.elections import (
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.replica_operations import (
     ElectionMode,
+    GapChange,
     IsrChange,
     LeaderChange,
     PartitionChange,
@@ -246,13 +247,16 @@ class PartitionChangeSet:
         """Apply each change of an operation, or record why it is refused."""
         return ClusterOperationResult(tuple(self._apply_change(change) for change in operation.changes))
 
-    def _apply_change(self, change: PartitionChange) -> PartitionChangeResult:
+    def _apply_change(self, change: PartitionChange | GapChange) -> PartitionChangeResult:
         found = self._find(change.stream_id, change.partition)
         if found is None:
             return PartitionChangeResult(
                 change.stream_id, change.partition, None, PartitionChangeRefusal.NO_PARTITION
             )
         stream, partition = found
+        if isinstance(change, GapChange):
+            self._put(stream, changed := partition._replace(gaps=partition.gaps.merged(change.gaps)))
+            return PartitionChangeResult(change.stream_id, change.partition, changed)
         refusal = self._refusal(change, stream, partition)
         if refusal is not None:
             return PartitionChangeResult(change.stream_id, change.partition, partition, refusal)

@@ -65,6 +65,7 @@ from liftbridge.core.metadata.model import (
     encode_mirror,
     encode_settings,
 )
+from liftbridge.core.metadata.nats_gaps import NO_GAPS, decode_gaps, encode_gaps
 from liftbridge.core.metadata.operations import (
     AddPartitionsOperation,
     ClusterOperation,
@@ -620,6 +621,7 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
                 given_up=[{"first": first, "next": end} for first, end in partition.erasures.given_up],
                 erased_keys=partition.erasures.keys,
                 deletions=partition.deletions._asdict() if partition.deletions != NO_AGREEMENT else None,
+                gaps=encode_gaps(partition.gaps),
             )
             for partition in stream.partitions
         ],
@@ -668,6 +670,7 @@ def _decode_stream(message: internal_pb2.StreamState) -> StreamRecord:
                 deletions=decode_agreement(partition.deletions)
                 if partition.HasField("deletions")
                 else NO_AGREEMENT,
+                gaps=decode_gaps(partition.gaps) if partition.HasField("gaps") else NO_GAPS,
             )
             for partition_id, partition in enumerate(message.partitions)
         ),

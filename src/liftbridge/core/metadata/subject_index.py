@@ -78,6 +78,10 @@ class SubjectIndex:
         for stream, first in self._first_recorders(subject.split(".")):
             yield from ((stream, first + each) for each in range(self._shared.get(stream, 1)))
 
+    def streams(self, subject: str) -> Iterator[str]:
+        """Yield the streams of `recorders`, some of them repeatedly."""
+        return (stream for stream, _ in self._first_recorders(subject.split(".")))
+
     def _first_recorders(self, tokens: list[str]) -> Iterator[tuple[str, int]]:
         nodes = [self._root]
         for place, token in enumerate(tokens, 1):

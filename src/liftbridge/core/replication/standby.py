@@ -46,7 +46,6 @@ class MatchingBuffer(Protocol):
 
     def align(self, first_position: int, first_end: int, position: int, end: int) -> None: ...
     def release(self, committed: int) -> None: ...
-    def newest_match(self) -> int: ...
     def forget_doubtful(self, position: int) -> None: ...
     def forget_messages(self, position: int) -> tuple[int, int] | None: ...
     def forget_records(self, position: int) -> int: ...
@@ -72,7 +71,8 @@ class ListenerState:
     """What a listener knows about its buffer. It lasts as long as the subscriptions are uninterrupted.
 
     Attributes:
-        last_checkpoint_time: when the newest checkpoint was requested. Any outage of the leader began later.
+        covered_until: when the newest committed checkpoint was requested, or None. The leader has stored what
+            it had received until then.
     """
 
     def __init__(self, buffer: MatchingBuffer) -> None:
@@ -83,9 +83,9 @@ class ListenerState:
         self._aligned_at = math.inf  # infinite during an alignment
         self._first: _Checkpoint | None = None  # of the alignment
         self._uncommitted: _Checkpoint | None = None
-        self._epoch = self._repetitions = 0
-        self._match_before_absence: int | None = None  # a position, or None without an absence
-        self.last_checkpoint_time = math.inf
+        self._epoch = 0
+        self._generation = 0
+        self.covered_until: float | None = None
 
     @property
     def is_complete(self) -> bool:
@@ -125,34 +125,23 @@ class ListenerState:
     def follow(self, epoch: int) -> None:
         """Note the current leader epoch. The offsets in checkpoints of another one mean nothing in it."""
         if epoch != self._epoch:
-            self._epoch, self._repetitions, self._first, self._uncommitted = epoch, 0, None, None
-
-    def note_absence(self) -> None:
-        """Note that the leader may have given up on this listener. Only a new checkpoint can tell."""
-        if self._match_before_absence is None:
-            self._match_before_absence, self._uncommitted = self._buffer.newest_match(), None
-
-    def forget_skipped(self) -> tuple[int, int] | None:
-        """Forget the messages that the log has passed over during an absence, and return their period."""
-        before, self._match_before_absence = self._match_before_absence, None
-        if before is None or (newest := self._buffer.newest_match()) <= before:
-            return None
-        return self._buffer.forget_messages(newest)
+            self._epoch = epoch
+            self._generation = 0
+            self._first = self._uncommitted = None
 
     def checkpoint(
-        self, asked: float, heard: float, end: int, *, same_nats: bool, repetitions: int = 0
+        self, asked: float, heard: float, end: int, *, same_nats: bool, generation: int = 0
     ) -> None:
         """Note the answer of the current leader to a question from the time `asked`.
 
         Arguments:
             heard: for a first checkpoint, a time by which the listener had heard the messages below `end`.
             same_nats: whether both receive from the same NATS server.
-            repetitions: changes when the leader may have stored messages twice. Their records have then
+            generation: changes when the leader may have stored messages twice. Their records have then
                 cancelled other messages.
         """
-        self.last_checkpoint_time = asked
-        if repetitions != self._repetitions:
-            self._repetitions = repetitions
+        if generation != self._generation:
+            self._generation = generation
             self._align_again()
         if self._uncommitted is not None or self._sample_at(asked - USUAL_SKEW) is _NO_SAMPLE:
             return
@@ -170,7 +159,8 @@ class ListenerState:
         """
         checkpoint, missed = self._uncommitted, None
         if checkpoint is not None and checkpoint.end <= committed:
-            self._uncommitted = self._match_before_absence = None
+            self._uncommitted = None
+            self.covered_until = checkpoint.asked
             missed = self._apply(checkpoint)
         if not self.is_aligning:
             self._buffer.release(committed)

@@ -2,7 +2,7 @@
 #
 # Invariant: the constructor of `ReceivedBatches` validates all batches and their order, so later code need not.
 
-cdef extern from "native/shared/unawaited.h" nogil:
+cdef extern from "native/shared/no_ack.h" nogil:
     ctypedef struct fingerprint:
         pass
 
@@ -144,7 +144,7 @@ cdef class ReceivedBatches:
                 load_deduplication(known, records, info, kinds)
 
     def fingerprints(self, size_t first, opener):
-        """Return the offsets and hashes of the unawaited messages in the batches from number `first` on.
+        """Return the offsets and hashes of the no-ack messages in the batches from number `first` on.
 
         Returns None if a record is invalid. `opener` is the codec for compressed bodies.
         """

@@ -42,7 +42,7 @@
  *            16 has a link
  *   10  u16  length of the subject
  *   12  u16  length of the reply subject
- *   14  u16  marks: 1 was published on NATS without asking for an ack (unawaited.h)
+ *   14  u16  marks: 1 came from NATS, and nobody would have retried it for this stream (no_ack.h)
  *   16  u64  XXH64 of the key   } only with flag 1
  *   24  u32  length of the key  }
  *        i64  when the record expires, ns since the epoch; only with flag 4

@@ -24,7 +24,8 @@ cdef class NatsRepublishBuffer:
     cdef public bint is_urgent  # whether a confirmation is needed now
     cdef public bint is_overdue  # whether NATS is slow to confirm
     cdef public bint enabled  # whether all servers of the cluster understand copy marks
-    cdef public bint marks_unawaited  # whether they all understand the mark in records (unawaited.h)
+    cdef public bint marks_no_ack  # whether they all understand the mark in records (no_ack.h)
+    cdef public bint marks_shared  # and expect it on the messages that another stream acks
     cdef readonly uint64_t generation  # incremented when the NATS connection is lost
     cdef readonly uint32_t count  # how many copies wait for their confirmation
     # The numbers of all copies, of resent copies, and of copies dropped as too large for NATS.

@@ -23,6 +23,7 @@ cdef struct IncomingMessage:
     DirectOutcome* outcome  # NULL for a message from NATS, which gets an ack instead
     # The results of the steps of `PartitionSink.store`:
     bint is_misplaced  # whether its key belongs to another partition
+    bint is_no_ack  # see standby.pxi
     bint has_new_id
     int64_t offset  # where it would be stored
     Refusal refusal  # the error is ACK_OK while nothing is wrong

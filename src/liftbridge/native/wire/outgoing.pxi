@@ -117,6 +117,7 @@ cdef int store_directly(
     message.reply, message.reply_length = layout.subject, 0
     message.size, message.timestamp, message.enveloped, message.has_conditions = layout.size, now, True, False
     message.outcome = outcome
+    message.is_no_ack = False
     envelope.key, envelope.key_length = request.key, <Py_ssize_t> request.key_length or -1
     envelope.value, envelope.value_length = request.value, request.value_length
     if not request.value_length:
@@ -137,7 +138,7 @@ cdef int store_directly(
                 raise MemoryError  # the request was checked, so nothing else can fail
     if envelope.append.events and decode_events(envelope, &sink.headers) < 0:
         raise MemoryError
-    return sink.store(&message) if sink.accept(&message) else False
+    return sink.store(&message) if sink.route(&message) and sink.accept(&message) else False
 
 
 cdef Py_ssize_t plain_copies(ByteBuffer* b, const DecodedRequest* request, StreamRoute route) except -2:

@@ -12,10 +12,12 @@ cdef class PartitionSink(SubscriptionSink):
     cdef SubscriptionSink router
     cdef DeduplicationState deduplication
     cdef PendingParts parts
-    cdef public NatsRepublishBuffer copies  # says what all servers understand; None unless the owner leads
+    cdef public NatsRepublishBuffer copies  # says what all servers understand
     cdef public StandbyBuffer standby  # is offered each message first (standby.pxi)
-    cdef public object on_unawaited  # is called once, for the next unawaited message that is stored
-    cdef public int64_t unawaited_end  # the offset after the newest such message
+    cdef public object on_no_ack  # is called once, for the next no-ack message that is stored
+    cdef readonly bint batch_has_no_ack
+    # Whether another stream acks the envelopes that name no stream, and the plain messages with a reply subject.
+    cdef public bint shares_envelope_acks, shares_json_acks
     cdef bytes marked  # owns `mark`
     cdef bytes local_inboxes  # the prefix of this server's ack inboxes; None without `router`
     cdef bytes internal  # prefix of the subjects of skipped messages
@@ -48,8 +50,9 @@ cdef class PartitionSink(SubscriptionSink):
         const uint8_t* payload, size_t payload_length, int64_t now,
     ) except -1 nogil
     cdef bint offer_to_standby(self, IncomingMessage* message, const Delivery* delivery) except -1 nogil
-    cdef inline bint is_unawaited(self, const IncomingMessage* message) noexcept nogil
-    cdef inline int note_unawaited(self, size_t start, int64_t offset) except -1 nogil
+    cdef inline bint is_no_ack(self, const IncomingMessage* message) noexcept nogil
+    cdef inline bint is_acked_elsewhere(self, const IncomingMessage* message) noexcept nogil
+    cdef inline int note_no_ack(self, size_t start) except -1 nogil
     cdef inline bint route(self, IncomingMessage* message) noexcept nogil
     cdef bint accept(self, IncomingMessage* message) noexcept nogil
     cdef int store(self, IncomingMessage* message) except -1 nogil
@@ -76,7 +79,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef void check_expectations(self, IncomingMessage* message) noexcept nogil
     cdef int add_records(self, IncomingMessage* message) except -1 nogil
     cdef inline int add_record(self, IncomingMessage* message, uint64_t producer, uint64_t place) except -1 nogil
-    cdef int add_under_key_subject(self, IncomingMessage* message) except -1 nogil
+    cdef inline void use_key_subject(self, IncomingMessage* message, uint8_t* buffer) noexcept nogil
     cdef inline size_t id_key_length(self, const IncomingMessage* message) noexcept nogil
     cdef inline int64_t find_id(self, const IncomingMessage* message, size_t key_length) noexcept nogil
     cdef int add_id(self, IncomingMessage* message) except -1 nogil

@@ -234,6 +234,7 @@ cdef class PartitionSink(SubscriptionSink):
         const uint8_t* payload, size_t payload_length, int64_t now,
     ) except -1 nogil:
         cdef IncomingMessage message
+        cdef bint keeps_headers
         cdef Delivery delivery = Delivery(
             subject, subject_length, reply, reply_length, payload - self.header_size, self.header_size,
             self.header_size + payload_length,
@@ -249,52 +250,74 @@ cdef class PartitionSink(SubscriptionSink):
             return 0
         message.subject, message.subject_length = subject, subject_length
         message.reply, message.reply_length, message.timestamp = reply, reply_length, now
-        if self.standby is not None and self.offer_to_standby(&message, &delivery):
-            bytes_clear(&self.headers)
-            return 0
         decode_incoming(&message, payload, payload_length, self.acks.json_length > 0, &self.headers)
         if message.envelope.mark != NULL:
             self.take_copy(&message.envelope)  # the parser has dropped this partition's own copies
+        if not self.route(&message):
+            return 0
+        keeps_headers = not self.header_size or self.read_nats_headers(&message, delivery.data)
+        message.is_no_ack = self.is_no_ack(&message)
+        if self.standby is not None and self.offer_to_standby(&message, &delivery):
+            bytes_clear(&self.headers)
+            return 0
         if not self.accept(&message):
             return 0
-        if self.header_size and not self.read_nats_headers(&message, delivery.data):
+        if not keeps_headers:
             self.counts.dropped_headers()
+        if self.standby is not None and self.standby.mode == STANDBY_HOLD_NO_ACK:  # it must not pass the held ones
+            self.counts.refused(1)
+            return self.acks.refuse(&message, &self.closed, now)
         return self.store(&message)
 
     cdef bint offer_to_standby(self, IncomingMessage* message, const Delivery* delivery) except -1 nogil:
         """Return whether `standby` has dealt with a message. This changes nothing in the sink."""
-        decode_incoming(
-            message, delivery.data + self.header_size, delivery.size - self.header_size, self.acks.json_length > 0,
-            &self.headers,
+        cdef const ProducerNumber* numbered = &message.envelope.numbered
+        cdef uint8_t[MAX_KEY_SUBJECT] buffer
+        cdef const uint8_t* subject = message.subject
+        cdef size_t length = message.subject_length
+        cdef IdFields ids
+        cdef bint is_done
+        if not (message.is_no_ack and has_text_subjects(message) and self.validate(message).error == ACK_OK):
+            return self.standby.offer_awaited(delivery, &self.headers, message.timestamp)
+        ids = IdFields(
+            self.headers.data, self.headers.length, message.envelope.key,
+            self.id_key_length(message) if self.headers.length else 0,
+            numbered.producer != 0 and self.deduplication.find_number(numbered.producer, numbered.number) >= 0,
         )
-        if not self.route(message):
-            return True
-        if self.header_size:
-            self.read_nats_headers(message, delivery.data)
-        if self.is_unawaited(message) and has_text_subjects(message) and self.validate(message).error == ACK_OK:
-            return self.standby.offer(delivery, message, &self.headers, self.id_key_length(message))
-        return self.standby.offer_awaited(delivery, message.timestamp)
+        self.use_key_subject(message, buffer)
+        is_done = self.standby.offer(delivery, message, &ids)
+        message.subject, message.subject_length = subject, length
+        return is_done
 
-    cdef inline bint is_unawaited(self, const IncomingMessage* message) noexcept nogil:
-        """Return whether a program has published a message on NATS without asking for an ack. One with a condition
-        does not count, because another leader could accept what this one has refused."""
+    cdef inline bint is_no_ack(self, const IncomingMessage* message) noexcept nogil:
+        """Return whether nobody will retry a message from NATS if this stream misses it. One with a condition does not
+        count, because another leader could accept what this one has refused."""
         cdef const Envelope* envelope = &message.envelope
         cdef const PublishConditions* conditions = &message.conditions
-        if envelope.relayed or envelope.mark != NULL or envelope.numbered.producer:
+        cdef bint wants_ack = envelope.inbox_length and envelope.policy != POLICY_NONE
+        if (envelope.append.conditional and not self.is_for_another(envelope)) or (
+            self.check_offsets and envelope.expected_offset != -1
+        ):
             return False
-        if (envelope.json and message.reply_length) or (envelope.inbox_length and envelope.policy != POLICY_NONE):
+        if message.has_conditions and (
+            conditions.sequence.value_length or conditions.subject_sequence.value_length
+            or conditions.message_id.value_length or conditions.unsupported.value_length
+        ):
             return False
-        if self.key_tokens and envelope.stream_length:
-            return False  # it is stored under another subject, so its record would not match
-        if message.has_conditions:
-            return not (
-                conditions.sequence.value_length or conditions.subject_sequence.value_length
-                or conditions.message_id.value_length or conditions.unsupported.value_length
-            )
+        if self.copies is not None and self.copies.marks_shared and not self.is_addressed(envelope):
+            return not wants_ack or self.is_acked_elsewhere(message)
+        # All servers have to agree, and version 0.6.0 knows only of those that a program publishes on NATS itself.
         return not (
-            envelope.append.events or envelope.append.conditional
-            or (self.check_offsets and envelope.expected_offset != -1)
+            wants_ack or (envelope.json and message.reply_length) or envelope.relayed or envelope.mark != NULL
+            or envelope.numbered.producer or envelope.append.events or envelope.append.conditional
+            or (self.key_tokens and envelope.stream_length)
         )
+
+    cdef inline bint is_acked_elsewhere(self, const IncomingMessage* message) noexcept nogil:
+        """Return whether the ack of another stream may satisfy the publisher of a message."""
+        if message.envelope.json:
+            return self.shares_json_acks and not (message.has_conditions and message.conditions.stream.value_length)
+        return self.shares_envelope_acks or self.is_for_another(&message.envelope)
 
     cdef inline bint route(self, IncomingMessage* message) noexcept nogil:
         """Give a message its key, and return False if that leaves it to another partition."""
@@ -307,9 +330,7 @@ cdef class PartitionSink(SubscriptionSink):
         return not (message.is_misplaced and self.key_tokens)
 
     cdef bint accept(self, IncomingMessage* message) noexcept nogil:
-        """Count a message unless its key routes it to another partition, and return whether to go on with it."""
-        if not self.route(message):
-            return False
+        """Count a message, and return whether to go on with it."""
         self.counts.received(message.size, 0 if message.envelope.relayed else message.size)
         if has_text_subjects(message):
             return True
@@ -337,8 +358,9 @@ cdef class PartitionSink(SubscriptionSink):
 
     cdef int store(self, IncomingMessage* message) except -1 nogil:
         """Add a message to the batch, refuse it, or ack it as a duplicate. Returns whether the batch is full."""
-        cdef bint is_unawaited = self.is_unawaited(message)
-        cdef size_t start = self.builder.length
+        cdef uint8_t[MAX_KEY_SUBJECT] buffer
+        cdef const uint8_t* subject = message.subject
+        cdef size_t length = message.subject_length
         if message.timestamp < self.last_timestamp <= message.timestamp + MAX_CLOCK_STEP_BACK:
             message.timestamp = self.last_timestamp
         message.offset, message.has_new_id = self.batch_offset + self.builder.count, False
@@ -356,26 +378,23 @@ cdef class PartitionSink(SubscriptionSink):
             return self.acks.refuse(message, &message.refusal, message.timestamp)
         if message.envelope.append.conditional and not self.check_newest(message):
             return False
-        if self.key_tokens and (message.envelope.stream_length or message.envelope.mark != NULL):
-            self.add_under_key_subject(message)
-        else:
-            self.add_records(message)
-        if is_unawaited:
-            self.note_unawaited(start, message.offset)
+        self.use_key_subject(message, buffer)
+        self.add_records(message)
+        message.subject, message.subject_length = subject, length  # for its ack
         if message.envelope.policy == POLICY_LEADER:
             self.push_ack(self.leader_acks, message, message.offset, False, NULL)
         elif message.envelope.policy == POLICY_ALL:
             self.push_ack(self.commit_acks, message, message.offset, False, NULL)
         return self.is_full()
 
-    cdef inline int note_unawaited(self, size_t start, int64_t offset) except -1 nogil:
-        if self.copies is None or self.copies.marks_unawaited:
-            mark_unawaited(self.builder.buf + start)
-        self.unawaited_end = offset + 1
-        if self.on_unawaited is not None:
+    cdef inline int note_no_ack(self, size_t start) except -1 nogil:
+        if self.copies is None or self.copies.marks_no_ack:
+            mark_no_ack(self.builder.buf + start)
+        self.batch_has_no_ack = True
+        if self.on_no_ack is not None:
             with gil:
-                self.on_unawaited()
-                self.on_unawaited = None
+                self.on_no_ack()
+                self.on_no_ack = None
         return 0
 
     cdef Refusal validate(self, IncomingMessage* message) noexcept nogil:
@@ -489,11 +508,15 @@ cdef class PartitionSink(SubscriptionSink):
         cdef uint64_t producer = envelope.numbered.producer, place = number_place(&envelope.numbered)
         cdef int64_t now = message.timestamp
         cdef JobDelay delay
+        cdef size_t start
         if envelope.key_length < 0 and envelope.value == NULL:
             envelope.value = b""  # without a key, a missing value is stored as empty, not as a tombstone
         if envelope.append.events > 1:
             self.add_earlier_events(message)
+        start = self.builder.length
         self.add_record(message, producer, place)
+        if message.is_no_ack:
+            self.note_no_ack(start)  # the last event stands for a whole append
         self.last_timestamp = now
         if self.headers.length:
             delay = find_delay(self.headers.data, self.headers.data + self.headers.length, MESSAGE_HEADERS_FIELD, now)
@@ -516,22 +539,19 @@ cdef class PartitionSink(SubscriptionSink):
             message.timestamp, message.timestamp + envelope.ttl if envelope.ttl > 0 else 0, producer, place,
         )
 
-    cdef int add_under_key_subject(self, IncomingMessage* message) except -1 nogil:
-        """Like `add_records`, for a stream with keys from the subject.
+    cdef inline void use_key_subject(self, IncomingMessage* message, uint8_t* buffer) noexcept nogil:
+        """Give a message the subject under which it is stored. `buffer` has MAX_KEY_SUBJECT bytes.
 
-        A message that is published by the stream's name travels on its first subject, wildcards included. It is stored
-        with the subject of its key, so that filters find it. Its ack keeps the subject on which it came.
+        In a stream with keys from the subject, a message that is published by the stream's name travels on its first
+        subject, wildcards included. It is stored with the subject of its key, so that filters find it.
         """
-        cdef uint8_t[MAX_KEY_SUBJECT] stored
-        cdef const uint8_t* subject = message.subject
-        cdef size_t length = message.subject_length, size = 0
-        if strcspn(self.subjects_data, b" ") == length and memcmp(self.subjects_data, subject, length) == 0:
-            size = subject_of_key(self.subjects_data, message.envelope.key, message.envelope.key_length, stored)
-        if size:
-            message.subject, message.subject_length = stored, size
-        self.add_records(message)
-        message.subject, message.subject_length = subject, length
-        return 0
+        cdef size_t length = message.subject_length, size
+        if not self.key_tokens or not (message.envelope.stream_length or message.envelope.mark != NULL):
+            return
+        if strcspn(self.subjects_data, b" ") == length and memcmp(self.subjects_data, message.subject, length) == 0:
+            size = subject_of_key(self.subjects_data, message.envelope.key, message.envelope.key_length, buffer)
+            if size:
+                message.subject, message.subject_length = buffer, size
 
     cdef inline size_t id_key_length(self, const IncomingMessage* message) noexcept nogil:
         """Return the length of the key for which a message's id counts, or 0 if it counts for the partition."""
@@ -750,6 +770,7 @@ cdef class PartitionSink(SubscriptionSink):
             f"the log is at {next_offset}, acks were encoded up to {self.batch_offset + self.builder.count}"
         )
         self.batch_offset = next_offset
+        self.batch_has_no_ack = False
         self.builder.reset()
         return 0
 
@@ -765,6 +786,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.commit_acks.refuse(self.batch_offset, self.acks, &self.closed, now)
         self.conflicts.refuse(self.batch_offset, self.acks, &self.closed, now)
         self.deduplication.truncate(self.batch_offset)
+        self.batch_has_no_ack = False
         self.builder.reset()
         if self.closed_reason == b"OUTCOME_UNKNOWN":
             self.parts.interrupt(error_of_refusal(&self.closed, 0))

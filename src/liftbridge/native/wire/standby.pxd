@@ -1,9 +1,10 @@
-cdef extern from "native/shared/unawaited.h" nogil:
+cdef extern from "native/shared/no_ack.h" nogil:
     ctypedef struct fingerprint:
         int64_t offset
         uint64_t hash
 
-    void mark_unawaited(uint8_t* record)
+    void mark_no_ack(uint8_t* record)
+    uint64_t fields_hash(const uint8_t* p, const uint8_t* end)
     uint64_t record_hash(const uint8_t* record)
     uint64_t xxh64(const uint8_t* data, size_t length)
 
@@ -21,9 +22,9 @@ cdef int put_delivery(ByteBuffer* b, const Delivery* delivery) except -1 nogil
 
 # What a `StandbyBuffer` does with the messages that its sink offers to it.
 cpdef enum StandbyMode:
-    STANDBY_FOLLOW  # holds unawaited messages, and drops the others
+    STANDBY_FOLLOW  # holds no-ack messages, and drops the others
     STANDBY_HOLD_ALL
-    STANDBY_HOLD_UNAWAITED  # and leaves the others to the sink
+    STANDBY_HOLD_NO_ACK  # and the sink refuses the others
     STANDBY_NOTE  # treats each message as a record at `noted_offset`
     STANDBY_LEAD  # drops the messages whose records came first, and leaves the others to the sink
 
@@ -39,11 +40,12 @@ cdef struct StandbyEntry:
     uint32_t subject_length, reply_length, header_size, size, encoded_length, key_length
     uint8_t is_record, is_awaited, is_doubtful
 
-cdef struct IdFields:  # what `DeduplicationState.find` needs
+cdef struct IdFields:  # what identifies a duplicate
     const uint8_t* headers
     size_t length
     const uint8_t* key
     size_t key_length
+    bint has_stored_number  # whether the log has a message with the same producer number
 
 cdef struct EntryList:
     StandbyEntry* oldest
@@ -72,12 +74,9 @@ cdef class StandbyBuffer:
     cdef readonly uint64_t position, evicted
     cdef readonly size_t size
 
-    # Both return whether the buffer has dealt with the message, so that the sink must not. `key_length` is that of
-    # the key for which the message's id counts.
-    cdef bint offer_awaited(self, const Delivery* delivery, int64_t now) except -1 nogil
-    cdef bint offer(
-        self, const Delivery* delivery, const IncomingMessage* message, const ByteBuffer* headers, size_t key_length,
-    ) except -1 nogil
+    # Both return whether the buffer has dealt with the message, so that the sink must not.
+    cdef bint offer_awaited(self, const Delivery* delivery, const ByteBuffer* headers, int64_t now) except -1 nogil
+    cdef bint offer(self, const Delivery* delivery, const IncomingMessage* message, const IdFields* ids) except -1 nogil
 
     # Internal to this part:
     cdef bint hear(

@@ -1,7 +1,8 @@
 # Holds the messages that a replica has heard on NATS, and matches them with the records of its log.
 #
-# A message is *unawaited* if its publisher waits for no ack. The leader marks the records of those, and each such
-# record cancels the oldest equal message, or the next one to arrive. What stays unmatched is what the log lacks.
+# Nobody will retry a *no-ack* message for this stream: its publisher waits for no ack, or for that of another stream.
+# All other messages are *awaited*. The leader marks the records of no-ack messages, and each such record cancels the
+# oldest equal message, or the next one to arrive. What stays unmatched is what the log lacks.
 # core/replication/standby.py decides when that is certain, and what to forget.
 #
 # A message is *doubtful* if an equal one may be stored although no record has cancelled it, because listening began in
@@ -94,28 +95,29 @@ cdef class StandbyBuffer:
 
     # -- messages and records
 
-    cdef bint offer_awaited(self, const Delivery* delivery, int64_t now) except -1 nogil:
+    cdef bint offer_awaited(self, const Delivery* delivery, const ByteBuffer* headers, int64_t now) except -1 nogil:
         cdef uint64_t hash
-        if self.mode in (STANDBY_FOLLOW, STANDBY_HOLD_UNAWAITED):
+        if self.mode in (STANDBY_FOLLOW, STANDBY_HOLD_NO_ACK):
             return self.mode == STANDBY_FOLLOW
         hash = xxh64(delivery.subject, delivery.subject_length) * 31 + xxh64(delivery.reply, delivery.reply_length)
-        return self.hear(delivery, hash * 31 + xxh64(delivery.data, delivery.size), NULL, now)
+        hash = hash * 31 + xxh64(delivery.data + delivery.header_size, delivery.size - delivery.header_size)
+        hash = hash * 31 + fields_hash(headers.data, headers.data + headers.length)
+        return self.hear(delivery, hash, NULL, now)
 
     cdef bint offer(
-        self, const Delivery* delivery, const IncomingMessage* message, const ByteBuffer* headers, size_t key_length,
+        self, const Delivery* delivery, const IncomingMessage* message, const IdFields* ids,
     ) except -1 nogil:
         cdef const Envelope* envelope = &message.envelope
-        cdef IdFields ids = IdFields(headers.data, headers.length, envelope.key, key_length if headers.length else 0)
         cdef size_t start = self.scratch.length
         cdef uint64_t hash
         self.scratch.add(
             message.subject, message.subject_length, message.reply, message.reply_length,
             envelope.key, envelope.key_length, envelope.value if envelope.value_length else <const uint8_t*> b"",
-            envelope.value_length, headers.data, headers.length, 0, 0, 0, 0,
+            envelope.value_length, ids.headers, ids.length, 0, 0, 0, 0,
         )
         hash = record_hash(self.scratch.buf + start)
         self.scratch.clear()
-        return self.hear(delivery, hash, &ids, message.timestamp)
+        return self.hear(delivery, hash, ids, message.timestamp)
 
     cdef bint hear(
         self, const Delivery* delivery, uint64_t hash, const IdFields* ids, int64_t now,
@@ -134,6 +136,8 @@ cdef class StandbyBuffer:
             offset, entry.offset = entry.offset, SETTLED
         if self.mode == STANDBY_LEAD:
             return offset != NO_RECORD
+        if offset == NO_RECORD and ids != NULL and ids.has_stored_number:
+            return True  # it was sent again, and gets no second record
         content.length, content.capacity = 0, delivery.subject_length + delivery.reply_length + delivery.size + encoded
         entry = self.append(&self.messages, hash, content.capacity)
         if entry == NULL:
@@ -201,7 +205,7 @@ cdef class StandbyBuffer:
         self.is_aligned = True
 
     cdef bytes unmatch(self):
-        """Remove the records of unawaited messages, and return their fingerprints, equal ones in their order."""
+        """Remove the records of no-ack messages, and return their fingerprints, equal ones in their order."""
         cdef bytearray found = bytearray()
         cdef fingerprint record
         cdef StandbyEntry* entry
@@ -310,7 +314,7 @@ cdef class StandbyBuffer:
         return position
 
     def position_of(self, int64_t offset):
-        """Return the position of the oldest unawaited message that is matched with a record at `offset`, or None."""
+        """Return the position of the oldest no-ack message that is matched with a record at `offset`, or None."""
         cdef StandbyEntry* entry = self.messages.oldest
         while entry != NULL and (entry.offset != offset or entry.is_awaited):
             entry = entry.newer

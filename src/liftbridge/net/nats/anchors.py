@@ -36,7 +36,7 @@ class SubjectAnchors:
     """The anchors of a connection. Call `run`. `recorded` returns the subjects of all streams."""
 
     def __init__(self, connection: NatsConnection, recorded: Callable[[], Iterable[str]]) -> None:
-        self.sink = DiscardingSink()
+        self._sink = DiscardingSink()
         self._connection = connection
         self._recorded = recorded
         self._leaves = LeafNodes.ABSENT
@@ -51,12 +51,14 @@ class SubjectAnchors:
         if self._leaves is not LeafNodes.ABSENT:
             for subject in sorted(subjects - self._sids.keys()):
                 answered = partial(self._note_answer, subject)
-                self._sids[subject] = self._connection.request(subject, self.sink, "", answered)
+                self._sids[subject] = self._connection.request(
+                    subject, self._sink, "", answered, is_optional=True
+                )
         for subject in sorted(self._sids.keys() - subjects):
             self._connection.unsubscribe(self._sids.pop(subject))
 
     def _note_answer(self, subject: str, refusal: str) -> None:
-        if refusal:  # retries would compete with the subscriptions of partitions for `max_subscriptions`
+        if refusal:  # retries would compete with those of listening followers for `max_subscriptions`
             self._connection.unsubscribe(self._sids[subject])
             text = "leaf nodes may drop a message on %r in a failover, as NATS refuses a subscription: %s"
             logger.warning(text, subject, refusal)

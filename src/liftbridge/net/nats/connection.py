@@ -16,15 +16,13 @@ that time, the connection migrates to another server:
 3. After `PROPAGATION_DELAY`, the old link unsubscribes and reads the remaining messages (`_retire`). The old
    server forwards later messages from other NATS servers to the new one.
 
-The connection also migrates when its server stops responding and another one is reachable. If the old server
-was only suspended, the old link later delivers the messages that were buffered there.
-
 NATS gives each message to one member of a queue group, preferably at the server where it was published. So
-each message reaches one of the two links, with no loss or duplication. Subscriptions without a queue group
-briefly receive duplicates.
+each message reaches one of the two links, with no loss or duplication, but in no order. Subscriptions without
+a queue group briefly receive duplicates. `move_to_first` begins the same migration.
 
-NATS takes minutes to notice that a link has broken on this side only, and meanwhile gives it a share of the
-messages of its queue groups. `on_abandoned` therefore lets the subscribers change their groups.
+A server that stops responding cannot take part in that. Its link is closed as soon as another server is
+reachable. NATS may take minutes to notice, and meanwhile gives the old link a share of the messages of its
+queue groups. `on_interrupted` therefore lets subscribers change their groups before a new link subscribes.
 
 Invariants:
 * A subscription is in `_subscriptions` from `subscribe` to `unsubscribe`, and is retried until NATS accepts
@@ -42,17 +40,21 @@ import logging
 import math
 import re
 import secrets
-import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 
 import trio
 
 from liftbridge.native._wire import MessageCollectingSink, NatsParser, SubscriptionSink
-from liftbridge.net.nats.gaps import DeliveryGap
 from liftbridge.net.nats.link import FLUSH_TIMEOUT, MIN_VERSION, NatsLink
 from liftbridge.net.nats.outage import OutageLogger
-from liftbridge.net.nats.probes import LeafNodes, anybody_may_publish, find_leaf_nodes, read_max_payload
+from liftbridge.net.nats.probes import (
+    LeafNodes,
+    anybody_may_publish,
+    find_leaf_nodes,
+    identify,
+    read_max_payload,
+)
 from liftbridge.net.nats.subscriptions import SubscriptionTable
 from liftbridge.net.nats.transport import (
     EstablishedConnection,
@@ -129,14 +131,14 @@ class NatsConnection:
         on_lost: called when the connection is lost. If the cause was a message above `max_payload`, the call
             is deferred until after the next connection attempt, which reveals the new limit.
         on_refused: called with the subject of each publish that NATS refuses.
-        on_gap: called when messages from users may have been missed because the connection was lost.
-        on_interrupted: called when messages may be missed, before later ones arrive. Its argument says
-            whether the old link stays open, because its server has only stopped responding.
-        recovered_sinks: returns the sinks whose owners then recover the messages or report the gap.
+        on_interrupted: called when a link has ended and its messages may be missing, before later ones
+            arrive. It gets the link's `covered_until`, and whether the link was silent.
+        on_migrating: called before messages begin to arrive on two links.
         inboxes: the subject prefix for the probe messages of a migration. Subjects under its parent count as
             internal to the cluster.
         outage: logs failed connection attempts. Connections to the same servers share one.
-        reconnects, moves: the numbers of lost connections and of migrations.
+        reconnects, moves: the numbers of lost connections and of moves to another server.
+        interruptions: how often `on_interrupted` was due.
         refused_sends, refused_publishes: the numbers of writes that `enqueue` dropped and that NATS refused.
     """
 
@@ -153,7 +155,8 @@ class NatsConnection:
         echo: bool = True,
     ) -> None:
         self._echo = echo
-        self._servers = [NatsAddress(url) for url in servers]
+        self.given_servers = [NatsAddress(url) for url in servers]
+        self._first = 0  # the index of the given server that is tried first
         self._discovered: list[NatsAddress] = []
         self._name = f"{name}.{purpose}"
         self.purpose = purpose
@@ -175,7 +178,7 @@ class NatsConnection:
         self._moving: trio.Event | None = None
         self._received = 0  # messages counted by the parsers of closed links
         self._up = trio.Event()
-        self._lost: NatsLink | None = None  # a lost link, until a later one has the subscriptions
+        self._is_restoring = False  # from the loss of a link until a later one has the subscriptions
         self._limit_asked = -math.inf
         self._limit_wanted = trio.Event()
         self._limit_known = trio.Event()
@@ -184,10 +187,9 @@ class NatsConnection:
         self._refusal_logged_at = -REFUSAL_LOG_INTERVAL
         self.outage = OutageLogger()
         self.inboxes = "_INBOX"
-        self.on_gap: Callable[[DeliveryGap], None] | None = None
-        self.on_abandoned: Callable[[], None] | None = None
-        self.on_interrupted: Callable[[bool], None] | None = None
-        self.recovered_sinks: Callable[[], Collection[SubscriptionSink]] = frozenset
+        self.on_interrupted: Callable[[int, bool], None] | None = None
+        self.on_migrating: Callable[[], None] | None = None
+        self.interruptions = 0
         self.last_error = ""
         self.reconnects = 0
         self.moves = 0
@@ -206,7 +208,7 @@ class NatsConnection:
 
         Until then, NATS drops messages that arrive on its other connections.
         """
-        return self._link is not None and self._lost is None
+        return self._link is not None and not self._is_restoring
 
     @property
     def silent(self) -> bool:
@@ -215,14 +217,41 @@ class NatsConnection:
 
     @property
     def is_intact(self) -> bool:
-        """Whether the connection is ready, and has no subscriptions on a silent link, even a former one."""
-        return self.ready and not any(link.silent for link in self._links)
+        """Whether the connection is ready, and its NATS server responds."""
+        return self.ready and not self.silent
+
+    @property
+    def is_migrating(self) -> bool:
+        """Whether messages arrive on two links, and so in no order."""
+        return len(self._links) > 1
+
+    @property
+    def covered_until(self) -> int:
+        """The current link's `covered_until`, or 0 without one."""
+        return 0 if self._link is None else self._link.covered_until
 
     @property
     def servers(self) -> list[NatsAddress]:
-        """All known servers, in the order of attempts: the configured ones, then the discovered ones."""
-        urls = {address.url for address in self._servers}
-        return self._servers + [address for address in self._discovered if address.url not in urls]
+        """All known servers, in the order of attempts: the given ones, then the discovered ones."""
+        given = self.given_servers[self._first :] + self.given_servers[: self._first]
+        urls = {address.url for address in given}
+        return given + [address for address in self._discovered if address.url not in urls]
+
+    def try_first(self, index: int) -> None:
+        """Begin later attempts with another one of the given servers."""
+        self._first = index
+
+    async def can_move_to_first(self) -> bool:
+        """Return whether the first of `servers` responds, and is not the one in use."""
+        link, first = self._link, self.servers[0]
+        if link is None or link.opened.address.url == first.url:
+            return False
+        return await identify(first, self._name, self._credentials) not in (None, link.info.get("server_id"))
+
+    def move_to_first(self) -> None:
+        """Begin one attempt to migrate to the first of `servers`."""
+        if self._link is not None:
+            self._link.leaving.set()
 
     @property
     def server_name(self) -> str:
@@ -324,10 +353,17 @@ class NatsConnection:
         return sid
 
     def request(
-        self, subject: str, sink: SubscriptionSink, queue: str, on_change: Callable[[str], None]
+        self,
+        subject: str,
+        sink: SubscriptionSink,
+        queue: str,
+        on_change: Callable[[str], None],
+        *,
+        is_optional: bool = False,
     ) -> int:
         """Subscribe like `subscribe`, but return immediately. Use `wait_answers` to wait for the response."""
         subscription = self._subscriptions.add(subject, queue, sink, on_change)
+        subscription.is_optional = is_optional
         self._parser.attach(subscription.sid, sink)
         if self._link is not None:
             self._link.ping(subscription)
@@ -336,8 +372,20 @@ class NatsConnection:
     async def wait_answers(self) -> None:
         """Wait until NATS has responded to all requests so far, has timed out, or is disconnected."""
         link = self._link
-        if link is not None and link.pings:
-            await link.wait_answer(link.pings[-1])
+        if link is None or not link.pings:
+            return
+        displacements = link.displacements
+        await link.wait_answer(link.pings[-1])
+        if link.displacements != displacements and link.pings:
+            await link.wait_answer(link.pings[-1])  # for the second attempts
+
+    def set_optional(self, sid: int, *, is_optional: bool) -> None:
+        """Say whether a subscription gives way to others at NATS's limit (`subscriptions.py`)."""
+        subscription = self._subscriptions.get(sid)
+        if subscription is not None and subscription.is_optional != is_optional:
+            self._subscriptions.set_optional(subscription, is_optional=is_optional)
+            if subscription.refusal and not is_optional and self._link is not None:
+                self._link.ping(subscription)
 
     def unsubscribe(self, sid: int) -> None:
         """Unsubscribe immediately, even during `finish`. Messages in flight are dropped and counted."""
@@ -388,8 +436,9 @@ class NatsConnection:
             for sid in sids:
                 self._detach(sid)
 
-    async def _retire(self, links: Collection[NatsLink], sids: Collection[int], overlap: float) -> None:
-        """Unsubscribe on the given links after `overlap` seconds, and wait for the messages in flight.
+    async def _retire(self, links: Collection[NatsLink], sids: Collection[int], overlap: float) -> bool:
+        """Unsubscribe on the given links after `overlap` seconds, and return whether the messages in flight
+        have arrived.
 
         NATS first matches a message to subscriptions and then delivers it, and drops it if the subscription
         has ended in between. So a replaced subscription has to outlast the messages that were matched before
@@ -398,13 +447,14 @@ class NatsConnection:
         if overlap:
             await trio.sleep(overlap)
         pings = []
-        for link in [each for each in links if not (each.retired and each.silent)]:
+        for link in list(links):
             link.unsubscribe(sids)
             pings.append((link, link.ping()))
         for link, ping in pings:
             await link.wait_answer(ping)
             if not ping.answered.is_set():
                 self._log.warning("%s: messages in flight may be lost", _SILENT)
+        return all(ping.answered.is_set() and not ping.lost for _, ping in pings)
 
     # -- writing ---------------------------------------------------------------------------------------
 
@@ -508,20 +558,24 @@ class NatsConnection:
 
     async def _use(self, links: trio.Nursery, opened: EstablishedConnection) -> None:
         """Run a new link, and any links that replace it through migration, until the connection is lost."""
-        opened.stream.replace_output(self.writer)
-        link: NatsLink | None = self._begin(links, opened, self._parser)
-        assert link is not None
-        for subscription in self._subscriptions.wanted:
-            link.ping(subscription)
-        self._adopt(link)
-        if self.ready:
-            self._log_connected(link)
+        link: NatsLink | None = self._connect(links, opened)
         while link is not None:
             async with trio.open_nursery() as beside:
                 beside.start_soon(self._retry_subscriptions, link)
                 await link.leaving.wait()
                 link = await self._migrate(links, link)
                 beside.cancel_scope.cancel()
+
+    def _connect(self, links: trio.Nursery, opened: EstablishedConnection) -> NatsLink:
+        """Begin to use a link while there is no other one."""
+        opened.stream.replace_output(self.writer)
+        link = self._begin(links, opened, self._parser)
+        for subscription in self._subscriptions.wanted:
+            link.ping(subscription)
+        self._adopt(link)
+        if self.ready:
+            self._log_connected(link)
+        return link
 
     def _log_connected(self, link: NatsLink) -> None:
         self._log.info("connected to NATS %s at %s", link.info.get("version", "?"), link.opened.address)
@@ -536,7 +590,11 @@ class NatsConnection:
         """Make `link` the current link."""
         self._link, self._parser = link, link.parser
         self.on_info(link)
-        if link.is_outdated and self.on_gap is not None and link.info["version"] != self._outdated_version:
+        if (
+            link.is_outdated
+            and self.on_interrupted is not None
+            and link.info["version"] != self._outdated_version
+        ):
             self._outdated_version = link.info["version"]
             self._log.warning(_OUTDATED, link.opened.address, self._outdated_version, *MIN_VERSION)
         self._note_lost()
@@ -584,15 +642,17 @@ class NatsConnection:
         self._links.remove(link)
         if link.parser is not self._parser:
             self._received += link.parser.messages
-        if link.error and self.on_abandoned is not None:
-            self.on_abandoned()
-        if link is not self._link:
+        is_current = link is self._link
+        if is_current:
+            self._link = None
+            self.last_error = link.error
+            self._is_restoring = True
+        if not link.is_drained:
+            self.interruptions += 1
+            if self.on_interrupted is not None:
+                self.on_interrupted(link.covered_until, link.silent)
+        if not is_current:
             return
-        self._link = None
-        self.last_error = link.error
-        self._lost = self._lost or link
-        if self.on_interrupted is not None:
-            self.on_interrupted(False)
         self._too_large = _TOO_LARGE in link.error.lower()
         if self._too_large:
             self.writer.closed_reason = _RECONNECTING.encode()
@@ -647,94 +707,80 @@ class NatsConnection:
     # -- migration to another NATS server
 
     async def _migrate(self, links: trio.Nursery, link: NatsLink) -> NatsLink | None:
-        """Migrate away from a NATS server that is stopping or unresponsive, retrying with backoff.
+        """Leave a NATS server that is stopping or unresponsive, retrying with backoff. One that works is
+        left only for the first of `servers`, in a single attempt.
 
-        Returns the link to use from now on, which is `link` if its server has recovered, or None if the
-        connection was lost first.
+        Returns the link to use from now on, which may be `link`, or None if the connection was lost first.
         """
         backoff = ExponentialBackoff(FIRST_RECONNECT_DELAY, MAX_MIGRATION_DELAY)
         logged = False
         while link.is_open:
-            if not link.stops and not link.silent:
-                link.leaving = trio.Event()
-                return link
+            link.leaving = trio.Event()
+            must_leave = link.stops or link.silent
+            # Try the old address too, but last: it may belong to a proxy that now leads to another server.
+            servers = sorted(self.servers, key=lambda address: address.url == link.opened.address.url)
             try:
-                if (successor := await self._try_migration(links, link)) is not None:
-                    return successor
+                if must_leave or link.opened.address.url != self.servers[0].url:
+                    opened = await self._open(servers if must_leave else servers[:1])
+                    if (successor := await self._move(links, link, opened)) is not None:
+                        return successor
             except NatsConnectError as error:
-                if not logged:
+                if must_leave and not logged:
                     logged = True
                     text = "the NATS server at %s %s, and there is no other one yet: %s"
                     self._log.warning(text, link.opened.address, _migration_reason(link), error)
+            if link.is_open and not (link.stops or link.silent):
+                return link
             with trio.move_on_after(backoff.next_delay()):
                 await link.over.wait()
         return None
 
-    async def _try_migration(self, links: trio.Nursery, old: NatsLink) -> NatsLink | None:
-        """Make one attempt to migrate to a new link, in the steps that the module docstring describes.
-
-        Returns the new link, or None if it was lost before it could be used. Raises NatsConnectError.
-        """
-        # Try the old address too, but last: it may belong to a proxy that now leads to another server.
-        servers = sorted(self.servers, key=lambda address: address.url == old.opened.address.url)
-        opened = await self._open(servers)
+    async def _move(
+        self, links: trio.Nursery, old: NatsLink, opened: EstablishedConnection
+    ) -> NatsLink | None:
+        """Replace a link. Returns the new one, or None if that could not be used."""
         reason = _migration_reason(old)
-        if old.silent and self.on_interrupted is not None:
-            self.on_interrupted(True)
-        new = self._begin(links, opened, NatsParser())
+        if old.silent or not old.is_open:
+            old.error = old.error or "NATS does not respond"
+            old.close()
+            await old.over.wait()
+            new = self._connect(links, opened)
+        elif not await self._try_migration(old, new := self._begin(links, opened, NatsParser())):
+            await self._close_drained(new)
+            return None
+        self.moves += 1
+        text = "moved to NATS %s at %s, because the server at %s %s"
+        self._log.info(text, new.info.get("version", "?"), opened.address, old.opened.address, reason)
+        await self._close_drained(old)
+        return new
+
+    async def _close_drained(self, link: NatsLink) -> None:
+        """Close a link that is not the current one, when its last messages have arrived."""
+        link.retired = True
+        if link.is_open and not link.silent:
+            link.is_drained = await self._retire([link], set(link.requested), PROPAGATION_DELAY)
+        link.close()
+
+    async def _try_migration(self, old: NatsLink, new: NatsLink) -> bool:
+        """Take the steps in the module docstring, and return whether `new` has become the current link."""
+        if self.on_migrating is not None:
+            self.on_migrating()
         try:
-            await self._hand_over(old, new)
-            await self._request_all(new)
-            if not new.is_open:
-                return None
-            old.retired = True
-            self._adopt(new)
+            if await self._hand_over(old, new):
+                await self._request_all(new)
+                if new.is_open:
+                    self._adopt(new)
         finally:
-            if self._link is not new:
-                new.close()
             if self._moving is not None:
                 self._moving.set()
                 self._moving = None
-        self.moves += 1
-        self._log.info(
-            "moved to NATS %s at %s, because the server at %s %s",
-            new.info.get("version", "?"),
-            opened.address,
-            old.opened.address,
-            reason,
-        )
-        if old.is_open and old.silent:
-            links.start_soon(self._drain_silent_link, old)
-            if self.on_lost is not None:
-                self.on_lost()
-        elif old.is_open:
-            await self._retire([old], set(old.requested), PROPAGATION_DELAY)
-            old.close()
-        return new
+        return self._link is new
 
-    async def _drain_silent_link(self, silent: NatsLink) -> None:
-        """Collect the messages that an unresponsive server has buffered, or report a gap if it
-        does not recover."""
-        answer = silent.ping()
-        while not answer.answered.is_set():
-            responds = await read_max_payload(silent.opened, self._name, self._credentials) is not None
-            with trio.move_on_after(self._ping_interval):
-                await answer.answered.wait()
-            if responds and silent.silent:
-                silent.error = "NATS responds only on new connections"
-                silent.close()
-                await answer.answered.wait()
-        if answer.lost:
-            reason = f"the NATS server at {silent.opened.address} was silent"
-            self._report_gap(silent.received_at, time.time_ns(), reason)
-            return
-        # The NATS server has recovered, and is receiving the backlog from the other NATS servers. It cannot
-        # signal when that is done, so wait for a fixed time.
-        await self._retire([silent], set(silent.requested), ROUTING_TIMEOUT)
-        silent.close()
+    async def _hand_over(self, old: NatsLink, new: NatsLink) -> bool:
+        """Subscribe on the new link, and switch the send buffer once the old server knows of that.
 
-    async def _hand_over(self, old: NatsLink, new: NatsLink) -> None:
-        """Subscribe on the new link, and switch the send buffer once the old server knows of that."""
+        Returns False if the old link should stay, because it works and its server does not reach the new one.
+        """
         arrival = _RoutingProbeReceiver()
         subject = f"{self.inboxes}.{secrets.token_hex(11)}"
         passage = self._subscriptions.add(subject, "", arrival.sink, lambda _: None)
@@ -755,8 +801,11 @@ class NatsConnection:
         try:
             await self._request_all(new)
             routed = await probe_arrives()
+            if not routed and old.is_open and not (old.stops or old.silent):
+                return False
             self._moving = trio.Event()
             await self._move_writer(old, new, probe_arrives if routed else None)
+            return True
         finally:
             self.unsubscribe(passage.sid)
 
@@ -809,31 +858,10 @@ class NatsConnection:
             delay = backoff.next_delay() if asked else math.inf
 
     def _end_outage(self) -> None:
-        """Become ready once a reconnect has restored the subscriptions, and report the possible loss."""
-        link, lost = self._link, self._lost
-        if link is None or lost is None:
-            return
-        self._lost = None
-        self._log_connected(link)
-        if link.info.get("server_id") == lost.info.get("server_id"):
-            reason = (
-                "NATS had closed the connection, as it does when this server is stalled or reads too slowly, "
-                "or the network has failed"
-            )
-        else:
-            reason = "the connection to NATS was lost"
-        reason += f" ({lost.error})" if lost.error else ""
-        self._report_gap(lost.received_at, time.time_ns(), reason)
-
-    def _report_gap(self, since: int, until: int, reason: str) -> None:
-        """Call `on_gap`, unless this connection only subscribes to the cluster's internal subjects, and
-        to those of `recovered_sinks`."""
-        own, recovered = self.inboxes.rpartition(".")[0] + ".", self.recovered_sinks()
-        if self.on_gap is not None and any(
-            not each.subject.startswith(own) and each.sink not in recovered
-            for each in self._subscriptions.wanted
-        ):
-            self.on_gap(DeliveryGap(since, until, reason))
+        """Become ready once a reconnect has restored the subscriptions."""
+        if self._link is not None and self._is_restoring:
+            self._is_restoring = False
+            self._log_connected(self._link)
 
 
 class _RoutingProbeReceiver:
@@ -857,7 +885,9 @@ class _RoutingProbeReceiver:
 
 
 def _migration_reason(link: NatsLink) -> str:
-    return "is about to stop" if link.stops else "does not answer"
+    if link.stops:
+        return "is about to stop"
+    return "does not answer" if link.silent else "is not the first choice of this server"
 
 
 def _unquoted(subject: str) -> str:

@@ -8,8 +8,8 @@ Invariants:
 * `pings` has one entry for each outstanding PING, in order, so each PONG matches the first entry.
 * When the send buffer is detached, this link still sends what was written earlier. Later writes wait for the
   next link.
-* The connection migrates away from an unresponsive server long before this link is closed, because the server
-  may still recover and deliver buffered messages.
+* A link to an unresponsive server stays open for a minute unless the connection finds another server, because
+  it may still recover and deliver buffered messages.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ class NatsLink:
         retired: whether another link has replaced this one, after which errors are ignored.
         error: why the link has ended.
         requested: the ids of the subscriptions that were requested on this link.
-        received_at: when data last arrived, in ns since the epoch.
+        covered_until: when the last answered PING was sent, in ns since the epoch. Its PONG came behind all
+            messages that the server had for this link at that time.
+        is_drained: whether the subscriptions have ended, and all their messages have arrived.
+        displacements: how often an optional subscription has given way to a required one.
     """
 
     def __init__(
@@ -78,7 +81,9 @@ class NatsLink:
         self.leaving = trio.Event()
         self.retired = False
         self.error = ""
-        self.received_at = time.time_ns()
+        self.covered_until = time.time_ns()
+        self.is_drained = False
+        self.displacements = 0
         self.pings: deque[PendingPing] = deque()  # outstanding PINGs, oldest first
         self.requested: set[int] = set()
         self._owner = owner
@@ -210,7 +215,7 @@ class NatsLink:
 
     def _parse(self) -> None:
         """Parse the received data and notify the owners of the sinks."""
-        self.received_at = now = time.time_ns()
+        now = time.time_ns()
         while (line := self.parser.dispatch_messages(now)) is not None:
             self._control(line)
 
@@ -220,10 +225,7 @@ class NatsLink:
             self.writer.write(b"PONG\r\n")
         elif verb == b"PONG":
             if self.pings:
-                ping = self.pings.popleft()
-                if ping.subscription is not None:
-                    self._subscriptions.resolve(ping.subscription, ping.refusal)
-                ping.answered.set()
+                self._on_pong(self.pings.popleft())
         elif verb == b"-ERR":
             self._owner.on_error(self, line[4:].decode("utf-8", "replace").strip().strip("'"))
         elif verb == b"INFO":
@@ -236,6 +238,20 @@ class NatsLink:
                         self.leaving.set()
         elif verb[:3] != b"+OK":
             raise ProtocolError(f"not the NATS protocol: {line[:80]!r}")
+
+    def _on_pong(self, ping: PendingPing) -> None:
+        self.covered_until = ping.sent_ns
+        subscription, table = ping.subscription, self._subscriptions
+        if subscription is not None and (displaced := table.displaced_by(subscription, ping.refusal)):
+            self.writer.write(b"UNSUB %d\r\n" % displaced.sid + subscription.command + b"PING\r\n")
+            refusal, ping.refusal = ping.refusal, ""
+            self.displacements += 1
+            self.pings.append(ping)  # its caller waits for the second attempt
+            table.resolve(displaced, refusal)
+            return
+        if subscription is not None:
+            table.resolve(subscription, ping.refusal)
+        ping.answered.set()
 
     async def _keep_alive(self) -> None:
         """Send PINGs and count the unanswered ones.

@@ -61,6 +61,14 @@ async def read_max_payload(
     return int(limit) if limit is not None else None
 
 
+async def identify(address: NatsAddress, name: str, credentials: NatsCredentials) -> str | None:
+    """Return the id of the NATS server at an address, or None if it does not respond or is about to stop."""
+    probed = await _probe(address, name, credentials, b"")
+    if probed is None or probed[0].get("ldm") or not _PONG.search(probed[1]):
+        return None
+    return str(probed[0].get("server_id"))
+
+
 async def anybody_may_publish(
     known: EstablishedConnection, credentials: NatsCredentials, subject: str
 ) -> bool:

@@ -17,6 +17,9 @@ The behaviour of nats-server 2.15, and its consequences:
 * A reload that removes the user, or moves it to another account, closes the connection. So does the end of
   lame duck mode. The next connection requests all subscriptions.
 
+NATS can limit the subscriptions of a connection. An *optional* subscription gives way when that limit keeps
+out a required one, and then counts as refused.
+
 Messages that are published while NATS lacks a subscription are lost, because NATS delivers at most once. If
 part of a wildcard subscription is denied, NATS accepts the subscription and silently omits that part.
 
@@ -29,6 +32,7 @@ from __future__ import annotations
 
 import logging
 import re
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
@@ -46,10 +50,11 @@ _REVOKED = re.compile(
 _REFUSED = re.compile(
     r"permissions violation for subscription|maximum subscriptions|invalid subject", re.IGNORECASE
 )
+_LIMIT = "maximum subscriptions"
 _ADVICE = {  # the first match applies
     "too many tokens": "raise max_sub_tokens of the NATS server, or choose a subject with fewer parts",
     "permissions violation": "let the NATS user of this server subscribe there",
-    "maximum subscriptions": "raise max_subscriptions of the NATS server or account",
+    _LIMIT: "raise max_subscriptions of the NATS server or account",
     "invalid subject": "choose another subject",
 }
 
@@ -68,6 +73,7 @@ class NatsSubscription:
     sink: SubscriptionSink
     on_change: Callable[[str], None] | None
     refusal: str | None = None
+    is_optional: bool = False
 
     @property
     def command(self) -> bytes:
@@ -86,6 +92,7 @@ class PendingPing:
     refusal: str = ""
     answered: trio.Event = field(default_factory=trio.Event)
     lost: bool = False
+    sent_ns: int = field(default_factory=lambda: time.time_ns())
 
 
 class SubscriptionTable:
@@ -98,13 +105,14 @@ class SubscriptionTable:
         self._last_sid = 0
         self._wanted: dict[int, NatsSubscription] = {}
         self._missing: dict[int, NatsSubscription] = {}  # ordered by the time of the last refusal
+        self._optional: dict[int, NatsSubscription] = {}  # those that NATS has accepted
         self._changed: list[tuple[NatsSubscription, str]] = []  # not logged yet
         self._wakeup = trio.Event()
 
     @property
     def wanted(self) -> list[NatsSubscription]:
-        """All subscriptions that have not ended."""
-        return list(self._wanted.values())
+        """All subscriptions that have not ended, the required ones first."""
+        return sorted(self._wanted.values(), key=lambda each: each.is_optional)
 
     def get(self, sid: int) -> NatsSubscription | None:
         return self._wanted.get(sid)
@@ -130,6 +138,23 @@ class SubscriptionTable:
         """Forget a subscription, if it is still registered."""
         self._wanted.pop(sid, None)
         self._missing.pop(sid, None)
+        self._optional.pop(sid, None)
+
+    def set_optional(self, subscription: NatsSubscription, *, is_optional: bool) -> None:
+        subscription.is_optional = is_optional
+        self._index_optional(subscription)
+
+    def _index_optional(self, subscription: NatsSubscription) -> None:
+        if subscription.is_optional and subscription.refusal == "":
+            self._optional[subscription.sid] = subscription
+        else:
+            self._optional.pop(subscription.sid, None)
+
+    def displaced_by(self, subscription: NatsSubscription, refusal: str) -> NatsSubscription | None:
+        """Return the optional subscription that has to give way after this refusal, if any."""
+        if subscription.is_optional or subscription.sid not in self._wanted or _LIMIT not in refusal.lower():
+            return None
+        return next(reversed(self._optional.values()), None)
 
     def resolve(self, subscription: NatsSubscription, refusal: str) -> None:
         """Record the response to a subscription: the reason for a refusal, or "" if NATS has accepted it."""
@@ -142,6 +167,7 @@ class SubscriptionTable:
         if refusal == before:
             return
         subscription.refusal = refusal
+        self._index_optional(subscription)
         if refusal:
             self.refusals += 1
         if refusal or before:

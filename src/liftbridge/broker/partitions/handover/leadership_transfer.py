@@ -10,8 +10,8 @@ are committed:
    that successor (`held_messages.py`).
 
 Publishers only notice a delay. Programs that publish to NATS directly are not blocked. A successor that has
-been listening (`standby.py`) keeps their order. Any other joins the old leader's queue group for a few
-milliseconds, and messages that arrive then may be stored out of order.
+been listening keeps their order. Any other joins the old leader's queue group for a few milliseconds, and
+messages that arrive then may be stored out of order, unless another follower listens.
 
 Invariants:
 - Every message is acked once, by one of the two leaders.
@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+import uuid
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -34,6 +35,7 @@ from contextlib import asynccontextmanager, suppress
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.replica.intake import NatsIntake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
@@ -105,14 +107,14 @@ class LeadershipTransfer:
     async def transfer_all(self) -> None:
         """Transfer every leadership that another server can take, and block publishers to the remaining
         partitions that this server leads."""
-        tried: set[PartitionKey] = set()
+        tried: set[tuple[uuid.UUID, int, int]] = set()  # a partition that has changed since is tried again
         end = trio.current_time() + SHUTDOWN_TRANSFER_TIMEOUT
         while True:
             chosen = successors(self._controller.state, self._controller.broker, self._may_lead)
-            changes = [each for each in chosen if (each.stream_id, each.partition) not in tried]
+            changes = [each for each in chosen if (each.stream_id, each.partition, each.epoch) not in tried]
             if not changes:
                 break
-            tried.update((each.stream_id, each.partition) for each in changes[:BATCH_SIZE])
+            tried.update((each.stream_id, each.partition, each.epoch) for each in changes[:BATCH_SIZE])
             seconds = max(COMMIT_TIMEOUT, end - trio.current_time())
             await self._move(changes[:BATCH_SIZE], seconds, force=True)
         left = [
@@ -186,10 +188,10 @@ class LeadershipTransfer:
             if flushing.cancelled_caught and not force:
                 logger.info("leaderships were not moved: NATS does not answer")
                 return
-            held = [leader_role for key in keys if (leader_role := self._hold(key)) is not None]
+            held = [each for key in keys if (each := self._hold(key)) is not None]
             try:
                 with trio.move_on_after(seconds) as waiting:
-                    for leader_role in held:
+                    for leader_role, _ in held:
                         await leader_role.wait_committed()
                 if waiting.cancelled_caught:
                     logger.info("some messages of partitions that get a new leader are not committed")
@@ -200,15 +202,21 @@ class LeadershipTransfer:
             except MetadataError as error:
                 logger.info("leaderships were not moved: %s", error.text)
             finally:
-                for leader_role in held:
-                    leader_role.resume()
+                for _, intake in held:
+                    intake.resume()
 
-    def _hold(self, key: PartitionKey) -> LeaderRole | None:
-        """Start buffering a partition's new messages for the next leader. Return the partition's leader role,
-        or None if buffering is not possible."""
+    def _hold(self, key: PartitionKey) -> tuple[LeaderRole, NatsIntake] | None:
+        """Queue a partition's new messages for the next leader, if that is possible."""
         partition = self._streams.replica(key)
-        leader_role = None if partition is None else partition.leader_role
-        return leader_role if leader_role is not None and leader_role.hold() else None
+        role = None if partition is None else partition.leader_role
+        if (
+            partition is None
+            or role is None
+            or role.followers is None
+            or not partition.intake.begin_transfer()
+        ):
+            return None
+        return role, partition.intake
 
     # -- publishers on all servers
 

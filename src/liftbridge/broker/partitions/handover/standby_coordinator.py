@@ -1,8 +1,8 @@
-"""Runs the standbys of a server (`standby.py`), and their requests to other servers.
+"""Polls the intakes of a server that have a standby or an open gap, and sends their requests.
 
-A leader that stores a message without an ack invites the other replicas to listen. Each of them then asks for
-checkpoints, in one request for all partitions of that leader, until it answers that such messages have
-stopped. A server without such partitions does nothing here.
+A leader that stores a no-ack message tells the other servers of its stream, and invites its own followers to
+listen. Each of them then asks for checkpoints, in one request for all partitions of that leader, until it
+answers that such messages have stopped. A server without such partitions does nothing here.
 
 Invariants:
 - A checkpoint comes from a leader that has missed nothing, and has read all that NATS has sent to it.
@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import uuid
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -24,25 +24,27 @@ import trio
 
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.partitions.handover.standby import Standby
 from liftbridge.broker.partitions.handover.standby_recovery import (
     ALIGNMENT_INTERVAL,
     FETCH,
-    OutageRecovery,
+    StandbyRecovery,
     describe,
 )
+from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
 from liftbridge.broker.partitions.nats.shared_subscriptions import SharedSubscriptions
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
+from liftbridge.broker.partitions.replica.intake import IntakeRegistry, NatsIntake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
-from liftbridge.broker.partitions.replica.offline_role import OfflineRole
-from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.features import STANDBY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.native._wire import StandbyMemory, SubscriptionSink
+from liftbridge.core.replication.intake import HOLDING, IntakeState
+from liftbridge.native._wire import StandbyMemory
 from liftbridge.net.nats.anchors import SubjectAnchors
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import standby_pb2
@@ -52,22 +54,16 @@ INVITE = PeerRequest("standby.invite", standby_pb2.Partitions, NOTHING)
 CHECKPOINT = PeerRequest("standby.checkpoint", standby_pb2.Partitions, standby_pb2.Partitions)
 DRAIN = PeerRequest("standby.drain", NOTHING, NOTHING)
 CHECKPOINT_INTERVAL = 0.5
-# After a change, this many rounds follow each other quickly. That is enough for an alignment.
-QUICK_ROUNDS = 6
-# A leader stores nothing while it waits for a listener, so it gives up after this many handover timeouts.
-MAX_TIMEOUTS = 10
 # A replica that has asked for no checkpoint for this many seconds is invited again.
 INVITATION_INTERVAL = 1.0
-# Replicas stop listening after this many messages in a row whose publishers wait for acks.
-MAX_AWAITED_MESSAGES = 1_000_000
 POLL_INTERVAL = 0.01
 
 
 class StandbyCoordinator:
-    """The standbys of this server. Call `run`.
+    """The coordinator of this server's intakes. Call `run`.
 
     Arguments:
-        max_bytes: the memory for all of them; 0 turns listening off.
+        max_bytes: the memory for all standbys; 0 turns listening off.
         find: returns the local replica of a partition.
 
     Attributes:
@@ -81,23 +77,26 @@ class StandbyCoordinator:
         connections: ConnectionService,
         find: Callable[[PartitionKey], PartitionReplica | None],
     ) -> None:
-        self.memory = StandbyMemory(max_bytes)
         self._state = cluster_service.controller.state
         self._requests = requests = cluster_service.cluster.requests
         self._timeout = cluster_service.cluster.timeouts.handover_response
-        self._connection, self._gaps = connections.streams, connections.gaps
-        self._connection.on_interrupted = self._interrupt
-        self._connection.recovered_sinks = self._recovered_sinks
-        self.shared = SharedSubscriptions(self.is_enabled)
+        self._connection = connections.streams
+        self.intakes = IntakeRegistry(
+            StandbyMemory(max_bytes),
+            SharedSubscriptions(self._connection, self.is_enabled),
+            GapRecorder(cluster_service.controller, connections.gaps),
+            self.is_enabled,
+        )
         self._anchors = SubjectAnchors(
             self._connection,
             lambda: (each for stream in self._state.streams.values() for each in stream.subjects),
         )
+        self._connection.on_migrating = self._on_migrating
         self._find = find
-        self._standbys: dict[PartitionReplica, Standby] = {}
         self._running: set[Hashable] = set()
-        self._quick_rounds = 0
-        self._wakeup = trio.Event()
+        # The streams of whose no-ack messages each server has yet to be told.
+        self._news: defaultdict[str, set[uuid.UUID]] = defaultdict(set)
+        self._nats_servers: dict[str, str] = {}  # of the listening servers
         self.drain = CoalescedCall(partial(cluster_service.nats_paths.drain, self._timeout / 2))
         requests.serve(INVITE, self._answer_invitation)
         requests.serve(CHECKPOINT, self._answer_checkpoint)
@@ -107,140 +106,124 @@ class StandbyCoordinator:
     @property
     def complete_count(self) -> int:
         """The number of followers here that could lead without a gap."""
-        return sum(bool(each.subscriptions) and each.state.is_complete for each in self._standbys.values())
+        return sum(each.complete_standby is not None for each in self.intakes.watched)
 
     def is_enabled(self) -> bool:
-        return self.memory.limit > 0 and self._state.in_effect(STANDBY_LEVEL)
+        return self.intakes.memory.limit > 0 and self._state.in_effect(STANDBY_LEVEL)
 
-    def hasten(self) -> None:
-        self._quick_rounds = QUICK_ROUNDS
-        self._wakeup.set()
-
-    def activate(self, partition: PartitionReplica) -> Standby:
-        """Return the standby of a replica, which is new if it had none."""
-        if partition not in self._standbys:
-            standby = Standby(
-                partition.replica_log,
-                self.memory,
-                self._gaps,
-                self.shared,
-                self.is_enabled,
-                self.hasten,
-                listener_timeout=MAX_TIMEOUTS * self._timeout,
+    def notices(self) -> Iterator[str]:
+        """Yield what keeps the listening followers from protecting their streams."""
+        own = self._connection.server_name
+        refused: dict[str, str] = {}
+        dependent: set[str] = set()
+        for intake in self.intakes.watched:
+            listeners = () if intake.standby is None else intake.standby.complete_listeners
+            if intake.state is IntakeState.LISTENING and intake.refusal:
+                refused[intake.replica.stream.name] = intake.refusal
+            elif listeners and all(self._nats_servers.get(each) == own for each in listeners):
+                dependent.add(intake.replica.stream.name)
+        if refused:
+            reason = refused[min(refused)]
+            yield f"followers of {_streams(refused)} cannot listen for plain messages: {reason}"
+        if dependent and len(self._connection.servers) > 1:
+            yield (
+                f"all replicas of {_streams(dependent)} receive plain messages from the NATS server {own}, "
+                "and would lose some with it. List several working NATS servers in nats.servers"
             )
-            self._standbys[partition] = standby
-            partition.standby = standby
-            partition.update_standby()
-            self.hasten()
-        return self._standbys[partition]
 
-    def watch_for_plain_messages(self, partition: PartitionReplica, role: LeaderRole) -> None:
-        """Have `confirm_plain_messages` called when a leader stores its next plain message."""
-        if not role.ended:
-            role.sink.on_unawaited = partial(self.confirm_plain_messages, partition, role)
-
-    def confirm_plain_messages(self, partition: PartitionReplica, role: LeaderRole) -> None:
-        """Activate the standby of a leader, and report its suspected gap."""
-        standby = self.activate(partition)
-        if (gap := role.suspected_gap) is not None:
-            role.suspected_gap = None
-            standby.report_gap(gap.since_ns, gap.until_ns, gap.reason)
-
-    def _deactivate(self, partition: PartitionReplica) -> None:
-        standby = self._standbys.pop(partition)
-        standby.end_refusals()
-        standby.reset()
-        self.hasten()  # to end its anchors
-        partition.standby = None
-        partition.update_standby()
-        if partition.leader_role is not None:
-            self.watch_for_plain_messages(partition, partition.leader_role)
-
-    def _named(self, named: standby_pb2.Partition) -> PartitionReplica | None:
+    def _replica_for(self, named: standby_pb2.Partition) -> PartitionReplica | None:
         partition = self._find((uuid.UUID(bytes=named.stream_id), named.partition))
         return None if partition is None or partition.closing else partition
-
-    def _interrupt(self, has_silent_link: bool) -> None:
-        if has_silent_link:
-            self.shared.retire()
-        for partition, standby in self._standbys.items():
-            if partition.leader_role is not None:
-                partition.leader_role.note_nats_outage(has_silent_link=has_silent_link)
-            if standby.subscriptions is not None:
-                standby.reset()
-
-    def _recovered_sinks(self) -> set[SubscriptionSink]:
-        sinks: set[SubscriptionSink] = {self._anchors.sink}
-        for partition, standby in self._standbys.items():
-            if standby.subscriptions is not None:
-                sinks.add(standby.subscriptions.sink)
-            elif partition.leader_role is not None and standby.is_usable:
-                sinks.add(partition.leader_role.sink)
-        return sinks | self.shared.routers_of(sinks)
 
     # -- rounds
 
     async def run(self) -> None:
-        """Attend to all standbys regularly, until cancelled."""
+        """Poll the watched intakes, until cancelled."""
+        intakes = self.intakes
         async with trio.open_nursery() as tasks:
             tasks.start_soon(retrying, "standby", self._anchors.run)
+            tasks.start_soon(retrying, "standby", intakes.gaps.run)
             while True:
-                self._wakeup = trio.Event()
-                if not self._quick_rounds:
-                    with trio.move_on_at(next_check(CHECKPOINT_INTERVAL) if self._standbys else math.inf):
-                        await self._wakeup.wait()
-                self._quick_rounds = max(0, self._quick_rounds - 1)
+                if not intakes.quick_rounds:
+                    with trio.move_on_at(next_check(CHECKPOINT_INTERVAL) if intakes.watched else math.inf):
+                        await intakes.wakeup.wait()
+                intakes.quick_rounds = max(0, intakes.quick_rounds - 1)
+                await self._update_intakes()
                 with suppress(NatsUnavailableError):
                     await self._run_round(tasks)
-                if self._quick_rounds:
+                if intakes.quick_rounds:
                     await trio.sleep(ALIGNMENT_INTERVAL)
 
-    async def _update_standbys(self) -> None:
+    def _on_migrating(self) -> None:
+        """Let leaders take their messages from a listener while their own arrive in no order."""
+        for intake in self.intakes.watched:
+            if intake.state is IntakeState.STORING and intake.standby and intake.standby.complete_listeners:
+                intake.fall_behind()
+
+    async def _update_intakes(self) -> None:
+        """Do what needs no response from NATS."""
         subjects: set[str] = set()
-        async for partition in in_slices(self._standbys):
-            with contained("standby", partition):
-                if partition.closed and partition in self._standbys:
-                    self._deactivate(partition)
-                elif partition.standby is not None:
-                    _report_refusals(partition, partition.standby)
-                    if partition.standby.subscriptions is None:
-                        partition.update_standby()
-                    if partition.standby.is_wanted:
-                        subjects.update(partition.stream.partition_subjects(partition.metadata.id))
+        news: set[uuid.UUID] = set()
+        async for intake in in_slices(self.intakes.watched):
+            with contained("standby", intake):
+                stream = intake.replica.stream
+                if intake.take_news() and len(stream.partitions) > 1:
+                    news.add(stream.stream_id)
+                _update(intake)
+                if intake.may_listen:
+                    subjects.update(stream.partition_subjects(intake.replica.metadata.id))
+                if intake.standby is None and intake.coverage.open is None:
+                    self.intakes.watched.pop(intake, None)
         self._anchors.set_subjects(subjects)
+        for stream_id in news:
+            for broker in await self._activate_stream(stream_id):
+                self._news[broker].add(stream_id)
+
+    async def _activate_stream(self, stream_id: uuid.UUID) -> set[str]:
+        """Tell the local replicas of a stream that it gets no-ack messages. Returns its other servers."""
+        stream = self._state.stream_by_id(stream_id)
+        brokers: set[str] = set()
+        async for metadata in in_slices(() if stream is None else stream.partitions):
+            brokers.update(metadata.replicas)
+            if (partition := self._find((stream_id, metadata.id))) is not None and not partition.closing:
+                partition.intake.activate()
+        return brokers - {self._requests.own}
 
     async def _run_round(self, tasks: trio.Nursery) -> None:
-        await self._update_standbys()
         states = [
-            (partition, each, each.state)
-            for partition, each in self._standbys.items()
-            if each.is_usable or each.outage
+            (each, each.standby, each.standby.state)
+            for each in self.intakes.watched
+            if each.standby is not None
+            and (each.has_listeners or each.standby.buffer.size or each.state in HOLDING)
         ]
-        if not states:
-            return
+        questions: defaultdict[str, list[NatsIntake]] = defaultdict(list)
+        invitations: defaultdict[str, list[NatsIntake]] = defaultdict(list)
         began = trio.current_time()
-        await self._connection.flush()
-        questions: defaultdict[str, list[PartitionReplica]] = defaultdict(list)
-        invitations: defaultdict[str, list[Standby]] = defaultdict(list)
-        async for partition, standby, state in in_slices(states):
-            with contained("standby", partition):
+        if states:
+            await self._connection.flush()
+        async for intake, standby, state in in_slices(states):
+            with contained("standby", intake):
                 standby.buffer.shrink()
-                if standby.state is not state:
+                if intake.standby is not standby or standby.state is not state:
                     continue  # it has started over since the flush began
-                if (role := partition.leader_role) is not None and partition.state is ReplicaState.LEADING:
-                    for broker in self._attend_leader(partition, role, standby, began):
-                        invitations[broker].append(standby)
-                elif standby.subscriptions is not None:
+                if intake.state is IntakeState.RECOVERING:
+                    intake.replica.role.spawn(partial(self.restore, intake))
+                elif intake.state is IntakeState.STORING:
+                    for broker in self._attend_leader(intake, standby, began):
+                        invitations[broker].append(intake)
+                elif intake.state is IntakeState.LISTENING and not intake.refusal:
                     state.sample(began, trio.current_time())
                     standby.forget_duplicates()
-                    questions[partition.metadata.leader].append(partition)
+                    questions[intake.replica.metadata.leader].append(intake)
         for broker in self._requests.linked():
             if asked := questions.get(broker):
                 self._start_request(
                     tasks, (CHECKPOINT, broker), partial(self._ask_checkpoints, broker, asked)
                 )
-            if invited := invitations.get(broker):
-                self._start_request(tasks, (INVITE, broker), partial(self._invite, broker, invited))
+            if invitations[broker] or self._news.get(broker):
+                self._start_request(
+                    tasks, (INVITE, broker), partial(self._invite, broker, invitations[broker])
+                )
 
     def _start_request(self, tasks: trio.Nursery, name: Hashable, ask: Callable[[], Awaitable[None]]) -> None:
         """Send a request in the background. If it fails, the next round repeats it."""
@@ -258,49 +241,58 @@ class StandbyCoordinator:
     # -- on a follower
 
     async def _answer_invitation(self, invitation: standby_pb2.Partitions) -> None:
+        for stream_id in invitation.streams:
+            await self._activate_stream(uuid.UUID(bytes=stream_id))
         async for named in in_slices(invitation.partitions):
-            if (partition := self._named(named)) is not None:
-                self.activate(partition)
+            if (partition := self._replica_for(named)) is not None:
+                partition.intake.activate(is_news=False)
 
-    async def _ask_checkpoints(self, leader: str, partitions: Sequence[PartitionReplica]) -> None:
-        question, asked = standby_pb2.Partitions(broker=self._requests.own), trio.current_time()
-        standbys = list(filter(None, map(self._standbys.get, partitions)))
-        for standby in standbys:
-            question.partitions.append(describe(standby))
-            question.partitions[-1].complete = standby.state.is_complete
-        if any(each.state.has_first_checkpoint for each in standbys):
+    async def _ask_checkpoints(self, leader: str, intakes: Sequence[NatsIntake]) -> None:
+        asked = trio.current_time()
+        question = standby_pb2.Partitions(broker=self._requests.own, nats_server=self._connection.server_name)
+        states = [each.standby.state for each in intakes if each.standby is not None]
+        for intake in intakes:
+            question.partitions.append(describe(intake))
+            question.partitions[-1].complete = intake.complete_standby is not None
+        if any(each.has_first_checkpoint for each in states):
             await self.drain_at(leader)
         answer = await self._requests.ask(leader, CHECKPOINT, question, self._timeout * 2)
         if isinstance(answer, NoResponse):
             return
-        if answer.partitions and any(each.state.is_first_checkpoint(asked) for each in standbys):
+        if answer.partitions and any(each.is_first_checkpoint(asked) for each in states):
             await self.drain.ask()
         heard, same_nats = trio.current_time(), answer.nats_server == self._connection.server_name
         async for named in in_slices(answer.partitions):
-            partition = self._named(named)
-            if partition is None or partition.standby is None or not _follows(partition, named):
+            partition = self._replica_for(named)
+            if partition is None or (standby := partition.intake.standby) is None:
                 continue
             with contained("standby", partition):
-                if named.unneeded:
-                    self._deactivate(partition)
+                if not _follows(partition, named):
                     continue
-                partition.standby.check_absence()
-                state = partition.standby.state
-                state.checkpoint(asked, heard, named.end, same_nats=same_nats, repetitions=named.repetitions)
-                partition.standby.committed()
-                if state.is_aligning:
-                    self.hasten()
+                if named.unneeded:
+                    partition.intake.deactivate()
+                    continue
+                standby.state.checkpoint(
+                    asked, heard, named.end, same_nats=same_nats, generation=named.alignment_generation
+                )
+                partition.intake.committed()
+                if standby.state.is_aligning:
+                    self.intakes.poll_soon()
 
     async def _answer_fetch(self, question: standby_pb2.Fetch) -> standby_pb2.Held:
         named = question.partition
-        partition = self._named(named)
-        if partition is None or (standby := partition.standby) is None or not standby.state.is_complete:
+        if (partition := self._replica_for(named)) is None or partition.intake.complete_standby is None:
             return standby_pb2.Held()
+
+        def has_caught_up() -> bool:
+            has_log = _follows(partition, named) and partition.replica_log.written_offset + 1 >= named.end
+            return has_log and partition.metadata.gaps.skips >= question.skips
+
         with trio.move_on_after(self._timeout), suppress(NatsUnavailableError):
             await self._connection.flush()
-            while not (_follows(partition, named) and partition.replica_log.written_offset + 1 >= named.end):  # noqa: ASYNC110
+            while not has_caught_up():  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
-            if standby.state.is_complete:
+            if (standby := partition.intake.complete_standby) is not None:
                 buffer = standby.buffer
                 if question.max_bytes and not question.position:
                     standby.prepare_replay()
@@ -312,36 +304,35 @@ class StandbyCoordinator:
                     more=position < buffer.position,
                     nats_server=self._connection.server_name,
                 )
-        return standby_pb2.Held(later=standby.state.is_complete)
+        return standby_pb2.Held(later=partition.intake.complete_standby is not None)
 
     # -- on a leader
 
-    def _attend_leader(
-        self, partition: PartitionReplica, role: LeaderRole, standby: Standby, flushed: float
-    ) -> list[str]:
-        """Continue after an outage, or finish what is left of one. Returns the replicas to invite."""
-        if standby.outage is not None:
-            role.spawn(partial(self._run_once, role, partial(self.recover, role)))
-            return []
+    def _attend_leader(self, intake: NatsIntake, standby: Standby, flushed: float) -> list[str]:
+        """Free what a recovery has left behind. Returns the replicas to invite."""
         standby.state.sample(flushed, trio.current_time())
-        standby.buffer.release(0)
-        if not standby.buffer.size:
-            role.sink.standby = None
-        if role.awaited_in_a_row >= MAX_AWAITED_MESSAGES:
-            if not standby.buffer.size:
-                self._deactivate(partition)
+        intake.shrink_standby()
+        if not (intake.has_listeners and intake.may_need_listeners):
             return []
         due = flushed - INVITATION_INTERVAL
-        absent = [each for each in partition.metadata.replicas if standby.listeners.get(each, due) <= due]
-        standby.complete_listeners.difference_update(absent)
-        return absent
+        replicas = intake.replica.metadata.replicas
+        standby.complete_listeners = {
+            each for each in standby.complete_listeners if each in replicas and standby.listeners[each] > due
+        }
+        return [each for each in replicas if standby.listeners.get(each, due) <= due]
 
-    async def _invite(self, broker: str, standbys: Sequence[Standby]) -> None:
-        invitation = standby_pb2.Partitions(partitions=map(describe, standbys))
-        await self._requests.ask(broker, INVITE, invitation, self._timeout)
+    async def _invite(self, broker: str, intakes: Sequence[NatsIntake]) -> None:
+        news = self._news.pop(broker, set())
+        invitation = standby_pb2.Partitions(
+            partitions=map(describe, intakes), streams=sorted(each.bytes for each in news)
+        )
+        answer = await self._requests.ask(broker, INVITE, invitation, self._timeout)
+        if isinstance(answer, NoResponse):
+            self._news[broker].update(filter(self._state.stream_by_id, news))
 
     async def _answer_checkpoint(self, question: standby_pb2.Partitions) -> standby_pb2.Partitions:
         answer = standby_pb2.Partitions(nats_server=self._connection.server_name)
+        self._nats_servers[question.broker] = question.nats_server
         if not self._state.in_effect(STANDBY_LEVEL):
             return answer  # this server marks no records yet
         try:
@@ -349,24 +340,20 @@ class StandbyCoordinator:
         except NatsUnavailableError:
             return answer
         async for named in in_slices(question.partitions):
-            partition = self._named(named)
+            partition = self._replica_for(named)
             if partition is None or (role := partition.leader_role) is None or not partition.serves_as_leader:
                 continue
             role.complete_batch()
+            intake = partition.intake
             if partition.metadata.leader_epoch != named.leader_epoch or not (
-                role.receives and role.stores_messages
+                intake.is_subscribed and role.stores_messages
             ):
                 continue
-            named.end, named.unneeded = (
-                partition.log.next_offset,
-                role.awaited_in_a_row >= MAX_AWAITED_MESSAGES,
-            )
+            named.end, named.unneeded = partition.log.next_offset, not intake.may_need_listeners
             if not named.unneeded:
-                standby = self.activate(partition)
-                standby.listeners[question.broker], named.repetitions = (
-                    trio.current_time(),
-                    standby.repetitions,
-                )
+                standby = intake.activate(is_news=False)
+                named.alignment_generation = standby.alignment_generation
+                standby.listeners[question.broker] = trio.current_time()
                 standby.complete_listeners.discard(question.broker)
                 if named.complete:
                     standby.complete_listeners.add(question.broker)
@@ -374,13 +361,15 @@ class StandbyCoordinator:
         return answer
 
     async def wait_listening(self, successors: Sequence[tuple[PartitionKey, str]]) -> None:
-        """Give the next leaders of some partitions a moment to complete their standbys."""
+        """Give some partitions a moment to store what they hold, and their next leaders to listen."""
 
         def is_awaited(key: PartitionKey, broker: str) -> bool:
-            standby = None if (partition := self._find(key)) is None else partition.standby
-            if standby is None or not standby.is_usable or standby.outage is not None:
+            intake = None if (partition := self._find(key)) is None else partition.intake
+            if intake is None or intake.standby is None or not intake.has_listeners:
                 return False
-            return broker not in standby.complete_listeners
+            if intake.state is IntakeState.STORING:
+                return broker not in intake.standby.complete_listeners
+            return intake.state is IntakeState.RECOVERING
 
         with trio.move_on_after(self._timeout * 1.5):
             while any(is_awaited(*each) for each in successors):  # noqa: ASYNC110
@@ -390,29 +379,42 @@ class StandbyCoordinator:
         """Wait until a server has received the messages that are on their way to it."""
         await self._requests.ask(broker, DRAIN, None, self._timeout)
 
-    async def recover(self, role: LeaderRole) -> None:
-        """Try to end the outage of a leader, if it has one and can store messages."""
-        standby = role.standby
-        if standby is not None and standby.outage is not None and role.may_recover():
-            await OutageRecovery(
-                role, standby, standby.outage, self._requests, self.drain_at, self._timeout * 2
-            ).run()
+    async def restore(self, intake: NatsIntake) -> None:
+        """Make one attempt to store what a leader holds, and to end its gap."""
+        role, connection = intake.replica.role, self._connection
+        if not isinstance(role, LeaderRole):
+            return
+        intake.set_write_problem(role.write_problem)
+        is_possible = connection.is_intact and not connection.is_migrating
+        if is_possible and intake.state is IntakeState.RECOVERING and intake.standby is not None:
+            recovery = StandbyRecovery(
+                intake, intake.standby, self._requests, self.drain_at, self._timeout * 2
+            )
+            await self._run_once(intake, recovery.run)
+        intake.end_gap_if_covered(role.write_problem)
 
 
-def _report_refusals(partition: PartitionReplica, standby: Standby) -> None:
-    """Extend the gap of a leader that is offline, and end that of a replica that refuses nothing now."""
-    role = partition.replica_log.role
-    if isinstance(role, OfflineRole) and role.refuses and partition.is_named_leader:
-        if not (standby.is_usable or partition.metadata.readonly):
-            standby.note_refusals(role.problem.since_ns)
+def _update(intake: NatsIntake) -> None:
+    """Begin to listen, end or show a gap, and drop a standby that is no longer needed."""
+    role, standby = intake.replica.role, intake.standby
+    if isinstance(role, FollowerRole):
+        intake.listen()
     elif isinstance(role, LeaderRole):
-        if role.can_write:
-            standby.end_refusals()
-    elif not partition.is_named_leader:
-        standby.end_refusals()
+        intake.set_write_problem(role.write_problem)
+        intake.end_gap_if_covered(role.write_problem)
+    is_storing = intake.state is IntakeState.STORING
+    if intake.gets_no_ack and (is_storing or not intake.has_listeners):  # otherwise a listener may fill it
+        intake.coverage.show()
+    is_needed = intake.gets_no_ack and intake.may_need_listeners
+    if is_storing and standby is not None and not (is_needed or standby.buffer.size):
+        intake.deactivate()
 
 
 def _follows(partition: PartitionReplica, named: standby_pb2.Partition) -> bool:
     """Return whether a replica's log is a prefix of the log of the leader that has sent `named`."""
     is_current = partition.metadata.leader_epoch == named.leader_epoch
     return is_current and isinstance(partition.replica_log.role, FollowerRole) and partition.matches_leader
+
+
+def _streams(names: set[str] | dict[str, str]) -> str:
+    return f"stream {min(names)!r}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")

@@ -1,14 +1,14 @@
-"""Lets a leader store the plain NATS messages of an outage: a change of the leader, or a failure of its own.
+"""Lets a leader that has fallen behind store the messages that it lacks, before those that it holds.
 
-The leader holds new messages in its standby meanwhile. If the standby is complete, as that of an elected
-listener usually is, it has everything. Otherwise the leader first stores what another listener holds. Each
-answer of that listener serves as a checkpoint, until the leader's own standby is aligned with it. If nobody
-has the messages, the outage is reported as a gap.
+If its own standby is complete, as that of an elected listener usually is, it has everything. Otherwise the
+leader first stores what another listener holds. Each answer of that listener serves as a checkpoint, until
+the leader's own standby is aligned with it. If nobody has the messages, the leader reports its gap.
 
 Invariants:
 - Messages are stored in the order of their arrival, and before all that arrive later.
-- The leader gives no checkpoint during an outage, so the listeners forget nothing of it.
-- A listener that is slow or briefly unreachable causes no gap.
+- The leader gives no checkpoint meanwhile, so the listeners forget nothing.
+- A listener that is slow or briefly unreachable causes no gap. If the leader gives up on it, the metadata
+  says so before anything newer is stored, unless no controller responds for as long again.
 
 Tests: tests/virtual/test_virtual_standby.py.
 """
@@ -19,11 +19,11 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from liftbridge.broker.partitions.handover.standby import Outage, Standby
-from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.intake import NatsIntake
+from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
-from liftbridge.core.replication.standby import USUAL_SKEW, ListenerState
-from liftbridge.native._wire import StandbyMode
+from liftbridge.core.replication.intake import IntakeState
+from liftbridge.core.replication.standby import USUAL_SKEW
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import standby_pb2
 
@@ -33,11 +33,14 @@ STEP_BYTES = 4 << 20
 # The pause between the checkpoints of an alignment.
 ALIGNMENT_INTERVAL = USUAL_SKEW * 1.05
 RETRY_DELAY = 0.1
+# A leader stores nothing while it waits for a listener, so it gives up after this many timeouts of a request.
+MAX_TIMEOUTS = 5
+NO_MEMORY = "no replica has held them all; raise nats.standby.max.bytes"
 
 
-def describe(standby: Standby) -> standby_pb2.Partition:
+def describe(intake: NatsIntake) -> standby_pb2.Partition:
     """Return the name and the leader epoch of a partition, for a request or an answer."""
-    stream, metadata = standby.replica.stream, standby.replica.metadata
+    stream, metadata = intake.replica.stream, intake.replica.metadata
     return standby_pb2.Partition(
         stream_id=stream.stream_id.bytes, partition=metadata.id, leader_epoch=metadata.leader_epoch
     )
@@ -47,8 +50,8 @@ class _InterruptedError(Exception):
     """The leader has failed again, or its leadership has ended."""
 
 
-class OutageRecovery:
-    """One attempt to end an outage.
+class StandbyRecovery:
+    """One attempt of a leader in the state `RECOVERING` to store messages again.
 
     Arguments:
         drain_at: waits until a server has received the messages that are on their way to it.
@@ -57,35 +60,45 @@ class OutageRecovery:
 
     def __init__(
         self,
-        role: LeaderRole,
+        intake: NatsIntake,
         standby: Standby,
-        outage: Outage,
         requests: RequestRouter,
         drain_at: Callable[[str], Awaitable[None]],
         timeout: float,
     ) -> None:
-        self._role = role
+        self._intake = intake
         self._standby = standby
-        self._outage = outage
+        self._setbacks = intake.setbacks
         self._requests = requests
         self._drain_at = drain_at
         self._timeout = timeout
-        self._replica, self._buffer = standby.replica, standby.buffer
-        self._connection = standby.replica.services.ingest.connection
+        self._replica = intake.replica
+        self._buffer = standby.buffer
+        self._connection = intake.replica.services.ingest.connection
 
     async def run(self) -> None:
-        """End the outage. It lasts if the leader fails again meanwhile, or cannot tell that it leads."""
-        self._buffer.mode = StandbyMode.STANDBY_HOLD_ALL
+        """Recover, unless the leader fails again meanwhile, or cannot tell that it leads."""
+        intake, standby = self._intake, self._standby
         first = self._replica.log.next_offset
         try:
-            if not self._standby.state.is_complete and self._outage.reason:
+            if not standby.state.is_complete and intake.gets_no_ack:
                 await self._fetch_from_any()
-                if not self._standby.state.is_complete and self._may_be_deposed():
+            if not (is_complete := standby.state.is_complete):
+                if intake.coverage.open is not None and self._may_be_deposed():
                     return  # a successor may have stored everything, so there may be no gap
+                self._report_gap()
+            standby.forget_overflow()
+            with trio.move_on_after(MAX_TIMEOUTS * self._timeout):
+                await intake.coverage.wait_skips_committed()
+            self._check()
             await self._store_own()
         except (_InterruptedError, NatsUnavailableError):
             return
-        self._end()
+        if is_complete:
+            intake.coverage.discard()
+        if standby.has_overflowed:
+            intake.begin_gap(standby.held_since, NO_MEMORY)
+        intake.recovered()
         if count := self._replica.log.next_offset - first:
             self._replica.services.role_changes.info("%s has stored %d held messages", self._replica, count)
 
@@ -94,8 +107,21 @@ class OutageRecovery:
         return now >= lease.until and self._replica.followed_at < now - self._timeout
 
     def _check(self) -> None:
-        if self._standby.outage is not self._outage or self._role.ended:
+        if self._intake.setbacks != self._setbacks or self._intake.state is not IntakeState.RECOVERING:
             raise _InterruptedError
+
+    def _report_gap(self) -> None:
+        intake, standby = self._intake, self._standby
+        if standby.has_overflowed and intake.coverage.open is None:
+            intake.begin_gap(standby.held_since, "its leader had to hold them back")
+        if intake.coverage.open is not None:
+            # Without an alignment, a record that waits for its message may be of one that was never heard.
+            self._buffer.forget_records(self._buffer.position)
+            standby.alignment_generation += 1
+            if self._replica.metadata.readonly:
+                intake.end_gap("it was made readonly meanwhile")
+            else:
+                intake.end_gap(NO_MEMORY if self._buffer.evicted else "no other replica was listening")
 
     async def _fetch_from_any(self) -> None:
         brokers = sorted(set(self._replica.metadata.replicas) - {self._requests.own})
@@ -107,11 +133,9 @@ class OutageRecovery:
 
     async def _fetch_from(self, broker: str) -> bool:
         """Store what a listener holds until the own standby is complete. Returns whether it is."""
-        if self._outage.has_silent_link:  # which would keep a share of the messages, or deliver them late
-            self._role.subscribe_anew(self._standby)
-        state = self._standby.state = ListenerState(self._buffer)
-        position, evicted = 0, self._buffer.evicted
-        self._standby.repetitions += 1
+        self._standby.mark_incomplete()
+        self._standby.alignment_generation += 1
+        state, position, evicted = self._standby.state, 0, self._buffer.evicted
         while self._buffer.evicted == evicted:
             began = trio.current_time()
             await self._connection.flush()
@@ -122,8 +146,8 @@ class OutageRecovery:
             if (answer := await self._ask_any([broker], position, STEP_BYTES)) is None:
                 break
             _, held = answer
-            self._role.note_recovered(held.messages)
-            self._role.store_recovered(held.messages)
+            self._intake.note_recovered(held.messages)
+            self._intake.store_recovered(held.messages)
             self._check()
             position, end = held.position, self._replica.log.next_offset
             if not held.more:
@@ -143,7 +167,7 @@ class OutageRecovery:
     ) -> tuple[str, standby_pb2.Held] | None:
         """Ask replicas in turn, and return the first complete listener with its answer, if there is one."""
         pending = list(brokers)
-        deadline = trio.current_time() + self._standby.listener_timeout
+        deadline = trio.current_time() + MAX_TIMEOUTS * self._timeout
         while True:
             for broker in list(pending):
                 held = await self._ask(broker, position, max_bytes)
@@ -162,7 +186,10 @@ class OutageRecovery:
         if not metadata.is_candidate(broker) or broker not in self._requests.linked():
             return standby_pb2.Held(later=broker in metadata.isr)  # commits have to wait for it anyway
         question = standby_pb2.Fetch(
-            partition=describe(self._standby), position=position, max_bytes=max_bytes
+            partition=describe(self._intake),
+            position=position,
+            max_bytes=max_bytes,
+            skips=metadata.gaps.skips,
         )
         if not position:  # later records are of messages before the position
             question.partition.end = self._replica.log.next_offset
@@ -174,26 +201,9 @@ class OutageRecovery:
         self._standby.prepare_replay()
         while True:
             messages = self._buffer.take(self._buffer.position, STEP_BYTES)
-            self._role.store_recovered(messages)
+            self._intake.store_recovered(messages)
             self._check()
             if len(messages) < STEP_BYTES:
                 return
             await trio.lowlevel.checkpoint()
             self._check()
-
-    def _end(self) -> None:
-        standby, outage = self._standby, self._outage
-        standby.outage, self._buffer.mode = None, StandbyMode.STANDBY_LEAD
-        if self._replica.metadata.readonly:
-            cause = "it was made readonly meanwhile"
-        elif standby.state.is_complete:
-            return
-        elif self._buffer.evicted:
-            cause = "no replica has held them all; raise nats.standby.max.bytes"
-        else:
-            cause = "no other replica was listening"
-        if outage.reason:
-            # Without an alignment, a record that waits for its message may be of one that was never heard.
-            self._buffer.forget_records(self._buffer.position)
-            standby.repetitions += 1  # so that listeners forget what could only be stored out of order
-            standby.report_gap(outage.since, self._replica.services.clock(), f"{outage.reason}, and {cause}")

@@ -11,11 +11,11 @@ Tests: tests/system/server/test_server_direct.py, tests/system/clustering/test_d
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
-from liftbridge.core.metadata.features import MARKS_LEVEL, STANDBY_LEVEL
+from liftbridge.core.metadata.features import GAPS_LEVEL, MARKS_LEVEL, STANDBY_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.subject_index import SubjectIndex
@@ -35,15 +35,16 @@ class DirectPublishRegistry:
 
     def __init__(self, routes: RouteTable, copies: NatsRepublishQueue) -> None:
         self._routes = routes
-        self._copies = copies
+        self.copies = copies
         self._index = SubjectIndex()
         self._streams: dict[str, StreamRecord] = {}  # as they were indexed
 
     def enable(self, state: ClusterState) -> None:
         """Let publishes bypass NATS, provided that every server can recognize and drop the copy that is then
         republished to NATS."""
-        self._copies.enabled = state.feature_level >= MARKS_LEVEL
-        self._copies.marks_unawaited = state.in_effect(STANDBY_LEVEL)
+        self.copies.enabled = state.feature_level >= MARKS_LEVEL
+        self.copies.marks_no_ack = state.in_effect(STANDBY_LEVEL)
+        self.copies.marks_shared = state.in_effect(GAPS_LEVEL)
 
     def stream_changed(self, stream: StreamRecord) -> None:
         """Index a stream that is new or whose partitions or subjects have changed."""
@@ -73,7 +74,16 @@ class DirectPublishRegistry:
 
     def recorders(self, subject: str) -> list[str]:
         """Return the names of the streams that record a subject."""
-        return sorted({name for name, _ in self._index.recorders(subject)})
+        return sorted(set(self._index.streams(subject)))
+
+    def others_on(self, name: str, subjects: Iterable[str]) -> Iterator[str]:
+        """Yield the other streams that record some of these subjects, some of them repeatedly."""
+        return (other for subject in subjects for other in self._index.streams(subject) if other != name)
+
+    def neighbours(self, name: str) -> set[str]:
+        """Return the streams that may overlap with an indexed one. A wildcard stands for its partitions."""
+        subjects = self._streams[name].subjects if name in self._streams else ()
+        return set(self.others_on(name, (*subjects, *(f"{subject}.*" for subject in subjects))))
 
     def plain_recorders(self, subject: str) -> list[tuple[PlainNatsRoute, int]]:
         """Return (route, partition id) for each partition that stores `subject` and has `nats-plain`

@@ -35,8 +35,6 @@ class IngestConnection:
             is not delayed.
         batch_count: how many batches with messages that need an ack all partitions have appended.
         blocked_ack_bytes: the size of the pending acks of all partitions with too few in-sync replicas.
-        abandoned_links: how often a link has broken without NATS closing it. NATS may still count such a link
-            as a member of its queue groups.
         ack_latency: a histogram of the time from receiving a message to sending its ack.
     """
 
@@ -50,7 +48,6 @@ class IngestConnection:
         self.batch_count = 0
         self.blocked_ack_bytes = 0
         self.ack_latency = DurationHistogram(LATENCY_BOUNDS)
-        self.abandoned_links = 0
         self._messages = 0
         self._down: PartitionHealthProblem | None = None  # created on demand
 

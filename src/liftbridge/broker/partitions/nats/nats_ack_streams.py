@@ -13,26 +13,24 @@ Tests: tests/system/server/test_server_nats_neighbour.py.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
 
 from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import has_nats_acks
+from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.recorded_subjects import RecordedSubjectSet
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.subject_index import SubjectIndex
-from liftbridge.core.metadata.validation import shown
+from liftbridge.core.metadata.validation import RESERVED_NAMES, shown
 
 
 class NatsAckSubjectLookup:
     """An index of the streams that ack plain NATS messages (the setting `nats-acks`)."""
 
-    def __init__(
-        self, state: ClusterState, config: ServerConfig, recorders: Callable[[str], list[str]]
-    ) -> None:
+    def __init__(self, state: ClusterState, config: ServerConfig, paths: DirectPublishRegistry) -> None:
         self._state = state
         self._config = config
-        self._recorders = recorders  # returns the names of the streams that record a subject
+        self._paths = paths
         self._subjects: dict[str, RecordedSubjectSet] = {}  # acked subjects, by stream name
         self._index = -1
 
@@ -46,7 +44,24 @@ class NatsAckSubjectLookup:
             self._index, self._subjects = self._state.applied_index, {}
         if stream.name not in self._subjects:
             self._subjects[stream.name] = RecordedSubjectSet([stream] if self._answers(stream) else [])
-        return subject.decode() in self._subjects[stream.name]
+        return subject.decode(errors="replace") in self._subjects[stream.name]
+
+    def shared_acks(self, stream: StreamRecord, partition_id: int) -> tuple[bool, bool]:
+        """Return whether another stream acks envelopes on the subjects of a partition, and plain messages."""
+        has_rival = False
+        for name in self._paths.others_on(stream.name, stream.partition_subjects(partition_id)):
+            other = self._state.streams.get(name)
+            if (
+                other is None
+                or other.mirror
+                or name in RESERVED_NAMES
+                or (other.group and other.group == stream.group)
+            ):
+                continue
+            has_rival = True
+            if not self._answers(stream) or self._answers(other):
+                return True, self._answers(stream)
+        return has_rival, False
 
     def overlap_warnings(self, stream: StreamRecord) -> list[str]:
         """Return one warning for each kind of conflict with streams that share subjects with `stream`."""
@@ -61,10 +76,8 @@ class NatsAckSubjectLookup:
         return warnings
 
     def _neighbours(self, stream: StreamRecord) -> list[StreamRecord]:
-        """Return the streams that may overlap with `stream`. One wildcard stands for all its partitions."""
-        subjects = (*stream.subjects, *(f"{subject}.*" for subject in stream.subjects))
-        names = {name for subject in subjects for name in self._recorders(subject)} - {stream.name}
-        return [self._state.streams[name] for name in sorted(names) if name in self._state.streams]
+        names = sorted(self._paths.neighbours(stream.name))
+        return [self._state.streams[name] for name in names if name in self._state.streams]
 
     def _ack_conflict(self, stream: StreamRecord, other: StreamRecord) -> str | None:
         """Return a warning if both streams would ack a message on a subject that they share."""

@@ -52,6 +52,7 @@ class SubjectSubscriptions(Generic[Sink]):
         "_changed",
         "_connection",
         "_ended",
+        "_is_optional",
         "_leaving",
         "_on_change",
         "_refused",
@@ -83,6 +84,7 @@ class SubjectSubscriptions(Generic[Sink]):
         self._on_change: Callable[[], None] | None = None  # None until `begin`
         self._changed: trio.Event | None = None  # set when NATS has processed the last change
         self._ended = False
+        self._is_optional = False
         self.active = False
         self.group = group
         self.is_balanced = is_balanced
@@ -114,6 +116,13 @@ class SubjectSubscriptions(Generic[Sink]):
             for sid in (*self._leaving, *self._sids.values()):
                 self._connection.change_queue(sid, group)
 
+    def set_optional(self, *, is_optional: bool) -> None:
+        """Say whether the subscriptions give way to others if NATS limits their number."""
+        if is_optional != self._is_optional:
+            self._is_optional = is_optional
+            for sid in self._sids.values():
+                self._connection.set_optional(sid, is_optional=is_optional)
+
     def set_sink(self, sink: Sink) -> None:
         """Deliver all further messages to another sink."""
         self.sink = sink
@@ -131,7 +140,9 @@ class SubjectSubscriptions(Generic[Sink]):
         for subject in self._subjects:
             if subject not in self._sids:
                 answered = partial(self._note_answer, subject)
-                self._sids[subject] = self._connection.request(subject, self.sink, self.group, answered)
+                self._sids[subject] = self._connection.request(
+                    subject, self.sink, self.group, answered, is_optional=self._is_optional
+                )
 
     async def _complete_change(self, removed: Sequence[int], changed: trio.Event) -> None:
         await self._connection.wait_answers()
@@ -159,7 +170,8 @@ class SubjectSubscriptions(Generic[Sink]):
 
     def start(self, on_change: Callable[[], None]) -> None:
         """Subscribe without waiting for NATS. `on_change` is called whenever `refused` changes."""
-        self._on_change, self.active = on_change, True
+        self._on_change = on_change
+        self.active = True
         self._request()
 
     async def begin(self, on_change: Callable[[], None]) -> None:
@@ -203,10 +215,7 @@ class NatsSubscriptions(SubjectSubscriptions[PartitionSink]):
 
     __slots__ = ()
 
-    @property
-    def joinable_group(self) -> str:
-        """The queue group in which a successor can share the messages."""
-        return self.group
+    can_join = True  # whether they can be in one queue group with those of another server
 
     def release(self) -> None:
         """After `detach`, stop the messages from other subscriptions (`shared_subscriptions.py`)."""

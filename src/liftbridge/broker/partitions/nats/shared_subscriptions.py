@@ -6,9 +6,7 @@ for every replica. A `KeyRouterSink` gives it to the sink of its key's partition
 A leader on shared subscriptions has no queue group that its successor could join. The successor therefore
 uses its standby to merge what both have received (`standby_recovery.py`).
 
-Invariants:
-- A replica gets no message that NATS had sent before the replica joined, as with subscriptions of its own.
-- Subscriptions that may still exist on a broken link get no new members.
+Invariant: a replica gets no message that NATS had sent before it joined, as with subscriptions of its own.
 
 Tests: tests/virtual/test_virtual_standby.py.
 """
@@ -17,103 +15,111 @@ from __future__ import annotations
 
 import secrets
 import uuid
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from typing import Protocol
 
+from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions, SubjectSubscriptions
 from liftbridge.broker.partitions.nats.plain_subjects import stream_prefix
-from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
-from liftbridge.native._wire import KeyRouterSink, PartitionSink, SubscriptionSink
-from liftbridge.net.nats.connection import NatsUnavailableError
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.native._wire import KeyRouterSink, PartitionSink
+from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 
 # What such a leader tells its successor in place of a queue group. No group can have this name.
 SHARED_GROUP = " "
+
+Spawn = Callable[[Callable[[], Awaitable[None]]], None]
+
+
+class Replica(Protocol):
+    """The current metadata of a replica."""
+
+    stream: StreamRecord
+    metadata: PartitionRecord
+    settings: PartitionSettings
 
 
 class _StreamSubscriptions:
     """The subscriptions to the subjects of one stream, and their members by partition."""
 
-    def __init__(self, replica: ReplicaLog) -> None:
-        stream, services = replica.stream, replica.services
+    def __init__(self, connection: NatsConnection, spawn: Spawn, replica: Replica) -> None:
+        stream = replica.stream
         self.members: dict[int, _Member] = {}
+        self._required_by: set[_Member] = set()
         self.router = KeyRouterSink(
             len(stream.partitions),
             stream.settings.key_from_subject or 0,
             stream_prefix(replica.settings.namespace, stream),
         )
-        group = f"{stream.stream_id}.{secrets.token_hex(8)}"
-        self.subscriptions = SubjectSubscriptions(
-            services.ingest.connection, services.spawn, group, self.router, is_balanced=False
-        )
+        group = _new_group(stream.stream_id)
+        self.subscriptions = SubjectSubscriptions(connection, spawn, group, self.router, is_balanced=False)
         self.subscriptions.set_subjects(stream.subjects)
-        self.subscriptions.start(self._tell_members)
 
-    def _tell_members(self) -> None:
+    def set_required(self, member: _Member, *, is_required: bool) -> None:
+        (self._required_by.add if is_required else self._required_by.discard)(member)
+        self.subscriptions.set_optional(is_optional=not self._required_by)
+
+    def tell_members(self) -> None:
         for member in list(self.members.values()):
             member.note_refusals()
+
+
+def _new_group(stream_id: uuid.UUID) -> str:
+    return f"{stream_id}.{secrets.token_hex(8)}"
 
 
 class SharedSubscriptions:
     """Creates the subscriptions of replicas, which are shared if `is_enabled` and their stream allows it."""
 
-    def __init__(self, is_enabled: Callable[[], bool]) -> None:
+    def __init__(self, connection: NatsConnection, is_enabled: Callable[[], bool]) -> None:
+        self._connection = connection
         self._is_enabled = is_enabled
-        self._current: dict[uuid.UUID, _StreamSubscriptions] = {}
-        self._all: set[_StreamSubscriptions] = set()
+        self._streams: dict[uuid.UUID, _StreamSubscriptions] = {}
 
-    def create(self, replica: ReplicaLog, sink: PartitionSink, group: str) -> NatsSubscriptions:
-        """Do the same as `ReplicaLog.reception`. No other server may be in `group`."""
+    def create(
+        self, replica: Replica, spawn: Spawn, sink: PartitionSink, group: str, *, is_joined: bool
+    ) -> NatsSubscriptions:
+        """Return subscriptions that have not started. `is_joined` says that another server is in `group`."""
         stream = replica.stream
         if (
-            not stream.shares_subjects
-            or len(stream.partitions) == 1
-            or stream.group
-            or not self._is_enabled()
+            stream.shares_subjects
+            and len(stream.partitions) > 1
+            and not (stream.group or is_joined)
+            and self._is_enabled()
         ):
-            return replica.reception(sink, group)
-        member = _Member(self, replica, group, sink)
-        replica.adjust(member)
-        return member
+            return _Member(self._streams, replica, self._connection, spawn, group, sink)
+        return NatsSubscriptions(self._connection, spawn, group, sink, is_balanced=bool(stream.group))
 
-    def is_taken(self, replica: ReplicaLog) -> bool:
+    def is_taken(self, replica: Replica) -> bool:
         """Return whether a partition's messages still go to a former leader, for its successor."""
-        shared = self._current.get(replica.stream.stream_id)
+        shared = self._streams.get(replica.stream.stream_id)
         return shared is not None and replica.metadata.id in shared.members
 
-    def retire(self) -> None:
-        """Give replicas new subscriptions from now on, because a link to NATS is broken."""
-        self._current.clear()
-
-    def routers_of(self, sinks: Set[SubscriptionSink]) -> set[SubscriptionSink]:
-        """Return the routers that deliver only to these sinks."""
-        return {
-            each.router for each in self._all if {member.sink for member in each.members.values()} <= sinks
-        }
-
-    def open(self, replica: ReplicaLog) -> _StreamSubscriptions:
-        if (shared := self._current.get(replica.stream.stream_id)) is None:
-            shared = self._current[replica.stream.stream_id] = _StreamSubscriptions(replica)
-            self._all.add(shared)
-        return shared
-
-    def close(self, replica: ReplicaLog, shared: _StreamSubscriptions) -> None:
-        shared.subscriptions.end()
-        self._all.remove(shared)
-        if self._current.get(replica.stream.stream_id) is shared:
-            del self._current[replica.stream.stream_id]
+    def leave_queue_groups(self) -> None:
+        """Move to new queue groups, because NATS may count a dead connection as a member of these."""
+        for stream_id, shared in self._streams.items():
+            shared.subscriptions.set_group(_new_group(stream_id))
 
 
 class _Member(NatsSubscriptions):
     """A replica's share of the subscriptions. The base class has only that to its private subject, if any."""
 
-    __slots__ = ("_is_routed", "_registry", "_replica", "_shared")
+    __slots__ = ("_is_routed", "_replica", "_shared", "_streams")
+
+    can_join = False
 
     def __init__(
-        self, registry: SharedSubscriptions, replica: ReplicaLog, group: str, sink: PartitionSink
+        self,
+        streams: dict[uuid.UUID, _StreamSubscriptions],
+        replica: Replica,
+        connection: NatsConnection,
+        spawn: Spawn,
+        group: str,
+        sink: PartitionSink,
     ) -> None:
-        services = replica.services
-        super().__init__(services.ingest.connection, services.spawn, group, sink, is_balanced=False)
-        self._registry = registry
+        super().__init__(connection, spawn, group, sink, is_balanced=False)
+        self._streams = streams
         self._replica = replica
         self._shared: _StreamSubscriptions | None = None
         self._is_routed = False
@@ -122,23 +128,26 @@ class _Member(NatsSubscriptions):
     def refused(self) -> dict[str, str]:
         return super().refused | ({} if self._shared is None else self._shared.subscriptions.refused)
 
-    @property
-    def joinable_group(self) -> str:
-        return SHARED_GROUP
-
     def note_refusals(self) -> None:
         if self._on_change is not None:
             self._on_change()
 
-    def _join(self) -> _StreamSubscriptions:
-        shared = self._shared = self._registry.open(self._replica)
-        before, shared.members[self._replica.metadata.id] = (
-            shared.members.get(self._replica.metadata.id),
-            self,
-        )
+    def _join(self) -> None:
+        stream_id, number = self._replica.stream.stream_id, self._replica.metadata.id
+        is_new = stream_id not in self._streams
+        if is_new:
+            self._streams[stream_id] = _StreamSubscriptions(self._connection, self._spawn, self._replica)
+        shared = self._shared = self._streams[stream_id]
+        before = shared.members.get(number)
+        shared.members[number] = self
+        shared.set_required(self, is_required=not self._is_optional)
         if before is not None:
             before.release()
-        return shared
+        if is_new:
+            shared.subscriptions.start(shared.tell_members)
+            self._route()
+        else:
+            self._spawn(self._route_new_messages)
 
     def _route(self) -> None:
         if self._shared is not None:
@@ -153,10 +162,7 @@ class _Member(NatsSubscriptions):
     def start(self, on_change: Callable[[], None]) -> None:
         super().start(on_change)
         if self._shared is None:
-            if len(self._join().members) == 1:
-                self._route()
-            else:
-                self._spawn(self._route_new_messages)
+            self._join()
 
     async def begin(self, on_change: Callable[[], None]) -> None:
         await super().begin(on_change)
@@ -169,12 +175,10 @@ class _Member(NatsSubscriptions):
         if self._shared is not None:
             self._shared.subscriptions.set_subjects(public)
 
-    def set_group(self, group: str) -> None:
-        super().set_group(group)
-        if self._shared is not None and self._shared is not self._registry.open(self._replica):
-            self.release()
-            self._join()
-            self._route()
+    def set_optional(self, *, is_optional: bool) -> None:
+        super().set_optional(is_optional=is_optional)
+        if self._shared is not None:
+            self._shared.set_required(self, is_required=not is_optional)
 
     def set_sink(self, sink: PartitionSink) -> None:
         super().set_sink(sink)
@@ -193,8 +197,10 @@ class _Member(NatsSubscriptions):
         shared.router.set_sink(number, None)
         if shared.members.get(number) is self:
             del shared.members[number]
+        shared.set_required(self, is_required=False)
         if not shared.members:
-            self._registry.close(self._replica, shared)
+            shared.subscriptions.end()
+            del self._streams[self._replica.stream.stream_id]
 
     def end(self) -> None:
         if not self._ended:

@@ -18,7 +18,7 @@ from liftbridge.broker.partition_health import (
     PartitionProblemCategory,
     PartitionProblemCause,
 )
-from liftbridge.broker.partitions.handover.standby import Standby
+from liftbridge.broker.partitions.replica.intake import NatsIntake
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
@@ -31,13 +31,13 @@ class FollowerRole(ReplicaRole):
     """The role of a replica that copies the log of the partition leader. `fetcher` is None
     without a leader."""
 
-    __slots__ = ("_replica", "fetcher", "standby")
+    __slots__ = ("_intake", "_replica", "fetcher")
 
-    def __init__(self, replica: ReplicaLog) -> None:
+    def __init__(self, replica: ReplicaLog, intake: NatsIntake) -> None:
         super().__init__()
+        self._intake = intake
         self._replica = replica
         self.fetcher: ReplicaFetcher | None = None
-        self.standby: Standby | None = None
 
     def follow(self) -> None:
         """Start fetching from the leader in the current metadata, unless the replica already does."""
@@ -112,12 +112,11 @@ class FollowerRole(ReplicaRole):
             self.fetcher.progressed()
 
     def appended(self, received: ReceivedBatches, count: int) -> None:
-        if self.standby is not None:
-            self.standby.appended(received, count)
+        if self._intake.standby is not None:
+            self._intake.appended(received, count)
 
     def truncated(self) -> None:
-        if self.standby is not None:
-            self.standby.buffer.truncate(self._replica.log.next_offset)
+        self._intake.truncated()
 
     def written(self) -> None:
         """Request a sync of newly appended batches, and report them to the leader now unless the sync
@@ -132,5 +131,5 @@ class FollowerRole(ReplicaRole):
         """Let subscribers read what the leader has committed."""
         if self.fetcher is not None:
             self._replica.advance(self.fetcher.machine.high_watermark)
-            if self.standby is not None:
-                self.standby.committed()
+            if self._intake.standby is not None:
+                self._intake.committed()

@@ -42,9 +42,9 @@ from liftbridge.broker.partition_health import (
     log_problem,
     metadata_problem,
 )
-from liftbridge.broker.partitions.handover.standby import Standby
 from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
+from liftbridge.broker.partitions.replica.intake import IntakeRegistry, NatsIntake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.offline_role import OfflineRole
 from liftbridge.broker.partitions.replica.problems import PartitionProblems
@@ -52,7 +52,6 @@ from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.partitions.replica.state import ENDED, ReplicaEvent, ReplicaState, after
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
-from liftbridge.broker.replication.held_messages import EndedLeadership
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
@@ -79,6 +78,7 @@ class PartitionReplica:
 
     Arguments:
         is_named_leader: whether the metadata names this replica as the leader. The role changes later.
+        is_new: whether the partition was just created or resumed, so that no leader has come before.
         replicates_only: whether the partition is paused, and its log is open only for replication.
         space: the disk space monitor. Messages are refused while space is low. None disables the check.
         changed: called when `worst_problem` changes or `ready` is set.
@@ -90,7 +90,7 @@ class PartitionReplica:
         ready: set when the role has started, or when it is clear that it will not start.
         prefix: the encoded stream name and partition id, which are part of each message to subscribers.
         predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
-        standby: holds plain NATS messages in case the leader fails. None while the partition gets none.
+        intake: the NATS subscriptions, and what happens to their messages.
         was_opened: whether the log has been opened once, and so has been verified after any power loss.
         cut_off: why clients must use another server, as the rest of a sentence about the partition. Empty
             while they may stay.
@@ -106,6 +106,7 @@ class PartitionReplica:
         "closed",
         "closing",
         "cut_off",
+        "intake",
         "is_named_leader",
         "metadata",
         "predecessor",
@@ -113,7 +114,6 @@ class PartitionReplica:
         "ready",
         "replica_log",
         "replicates_only",
-        "standby",
         "stream",
         "subscribers",
         "waiters",
@@ -127,8 +127,10 @@ class PartitionReplica:
         directory: Path,
         settings: PartitionSettings,
         services: ReplicaDependencies,
+        intakes: IntakeRegistry,
         *,
         is_named_leader: bool,
+        is_new: bool,
         replicates_only: bool,
         space: DiskSpaceMonitor | None,
         changed: Callable[[PartitionReplica], None],
@@ -164,7 +166,7 @@ class PartitionReplica:
         self.cut_off = ""
         self.is_named_leader = is_named_leader
         self.predecessor = ""
-        self.standby: Standby | None = None
+        self.intake = NatsIntake(self.replica_log, intakes, is_first=is_new and is_named_leader)
         self._sleeping: trio.lowlevel.Task | None = None
         self._changed = changed
         self._services = services
@@ -362,13 +364,6 @@ class PartitionReplica:
         return not self.replicates_only and self.stream.mirror is None
 
     @property
-    def queue_group(self) -> str:
-        """The default NATS queue group of the leader. After a leadership transfer, the new leader uses the
-        previous leader's group instead."""
-        own = f"{self.stream.stream_id}.{self.metadata.id}.{self.metadata.leader_epoch}"
-        return self.stream.group or f"{own}.{self._services.ingest.abandoned_links}"
-
-    @property
     def successors(self) -> set[str]:
         """The brokers that could lead instead of this one, according to the metadata."""
         return {*self.metadata.isr, *self.metadata.elr} - {self._broker}
@@ -433,11 +428,12 @@ class PartitionReplica:
         else:
             if self.leader_role is not None:
                 self.leader_role.stop(str(problem), Reason.UNKNOWN)
-            # In a load-balance group, unsubscribe instead of rejecting, so that NATS picks another stream.
-            refusals = None if self.stream.group else self.replica_log.role.take_refusals()
-            offline = OfflineRole(self.replica_log, problem, refusals)
+            if self.stream.group:  # instead of rejecting, so that NATS picks another stream
+                self.intake.unsubscribe()
+            offline = OfflineRole(problem)
             self.transition(ReplicaEvent.FAILED, offline)
             self.withdraw(lost=offline.is_lost)
+        self.intake.reject(Reason.UNKNOWN, str(offline.problem))
         self._problem_changed()
 
     def _fail_to_lead(self, error: Exception) -> None:
@@ -470,18 +466,15 @@ class PartitionReplica:
         if role is not None:
             previous, self.replica_log.role = self.replica_log.role, role
             previous.end()
-        self.update_standby()
+        self._update_intake()
         self.waiters.wake()
 
-    def update_standby(self) -> None:
-        """Give `standby` to the current role, and let it listen if this replica may lead next."""
-        role, standby = self.replica_log.role, self.standby
-        if isinstance(role, LeaderRole | FollowerRole):
-            role.standby = standby
-        if standby is not None:
-            standby.update(follows=isinstance(role, FollowerRole) and self._state is ReplicaState.FOLLOWING)
-            if standby.subscriptions is not None and (self._state in ENDED or self.offline_role is not None):
-                standby.reset()
+    def _update_intake(self) -> None:
+        self.intake.update(
+            follows=isinstance(self.replica_log.role, FollowerRole) and self._state is ReplicaState.FOLLOWING,
+            is_named_leader=self.is_named_leader,
+            is_usable=self._state not in ENDED and self.offline_role is None,
+        )
 
     def record_commit(self) -> None:
         """Update the log's entry in the manifest."""
@@ -494,22 +487,21 @@ class PartitionReplica:
         if self.closing or self.offline_role is not None:
             return None
         if not self.is_named_leader:
-            follower = FollowerRole(self.replica_log)
+            follower = FollowerRole(self.replica_log, self.intake)
             self.transition(ReplicaEvent.FOLLOWS, follower)
             return follower
         try:
-            leader = LeaderRole(self.replica_log)
+            leader = LeaderRole(self.replica_log, self.intake)
         except (OSError, LogError, ValueError) as error:
             self._fail_to_lead(error)
             return None
-        leader.refusals = self.replica_log.role.take_refusals()
         self.transition(ReplicaEvent.BEGINS, leader)
         return leader
 
     def on_reopened(self) -> None:
         """Leave the offline state. Messages are still rejected until the next role subscribes."""
         if self._state is ReplicaState.OFFLINE:  # otherwise it was paused, moved or deleted meanwhile
-            self.transition(ReplicaEvent.REOPENED, ReplicaRole(self.replica_log.role.take_refusals()))
+            self.transition(ReplicaEvent.REOPENED, ReplicaRole())
             self._problem_changed()
 
     def set_ready(self) -> None:
@@ -587,7 +579,7 @@ class PartitionReplica:
                 except (OSError, LogError, ValueError) as error:
                     self._fail_to_lead(error)
             self.waiters.wake()
-        self.update_standby()
+        self._update_intake()
         # Do this even if the partition is unchanged, because this server's broker epoch may have changed.
         if isinstance(self.replica_log.role, FollowerRole):
             self.replica_log.role.follow()
@@ -598,8 +590,7 @@ class PartitionReplica:
         self.stream = self.replica_log.stream = stream
         before, self.metadata, self.replica_log.metadata = self.metadata, metadata, metadata
         if (metadata.erasures, metadata.purged) != (before.erasures, before.purged):
-            if self.standby is not None:
-                self.standby.prepare_removal()
+            self.intake.prepare_removal()
             self.replica_log.hide_removed()
         if metadata is not before:
             self._services.repairer.retry(self)
@@ -612,9 +603,7 @@ class PartitionReplica:
         self.replica_log.apply_settings(settings)
         if self.leader_role is not None:
             self.leader_role.apply_settings()
-        if self.replica_log.role.refusals is not None:
-            self.replica_log.adjust(self.replica_log.role.refusals)
-        self.update_standby()
+        self.intake.apply_settings()
         self._wake_task()
         self.waiters.wake()
 
@@ -623,7 +612,7 @@ class PartitionReplica:
         self.stop()
         if self.leader_role is not None:
             self.leader_role.stop("the stream was deleted", Reason.UNKNOWN)
-        self.transition(ReplicaEvent.DELETED, ReplicaRole(self.replica_log.role.take_refusals()))
+        self.transition(ReplicaEvent.DELETED, ReplicaRole())
 
     def mark_moved(self, stream: StreamRecord, metadata: PartitionRecord) -> None:
         """Stop the replica, because it was moved to another server. If it leads, it buffers new messages for
@@ -673,7 +662,7 @@ class PartitionReplica:
         """Stop leading. Messages that arrive from here on are neither stored nor acked here."""
         self.is_named_leader = False
         if self.leader_role is None:
-            self.replica_log.role.end()  # the role may have a subscription that rejects messages
+            self._update_intake()  # it may have been rejecting messages
             return
         self._stop_leading(self.leader_role)
         if self.serves_as_leader:
@@ -684,22 +673,9 @@ class PartitionReplica:
         """Stop storing messages, and hold new ones for the successor if there is one."""
         own, metadata = self._broker, self.metadata
         has_successor = self._state is not ReplicaState.PAUSED and metadata.leader not in ("", own)
-        if leader_role.receives and has_successor and self._hands_over(own, metadata):
-            refused = leader_role.refused_before_holding
-            held = leader_role.hand_over(NOT_LEADER)
-            sids = held.detach()
-            leadership = EndedLeadership(
-                name=str(self),
-                sink=held.sink,
-                group=held.joinable_group,
-                epoch=self.log.last_epoch,
-                release=held.release,
-                refused=refused,
-                suspected_gap=lambda: leader_role.suspected_gap,
-                successor=metadata.leader,
-                report_gap=None if self.standby is None or metadata.readonly else self.standby.gap_reporter(),
-            )
-            self._services.held_messages.hold(key_of(self), leadership, sids)
+        if self.intake.can_hand_over and has_successor and self._hands_over(own, metadata):
+            leader_role.hand_over(NOT_LEADER)
+            self._services.held_messages.hold(key_of(self), self.intake.hand_over())
         else:
             leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 

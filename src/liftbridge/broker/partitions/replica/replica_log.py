@@ -29,8 +29,6 @@ from liftbridge.broker.partition_health import PartitionHealthProblem, Partition
 from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
 from liftbridge.broker.partitions.nats.ingest import IngestConnection
 from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLookup
-from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
-from liftbridge.broker.partitions.nats.plain_subjects import plain_route, private_prefix, private_subject
 from liftbridge.broker.partitions.nats.writable_subjects import WritableSubjects
 from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
@@ -453,6 +451,7 @@ class ReplicaLog(ReplicaProgress):
             deduplication=None if log is None else log.deduplication,
             mark=copy_mark(self.stream.stream_id.bytes, self.metadata.id),
         )
+        sink.copies = services.paths.copies
         self.configure_sink(sink)
         return sink
 
@@ -470,27 +469,6 @@ class ReplicaLog(ReplicaProgress):
             key_tokens=stream.settings.key_from_subject or 0,
             tombstones=options.compact and options.tombstones,
         )
-
-    def reception(self, sink: PartitionSink, group: str) -> NatsSubscriptions:
-        """Create the NATS subscriptions for the partition's subjects, without starting them."""
-        connection, spawn = self.services.ingest.connection, self.services.spawn
-        reception = NatsSubscriptions(connection, spawn, group, sink, is_balanced=bool(self.stream.group))
-        self.adjust(reception)
-        return reception
-
-    def adjust(self, reception: NatsSubscriptions) -> None:
-        """Update subscriptions and their sink to the stream's current subjects and settings."""
-        sink, subjects = reception.sink, self.stream.partition_subjects(self.metadata.id)
-        self.configure_sink(sink)
-        if sink.json_name:
-            sink.is_answered_by = partial(self.services.answering.is_answered_by, self.stream.group)
-        if (route := plain_route(self.settings.namespace, self.stream)) is not None:
-            sink.receive_privately(private_prefix(route, self.metadata.id), route.mark)
-            subjects += (private_subject(route, self.metadata.id),)
-        # The sink's exclusion is never removed, because messages for an old subject may still be in flight.
-        if self.settings.excluded_subjects:
-            sink.skip_subjects(self.settings.excluded_subjects.encode())
-        reception.set_subjects(subjects)
 
     def send_refusals(self, sink: PartitionSink) -> None:
         """Send a sink's negative acks, unless another stream or a new leader may store the messages.

@@ -2,10 +2,12 @@
 
 | role | what it owns |
 |---|---|
-| `LeaderRole` (`leader_role.py`) | the NATS subscription, the current batch, pending acks and the followers |
+| `LeaderRole` (`leader_role.py`) | the current batch, pending acks and the followers |
 | `FollowerRole` (`follower_role.py`) | the fetches from the leader |
-| `OfflineRole` (`offline_role.py`) | the problem of the log, and the subscription that refuses messages |
-| `ReplicaRole` itself | at most a subscription that rejects messages, until the next role begins |
+| `OfflineRole` (`offline_role.py`) | the problem of the log |
+| `ReplicaRole` itself | nothing, until the next role begins |
+
+The NATS subscriptions outlast roles, and belong to the replica's intake (`intake.py`).
 
 A replica stores messages only while its role is `LeaderRole`, which `PartitionReplica.leader_role` returns.
 The leader of a paused partition with several replicas has no NATS subscription, and so receives no messages.
@@ -24,7 +26,6 @@ from collections.abc import Awaitable, Callable, Set
 
 import trio
 
-from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
 from liftbridge.log import ReceivedBatches
 
 
@@ -32,15 +33,12 @@ class ReplicaRole:
     """The base class of replica roles, and the role of a replica that is opening, closing or between roles.
 
     Attributes:
-        refusals: NATS subscriptions whose messages get negative acks until another role subscribes, so that
-            publishers do not have to wait for a timeout.
         nursery: the nursery for the tasks of a leader or follower. None once it has been cancelled.
     """
 
-    __slots__ = ("nursery", "refusals")
+    __slots__ = ("nursery",)
 
-    def __init__(self, refusals: NatsSubscriptions | None = None) -> None:
-        self.refusals = refusals
+    def __init__(self) -> None:
         self.nursery: trio.Nursery | None = None
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
@@ -54,20 +52,9 @@ class ReplicaRole:
             self.nursery.cancel_scope.cancel()
             self.nursery = None
 
-    def take_refusals(self) -> NatsSubscriptions | None:
-        """Detach and return the NATS subscriptions whose messages get negative acks, for the next role."""
-        refusals, self.refusals = self.refusals, None
-        return refusals
-
     def end(self) -> None:
         """Cancel the role's tasks and release its resources immediately."""
         self.cancel()
-        if self.refusals is not None:
-            self.refusals.end()
-            self.refusals = None
-
-    async def wait_subscribed(self) -> None:
-        """Wait until NATS has processed the role's subscriptions. Only a leader has to wait."""
 
     def followed_at(self, rivals: Set[str]) -> float:
         """Return the latest time at which all of `rivals` are known to have followed this replica."""

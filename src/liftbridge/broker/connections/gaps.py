@@ -1,9 +1,9 @@
-"""Tracks the periods in which plain NATS messages may have been lost on their way to this server.
+"""Shows the periods in which plain NATS messages may have been lost, in the log, the status and the metrics.
 
 NATS delivers at most once: it buffers nothing for a lost connection, and it disconnects slow consumers. Only
 publishers that wait for acks notice such a loss, so the server has to report it.
 
-Tests: tests/net/nats/test_nats_move.py, tests/broker/cluster/test_nats_paths.py.
+Tests: tests/virtual/test_virtual_gaps.py, tests/broker/cluster/test_nats_paths.py.
 """
 
 from __future__ import annotations
@@ -51,16 +51,14 @@ class DeliveryGapTracker:
         self.count = 0
         self._newest: dict[tuple[str, int] | None, DeliveryGap] = {}
 
-    def add(self, gap: DeliveryGap) -> None:
-        self.count += 1
-        gap.log()
-        self.show(gap)
-
-    def show(self, gap: DeliveryGap) -> None:
-        """Show a gap without counting or logging it, as when it has become longer."""
+    def show(self, gap: DeliveryGap, *, is_new: bool) -> None:
+        """Show a gap. It is not new if it has only become longer, or another server has counted it."""
+        self.count += is_new
         before = self._newest.pop(gap.partition, None)
-        if before is not None and before.begin < gap.begin <= before.end:
-            gap = replace(gap, begin=before.begin, end=max(before.end, gap.end))
+        if before is not None and before.begin <= gap.end and gap.begin <= before.end:
+            gap = replace(gap, begin=min(before.begin, gap.begin), end=max(before.end, gap.end))
+        elif before is not None and gap.end < before.begin:
+            gap = before
         self._newest[gap.partition] = gap
         if len(self._newest) > MAX_KEPT:
             del self._newest[next(iter(self._newest))]
@@ -73,4 +71,4 @@ class DeliveryGapTracker:
 
 
 def _clock(timestamp: int) -> str:
-    return datetime.fromtimestamp(timestamp / 1e9, timezone.utc).strftime("%H:%M:%S.%f")[:-5]
+    return datetime.fromtimestamp(timestamp / 1e9, timezone.utc).strftime("%Y-%m-%d %H:%M:%S.%f")[:-5]

@@ -1,0 +1,118 @@
+"""The periods in which a replica cannot prove that its partition has received and stored all NATS messages.
+
+A subscription covers the time from its confirmation until the last PING that NATS has answered behind its
+messages. Any other time is a gap, unless a complete standby fills it. A gap is reported if the stream is
+known to get no-ack messages, and otherwise stays in the partition's record until one arrives.
+
+Invariant: an open gap ends only as a recorded one, or with `discard`.
+
+Tests: tests/virtual/test_virtual_gaps.py.
+"""
+
+from __future__ import annotations
+
+from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder, shown_gap
+from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
+from liftbridge.core.metadata.nats_gaps import Gap, GapRecord
+from liftbridge.core.metadata.validation import RESERVED_NAMES
+
+# Messages and subscriptions need time to cross NATS, so a gap is this many ns wider at both ends.
+GAP_MARGIN = 10**9
+# With its default settings, NATS gives a dead connection a share of its queue groups for up to this many ns.
+DEAD_MEMBER_NS = 360 * 10**9
+_EARLIER = "its leader was absent or could not store them, before the stream was known to get such messages"
+
+
+class Coverage:
+    """The open gap of one replica, and its access to the partition's record.
+
+    Attributes:
+        open: the gap that lasts until now, if any. Its `until_ns` is the earliest time at which it can end.
+    """
+
+    __slots__ = ("_is_shown", "_recorder", "_replica", "open")
+
+    def __init__(self, replica: ReplicaLog, recorder: GapRecorder) -> None:
+        self._replica = replica
+        self._recorder = recorder
+        self._is_shown = False
+        self.open: Gap | None = None
+
+    @property
+    def record(self) -> GapRecord:
+        return self._recorder.record_of(self._replica.stream, self._replica.metadata)
+
+    @property
+    def unreported(self) -> Gap | None:
+        gap = self.record.unreported
+        return None if gap is None else gap._replace(reason=_EARLIER)
+
+    def begin(self, since_ns: int, reason: str, *, lasts_ns: int = 0) -> None:
+        """Open a gap, or extend the open one, unless the partition takes no messages from NATS anyway."""
+        stream, now = self._replica.stream, self._replica.services.clock()
+        if not (self._replica.metadata.readonly or stream.name in RESERVED_NAMES):
+            gap = Gap(min(max(since_ns, stream.creation_ns), now), now + lasts_ns, reason)
+            self.open = gap.extended(self.open)
+
+    def discard(self) -> None:
+        """Drop the open gap, because a standby has filled it or the next leader will judge it."""
+        self.open, self._is_shown = None, False
+
+    def show(self) -> None:
+        """Show the open gap as far as it has lasted."""
+        if self.open is not None:
+            self._show(self._until_now(self.open), is_new=not self._is_shown)
+            self._is_shown = True
+
+    def end(self, *, is_reported: bool, skips: bool = False, cause: str = "") -> None:
+        """Record the open gap, if any. `cause` says why no standby has filled it.
+
+        `skips` tells the listeners to forget what they hold, which could only be stored out of order.
+        """
+        if self.open is None:
+            return
+        gap = self._until_now(self.open)
+        if cause:
+            gap = gap._replace(reason=f"{gap.reason}, and {cause}")
+        if is_reported:
+            self._report(gap, skips=skips, is_new=not self._is_shown)
+        else:
+            self.add_unreported(gap)
+        self.discard()
+
+    def report(self, since_ns: int, until_ns: int, reason: str) -> None:
+        """Report a period in which no-ack messages are known to have been lost."""
+        self._report(Gap(since_ns - GAP_MARGIN, until_ns, reason))
+
+    def add_unreported(self, gap: Gap) -> None:
+        self._add(GapRecord(unreported=gap._replace(reason="")))
+
+    def report_unreported(self, *, skips: bool) -> None:
+        """Report what the record has kept back, now that the stream is known to get no-ack messages."""
+        if (gap := self.unreported) is not None:
+            self._report(gap, skips=skips)
+
+    def show_recorded(self) -> None:
+        """Show the gap that was reported last, because the server that did so may be gone."""
+        if (gap := self._replica.metadata.gaps.reported) is not None:
+            self._show(gap, is_new=False)
+
+    async def wait_skips_committed(self) -> None:
+        await self._recorder.wait_skips_committed(self._replica.stream, self._replica.metadata.id)
+
+    def _until_now(self, gap: Gap) -> Gap:
+        until = max(gap.until_ns, self._replica.services.clock() + GAP_MARGIN)
+        return Gap(gap.since_ns - GAP_MARGIN, until, gap.reason)
+
+    def _report(self, gap: Gap, *, skips: bool = False, is_new: bool = True) -> None:
+        shown_gap(self._replica.stream, self._replica.metadata, gap).log()
+        self._show(gap, is_new=is_new)
+        self._add(GapRecord(reported=gap, skips=self.record.skips + 1 if skips else 0))
+
+    def _show(self, gap: Gap, *, is_new: bool) -> None:
+        self._recorder.tracker.show(
+            shown_gap(self._replica.stream, self._replica.metadata, gap), is_new=is_new
+        )
+
+    def _add(self, change: GapRecord) -> None:
+        self._recorder.add(self._replica.stream, self._replica.metadata, change)

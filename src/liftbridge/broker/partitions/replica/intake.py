@@ -1,0 +1,676 @@
+"""The intake of a replica: the one owner of its NATS subscriptions, its standby and its open gap.
+
+`core/replication/intake.py` has the states and their transitions. The replica and its roles report what
+happens to them, and `broker/partitions/handover` drives the steps that involve other servers.
+
+Invariants:
+- Only `_transition` changes the state, and only `_configure_sink` tells the sink what to do with messages.
+- A leader that may have missed messages has an open gap until it is filled or recorded (`coverage.py`).
+- After an interruption, subscriptions are in a new queue group, unless that is a load-balance group.
+- After anything that could make its buffer wrong, a listener starts over with new subscriptions. It therefore
+  holds no message that was published before then, however late NATS would have delivered it.
+
+Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cluster.py.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from liftbridge.broker.events import AutoResetEvent
+from liftbridge.broker.partition_health import (
+    PartitionHealthProblem,
+    PartitionProblemCategory,
+    PartitionProblemCause,
+)
+from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
+from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
+from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP, SharedSubscriptions
+from liftbridge.broker.partitions.replica.coverage import DEAD_MEMBER_NS, GAP_MARGIN, Coverage
+from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
+from liftbridge.broker.partitions.replica.standby import Standby
+from liftbridge.broker.partitions.replica.subscribing import (
+    adjust,
+    describe_refusals,
+    listening_rules,
+    new_queue_group,
+)
+from liftbridge.broker.replication.held_messages import OVERFLOWED, EndedLeadership
+from liftbridge.core.replication.intake import HOLDING, LEADING, QUEUEING, IntakeEvent, IntakeState, after
+from liftbridge.log import ReceivedBatches
+from liftbridge.native._wire import (
+    BatchCommitter,
+    NatsParser,
+    PartitionSink,
+    ProtocolError,
+    StandbyMemory,
+    StandbyMode,
+)
+from liftbridge.protocol.reasons import Reason
+
+_STANDBY_MODES = {
+    IntakeState.LISTENING: StandbyMode.STANDBY_FOLLOW,
+    IntakeState.MERGING: StandbyMode.STANDBY_HOLD_ALL,
+    IntakeState.RECOVERING: StandbyMode.STANDBY_HOLD_ALL,
+    IntakeState.BLOCKED: StandbyMode.STANDBY_HOLD_NO_ACK,
+    # Recovered messages may still be on their way to this server.
+    IntakeState.STORING: StandbyMode.STANDBY_LEAD,
+    IntakeState.TRANSFERRING: StandbyMode.STANDBY_LEAD,
+}
+# Replicas stop listening when a stream has stored about this many messages since its last no-ack one.
+MAX_AWAITED_MESSAGES = 1_000_000
+MIN_AWAITED_PER_PARTITION = 10_000
+# After a change, this many rounds of the coordinator follow each other quickly, enough for an alignment.
+QUICK_ROUNDS = 6
+_CANNOT_WRITE = "its leader could not write"
+_LOST_NATS = "its leader had lost the connection to NATS"
+
+logger = logging.getLogger("liftbridge.partition")
+
+
+@dataclass(eq=False)
+class IntakeRegistry:
+    """What the intakes of a server share.
+
+    Attributes:
+        is_enabled: whether the configuration and the cluster's feature level allow listening.
+        watched: the intakes with a standby or an open gap, which the `StandbyCoordinator` polls.
+        quick_rounds, wakeup: how `poll_soon` reaches it.
+    """
+
+    memory: StandbyMemory
+    shared: SharedSubscriptions
+    gaps: GapRecorder
+    is_enabled: Callable[[], bool]
+    watched: dict[NatsIntake, None] = field(default_factory=dict)
+    quick_rounds: int = 0
+    wakeup: AutoResetEvent = field(default_factory=AutoResetEvent)
+
+    def poll_soon(self) -> None:
+        self.quick_rounds = QUICK_ROUNDS
+        self.wakeup.set()
+
+
+class NatsIntake:
+    """What one replica does with the messages on its subjects.
+
+    Attributes:
+        standby: exists while the stream gets no-ack messages, and during a merge.
+        is_first: whether this replica is about to be the first leader since the partition took messages.
+        setbacks: increases when a recovery has to begin again.
+    """
+
+    __slots__ = (
+        "_committer",
+        "_no_ack_end",
+        "_refused_at_hold",
+        "_registry",
+        "_rules",
+        "_sink",
+        "_subscriptions",
+        "coverage",
+        "is_first",
+        "replica",
+        "setbacks",
+        "standby",
+        "state",
+    )
+
+    def __init__(self, replica: ReplicaLog, registry: IntakeRegistry, *, is_first: bool) -> None:
+        self.replica = replica
+        self.state = IntakeState.IDLE
+        self.coverage = Coverage(replica, registry.gaps)
+        self.standby: Standby | None = None
+        self.is_first = is_first
+        self.setbacks = 0
+        self._registry = registry
+        self._subscriptions: NatsSubscriptions | None = None
+        self._sink: PartitionSink | None = None
+        self._committer: BatchCommitter | None = None  # of a leader
+        self._rules: tuple[object, ...] = ()  # under which it began to listen
+        self._refused_at_hold = 0
+        self._no_ack_end = 0  # the end of the log at the stream's last no-ack message, or at the election
+
+    def __str__(self) -> str:
+        return str(self.replica)
+
+    @property
+    def gets_no_ack(self) -> bool:
+        """Whether the stream is known to get messages that nobody will retry."""
+        return self.standby is not None and self.standby.is_for_no_ack
+
+    @property
+    def may_need_listeners(self) -> bool:
+        """Whether the stream's last no-ack message, or else the election of this leader, is recent."""
+        limit = max(MAX_AWAITED_MESSAGES // len(self.replica.stream.partitions), MIN_AWAITED_PER_PARTITION)
+        return self.replica.written_offset + 1 - self._no_ack_end < limit
+
+    @property
+    def has_listeners(self) -> bool:
+        """Whether the replicas of the partition listen. One that has just become the only one goes on."""
+        metadata = self.replica.metadata
+        is_replicated = len(metadata.replicas) > 1 or self.state is IntakeState.LISTENING
+        is_excluded = metadata.readonly or metadata.paused or self.replica.stream.group
+        return self.gets_no_ack and is_replicated and not is_excluded and self._registry.is_enabled()
+
+    @property
+    def may_listen(self) -> bool:
+        """Whether the replicas listen, and this one leads or could be elected."""
+        return self.has_listeners and self.replica.metadata.is_candidate(
+            self.replica.services.replicator.broker
+        )
+
+    @property
+    def is_subscribed(self) -> bool:
+        return self._subscriptions is not None and self._subscriptions.active
+
+    @property
+    def refusal(self) -> str:
+        """Why NATS refuses some of the subjects; empty if it does not."""
+        return (
+            "" if self._subscriptions is None else max(describe_refusals(self.replica, self._subscriptions))
+        )
+
+    @property
+    def complete_standby(self) -> Standby | None:
+        """The standby, if this replica listens and holds all that its log lacks."""
+        is_listening = self.state is IntakeState.LISTENING
+        return self.standby if is_listening and self.standby and self.standby.state.is_complete else None
+
+    # -- transitions -------------------------------------------------------------------------------------
+
+    def _transition(self, *events: IntakeEvent, before_queued: bytes = b"") -> None:
+        """Change the state. Queued messages are then treated like new ones, after `before_queued`."""
+        before, sink, stored_until = self.state, self._sink, self._stored_until()
+        for event in events:
+            self.state = after(self.state, event)
+        if self.state in QUEUEING and before not in QUEUEING and sink is not None:
+            self._refused_at_hold = sink.counts.messages_refused
+        if self.state in HOLDING and before not in HOLDING and self.standby is not None:
+            self.standby.begin_holding(stored_until)
+            self.watch()
+        self._configure_sink()
+        if before in QUEUEING and self.state not in QUEUEING and sink is not None:
+            if sink.counts.messages_refused > self._refused_at_hold:
+                self.begin_gap(self.replica.log.last_timestamp, OVERFLOWED)
+            self._replay(before_queued + sink.take_held())
+
+    def _configure_sink(self, *, bypass: bool = False, noted: bool = False) -> None:
+        """Make the sink treat messages as the state demands.
+
+        For a replay, messages can instead `bypass` the standby, or only be `noted` there as stored.
+        """
+        sink, standby, mode = self._sink, self.standby, _STANDBY_MODES.get(self.state)
+        if sink is None:
+            return
+        sink.holding = self.state in QUEUEING
+        if standby is None or mode is None or bypass:
+            sink.standby = None
+        else:
+            standby.buffer.mode = StandbyMode.STANDBY_NOTE if noted else mode
+            sink.standby = standby.buffer if standby.buffer.size or mode != StandbyMode.STANDBY_LEAD else None
+        is_wanted = self.state in LEADING and not (standby is not None and standby.has_news)
+        sink.on_no_ack = self.note_no_ack if is_wanted else None
+
+    def _subscribe(self, sink: PartitionSink, group: str = "") -> NatsSubscriptions:
+        """Deliver messages to `sink`, on the present subscriptions if there are any.
+
+        `group` is the queue group of another server, to join.
+        """
+        replica, subscriptions = self.replica, self._subscriptions
+        if subscriptions is not None and (not subscriptions.active or (group and not subscriptions.can_join)):
+            subscriptions.end()
+            subscriptions = None
+        if subscriptions is None:
+            subscriptions = self._registry.shared.create(
+                replica,
+                replica.services.spawn,
+                sink,
+                group or new_queue_group(replica),
+                is_joined=bool(group),
+            )
+        subscriptions.set_sink(sink)
+        subscriptions.set_group(group or subscriptions.group)
+        subscriptions.set_optional(is_optional=False)
+        self._release_sink()
+        self._subscriptions, self._sink = subscriptions, sink
+        adjust(replica, subscriptions)
+        return subscriptions
+
+    def _release_sink(self) -> None:
+        if self._sink is not None:
+            self._sink.standby = None
+            self._sink.on_no_ack = None
+            self._sink = None
+
+    def unsubscribe(self) -> None:
+        """Stop receiving immediately, and forget all held messages."""
+        if self._subscriptions is not None:
+            self._subscriptions.end()
+        self._release_sink()
+        self._subscriptions = self._committer = None
+        self._transition(IntakeEvent.UNSUBSCRIBE)
+        if self.standby is not None:
+            self.standby.reset()
+
+    def update(self, *, follows: bool, is_named_leader: bool, is_usable: bool) -> None:
+        """Apply a change of the metadata, the settings or the replica's state.
+
+        `is_usable` is false if the log has failed or the replica has ended.
+        """
+        replica = self.replica
+        is_leader = replica.metadata.leader == replica.services.replicator.broker
+        self.is_first = is_leader and is_usable and (self.is_first or replica.stream.mirror is not None)
+        if self.state is IntakeState.LISTENING:
+            if not self.has_listeners:
+                self._report_discarded()
+            if not (is_usable and self.may_listen and self._rules == listening_rules(replica)):
+                self.unsubscribe()
+        if not is_named_leader:
+            self._leave_gap()
+            if self.state is IntakeState.REJECTING:
+                self.unsubscribe()
+        if follows:
+            self.listen()
+
+    def apply_settings(self) -> None:
+        """Apply changed subjects and settings of the stream, or of others that share its subjects."""
+        if self.state is IntakeState.LISTENING and self._rules != listening_rules(self.replica):
+            self.unsubscribe()
+            self.listen()
+        elif self._subscriptions is not None:
+            adjust(self.replica, self._subscriptions)
+            self._report_refusals()
+
+    def interrupt(self, since_ns: int, *, was_silent: bool) -> None:
+        """Handle the end of a link to NATS, which has delivered everything until `since_ns`."""
+        if self.state is IntakeState.LISTENING:
+            self.unsubscribe()
+            return
+        if self.state is not IntakeState.STARTING:  # only that group keeps it from receiving messages twice
+            self.leave_queue_group()
+        if self.state in LEADING and self._subscriptions is not None:
+            is_shared = was_silent and bool(self.replica.stream.group)
+            self.begin_gap(since_ns, _LOST_NATS, lasts_ns=DEAD_MEMBER_NS if is_shared else 0)
+            self.fall_behind()
+
+    def leave_queue_group(self) -> None:
+        """Move to a new queue group, because NATS may count a dead connection as a member of this one."""
+        if self._subscriptions is not None:
+            self._subscriptions.set_group(new_queue_group(self.replica))
+
+    def on_messages(self) -> None:
+        """Send the negative acks of a sink that belongs to no leader. The NATS connection calls this."""
+        if self._sink is not None:
+            self.replica.send_refusals(self._sink)
+
+    def _report_refusals(self) -> None:
+        """Update a leader's problems from the subjects that NATS refuses. The connection retries them."""
+        if self.state not in LEADING or self._subscriptions is None:
+            return
+        first, others = describe_refusals(self.replica, self._subscriptions)
+        cause, problems = PartitionProblemCause.NATS_REFUSED, self.replica.problems
+        problems.set(
+            PartitionProblemCategory.SUBSCRIPTION, PartitionHealthProblem(cause, first) if first else None
+        )
+        problems.set(
+            PartitionProblemCategory.MORE_SUBJECTS,
+            PartitionHealthProblem(cause, others, stores=True) if others else None,
+        )
+        if first or others:
+            self.begin_gap(self._stored_until(), "NATS refused a subscription of its leader")
+
+    # -- no-ack messages and gaps ------------------------------------------------------------------------
+
+    def watch(self) -> None:
+        """Have the coordinator poll this intake soon."""
+        self._registry.watched[self] = None
+        self._registry.poll_soon()
+
+    def ensure_standby(self) -> Standby:
+        if self.standby is None:
+            self.standby = Standby(self.replica, self._registry.memory)
+            self.watch()
+        return self.standby
+
+    def activate(self, *, is_news: bool = True) -> Standby:
+        """Note that the stream gets no-ack messages. `is_news` says that one was stored just now."""
+        standby = self.ensure_standby()
+        standby.is_for_no_ack = True
+        if is_news:
+            self._no_ack_end = self.replica.written_offset + 1
+        if self.state in LEADING:
+            self.coverage.report_unreported(skips=self.has_listeners and self.state is IntakeState.STORING)
+        return standby
+
+    def note_no_ack(self) -> None:
+        """Note that this leader has stored a no-ack message."""
+        self.activate().has_news = True
+
+    def take_news(self) -> bool:
+        """Return whether this leader has stored a no-ack message since the last call."""
+        if self.standby is None or not self.standby.has_news:
+            return False
+        self.standby.has_news = False
+        self._configure_sink()
+        return True
+
+    def deactivate(self) -> None:
+        """Drop the standby, because no-ack messages have stopped or the replica has closed."""
+        if self.state is IntakeState.LISTENING:
+            self.unsubscribe()
+        self.standby = None
+        self._configure_sink()
+
+    def begin_gap(self, since_ns: int, reason: str, *, lasts_ns: int = 0) -> None:
+        self.coverage.begin(since_ns, reason, lasts_ns=lasts_ns)
+        self.watch()
+
+    def end_gap(self, cause: str = "") -> None:
+        """Record the open gap, and tell the listeners that this leader goes on without its messages."""
+        self.coverage.end(is_reported=self.gets_no_ack, skips=self.has_listeners, cause=cause)
+
+    def end_gap_if_covered(self, write_problem: str) -> None:
+        """End the open gap of a leader that receives and stores everything again."""
+        replica = self.replica
+        is_storing = self.state in (IntakeState.STORING, IntakeState.TRANSFERRING) and not write_problem
+        if (
+            self.coverage.open
+            and is_storing
+            and replica.services.ingest.connection.is_intact
+            and not self.refusal
+        ):
+            if replica.stream.group:
+                self.end_gap(
+                    "NATS may not have given its share to other streams of the load-balance group, because "
+                    "it needs up to six minutes to notice a dead connection"
+                )
+            elif len(replica.metadata.replicas) == 1:
+                self.end_gap("it has only one replica")
+            else:
+                self.end_gap("" if self.has_listeners else "no other replica was listening")
+
+    def _leave_gap(self) -> None:
+        """End the open gap of a former leader, unless its successor can tell from the checkpoints."""
+        if self.has_listeners:
+            self.coverage.discard()
+        self.end_gap()
+
+    def _stored_until(self) -> int:
+        """Return a time until which this leader has stored all that NATS has delivered to it."""
+        services = self.replica.services
+        if self.state in HOLDING and self.standby is not None:
+            return self.standby.held_since
+        waited = self.replica.settings.batch_max_time
+        return (services.ingest.connection.covered_until or services.clock()) - waited
+
+    # -- listening ---------------------------------------------------------------------------------------
+
+    def listen(self) -> None:
+        """Subscribe as a follower, if that is wanted and possible."""
+        replica = self.replica
+        if (
+            self.state is IntakeState.IDLE
+            and self.may_listen
+            and replica.services.ingest.connection.is_intact
+            and not self._registry.shared.is_taken(replica)
+        ):
+            self._rules = listening_rules(replica)
+            subscriptions = self._subscribe(replica.make_sink(self))
+            self._transition(IntakeEvent.LISTEN)
+            subscriptions.set_optional(is_optional=True)
+            subscriptions.start(self._on_listener_refusal)
+            self.watch()
+        if self.standby is not None:
+            self.standby.state.follow(replica.metadata.leader_epoch)
+
+    def _on_listener_refusal(self) -> None:
+        """Start over when NATS refuses a subject or accepts it again. No alignment begins in between."""
+        if self.state is IntakeState.LISTENING and self.standby is not None:
+            self.standby.reset()
+            self.standby.state.follow(self.replica.metadata.leader_epoch)
+
+    def _report_discarded(self) -> None:
+        """Report the messages that are older than those which a working leader has yet to replicate."""
+        standby = self.complete_standby
+        period = None if standby is None else standby.buffer.forget_messages(standby.buffer.position)
+        if period is not None and period[0] < self.replica.services.clock() - GAP_MARGIN:
+            self.coverage.report(
+                *period, "the partition was paused or made readonly while no leader stored them"
+            )
+
+    def prepare_removal(self) -> None:
+        """Forget what a purge or an erasure may remove from the log. Call this before the log hides it."""
+        if self.state is IntakeState.LISTENING and (standby := self.standby) is not None:
+            standby.forget_duplicates()
+            if standby.state.is_aligning or not standby.state.is_complete or standby.buffer.has_doubts:
+                self.unsubscribe()
+
+    def appended(self, received: ReceivedBatches, count: int) -> None:
+        if self.state is IntakeState.LISTENING and self.standby and not self.standby.match(received, count):
+            self.unsubscribe()
+
+    def truncated(self) -> None:
+        if self.standby is not None:
+            self.standby.buffer.truncate(self.replica.log.next_offset)
+
+    def committed(self) -> None:
+        if self.standby is not None and (missed := self.standby.commit()) is not None:
+            self.coverage.report(
+                *missed, "NATS has delivered messages to a follower that the leader has not stored"
+            )
+
+    # -- rejecting ---------------------------------------------------------------------------------------
+
+    def reject(self, reason: Reason, cause: str) -> None:
+        """Refuse the queued messages and all later ones, if this replica leads or rejects already."""
+        if self._sink is not None and self.state is not IntakeState.LISTENING:
+            self._sink.readonly = True
+            self._sink.refusal = reason, cause
+            self._transition(IntakeEvent.REJECT)
+            self._committer = None
+            if self.standby is not None:
+                self.standby.reset()
+
+    async def subscribe_to_reject(self, cause: str) -> None:
+        """Subscribe so that publishers get negative acks instead of a timeout. Refusals of NATS are ignored,
+        because the unusable log is the more severe problem."""
+        self.unsubscribe()
+        subscriptions = self._subscribe(self.replica.make_sink(self))
+        self.reject(Reason.UNKNOWN, cause)
+        await subscriptions.begin(lambda: None)
+
+    def note_offline(self) -> None:
+        """Open a gap, because this replica should lead and its log is unusable."""
+        replica = self.replica
+        self.begin_gap(
+            replica.log.last_timestamp if replica.is_open else replica.services.clock(), _CANNOT_WRITE
+        )
+
+    # -- leading -----------------------------------------------------------------------------------------
+
+    def lead_without_nats(self, committer: BatchCommitter) -> None:
+        """Begin to lead a mirror, or a paused partition."""
+        self.unsubscribe()
+        self._committer, self._sink = committer, committer.sink
+        self._transition(IntakeEvent.START, IntakeEvent.STARTED)
+
+    async def start(self, committer: BatchCommitter, event: IntakeEvent, group: str) -> None:
+        """Subscribe as the leader, and keep messages back until `started`. The role may end meanwhile."""
+        if event is IntakeEvent.START_MERGE:
+            self.ensure_standby()
+        if self.state is IntakeState.LISTENING and event is not IntakeEvent.START_MERGE:
+            self.unsubscribe()
+        subscriptions = self._subscribe(committer.sink, group)
+        self._committer = committer
+        self.is_first = False
+        self._no_ack_end = self.replica.log.next_offset
+        self._transition(event)
+        self.coverage.show_recorded()
+        if self.gets_no_ack:
+            self.activate()
+        await subscriptions.begin(self._report_refusals)
+        self._report_refusals()
+        if self.state in LEADING and not self.replica.services.ingest.connection.is_intact:
+            self.begin_gap(self._stored_until(), _LOST_NATS)
+
+    def started(self, handed_over: bytes, *, is_whole: bool) -> None:
+        """Go on after the messages of the predecessor. `is_whole` says that it has missed none of its own."""
+        if self.state is IntakeState.MERGING and self.standby is not None:
+            self._transition(IntakeEvent.STARTED)
+            if handed_over:
+                self.standby.prepare_replay()
+                self.note_recovered(handed_over)
+                self.store_recovered(self.standby.take_older(is_whole=is_whole) + handed_over)
+        elif self.has_listeners:  # the messages of two members of a queue group have no order
+            self._transition(IntakeEvent.STARTED, IntakeEvent.FALL_BEHIND, before_queued=handed_over)
+        else:
+            self._transition(IntakeEvent.STARTED, before_queued=handed_over)
+
+    async def wait_subscribed(self) -> None:
+        """Wait until NATS has processed a leader's subscriptions to the partition's current subjects."""
+        if self.state in LEADING and self._subscriptions is not None:
+            await self._subscriptions.wait_changed()
+
+    def fall_behind(self, event: IntakeEvent = IntakeEvent.FALL_BEHIND) -> None:
+        """Hold new messages until those of a listener are stored, if this replica leads and has listeners."""
+        if (
+            self._committer is None
+            or self.standby is None
+            or not (self.has_listeners or self.state in HOLDING)
+        ):
+            return
+        if event is IntakeEvent.FALL_BEHIND:
+            self._committer.complete_batch()
+        self.setbacks += 1
+        self.standby.mark_incomplete()
+        self._transition(event)
+
+    def note_unwritten(self) -> None:
+        """Recover the no-ack messages of a batch that was not appended, or else report them as lost."""
+        self.begin_gap(self._stored_until(), _CANNOT_WRITE)
+        self.fall_behind(IntakeEvent.WRITE_FAILED)
+
+    def set_write_problem(self, problem: str) -> None:
+        """Let a leader that holds messages refuse the awaited ones for as long as it cannot write."""
+        if self.state in HOLDING and self._sink is not None:
+            if problem and not self._sink.readonly:
+                self._sink.refusal = Reason.UNKNOWN, problem
+            self._transition(IntakeEvent.WRITE_FAILED if problem else IntakeEvent.WRITABLE)
+
+    def note_recovered(self, messages: bytes) -> None:
+        """Let messages from another server, which are about to be stored, cancel those of the standby."""
+        assert self.standby is not None, f"{self} recovers nothing"
+        self.standby.buffer.noted_offset = self.replica.log.next_offset
+        self._configure_sink(noted=True)
+        self._replay(messages)
+        self._configure_sink()
+
+    def store_recovered(self, messages: bytes) -> None:
+        """Store messages without offering them to the standby. If a write fails, the rest is dropped."""
+        self._configure_sink(bypass=True)
+        self._replay(messages, stop_at_setback=True)
+        self._configure_sink()
+
+    def recovered(self) -> None:
+        self._transition(IntakeEvent.RECOVERED)
+        self._report_refusals()
+
+    def shrink_standby(self) -> None:
+        """Free what a leader's standby has kept for recovered messages that were still on their way."""
+        if self.standby is not None:
+            self.standby.buffer.release(0)
+            self._configure_sink()
+
+    def _replay(self, messages: bytes, *, stop_at_setback: bool = False) -> None:
+        """Give messages in the NATS protocol to a leader's sink, and append them."""
+        committer, setbacks = self._committer, self.setbacks
+        if not messages or committer is None:
+            return
+        parser = NatsParser(len(messages))
+        parser.attach(1, committer.sink)
+        parser.feed(messages)
+        try:
+            while parser.parse(self.replica.services.clock()):
+                committer.append()
+                if stop_at_setback and self.setbacks != setbacks:
+                    break
+        except ProtocolError as error:
+            logger.warning("%s: the messages that the previous leader held are lost: %s", self, error)
+        parser.take_touched()
+        committer.append()
+        self.replica.send_refusals(committer.sink)
+
+    # -- the end of a leadership -------------------------------------------------------------------------
+
+    def begin_transfer(self) -> bool:
+        """Queue new messages for the next leader. Returns False if this one is not storing them."""
+        if self._committer is not None and self.is_subscribed:
+            self._committer.append()
+            if self.state is IntakeState.STORING:
+                self._transition(IntakeEvent.TRANSFER)
+                return True
+        return False
+
+    def resume(self) -> None:
+        """Undo `begin_transfer`, and store the queued messages, unless another server leads by now."""
+        self._transition(IntakeEvent.RESUME)
+
+    @property
+    def can_hand_over(self) -> bool:
+        return self.state in (IntakeState.STORING, IntakeState.TRANSFERRING) and self.is_subscribed
+
+    def hand_over(self) -> EndedLeadership:
+        """Give up the subscriptions, whose sink goes on queueing messages for the next leader."""
+        subscriptions, replica = self._subscriptions, self.replica
+        assert subscriptions is not None, f"{self} receives no messages"
+        self.end_gap()
+        self._transition(IntakeEvent.TRANSFER)
+        self._subscriptions, since = None, replica.log.last_timestamp
+        leadership = EndedLeadership(
+            name=str(self),
+            sink=subscriptions.sink,
+            group=subscriptions.group if subscriptions.can_join else SHARED_GROUP,
+            sids=subscriptions.detach(),
+            release=subscriptions.release,
+            epoch=replica.log.last_epoch,
+            next_offset=replica.log.next_offset,
+            refused=self._refused_at_hold,
+            unreported=self.coverage.unreported,
+            successor=replica.metadata.leader,
+            record_loss=lambda reason: self._record_loss(since, reason),
+        )
+        self.unsubscribe()
+        return leadership
+
+    def _record_loss(self, since_ns: int, reason: str) -> None:
+        lost = Coverage(self.replica, self._registry.gaps)  # this replica may lead again by now
+        lost.begin(since_ns, reason)
+        lost.end(is_reported=self.gets_no_ack)
+
+    async def finish(self) -> None:
+        """Unsubscribe, and wait until the messages in flight have arrived."""
+        if self._subscriptions is not None:
+            await self._subscriptions.finish()
+
+    def close(self) -> None:
+        """Store what has arrived and unsubscribe, before the log is closed."""
+        if self._subscriptions is not None:
+            self._subscriptions.end()
+        if self.state is IntakeState.STARTING:
+            self._transition(IntakeEvent.STARTED)
+        self.resume()
+        standby = self.standby
+        if self.state is IntakeState.RECOVERING and standby is not None:
+            if standby.state.is_complete:
+                self.coverage.discard()
+            if self.coverage.open is None or not self.has_listeners:  # otherwise the next leader has more
+                standby.prepare_replay()
+                self.store_recovered(standby.buffer.take(standby.buffer.position, standby.buffer.size + 1))
+        elif self.state in HOLDING and standby is not None:
+            self.begin_gap(standby.held_since, "its leader was closed before it could store them")
+        self._leave_gap()
+        self.unsubscribe()
+        self.deactivate()

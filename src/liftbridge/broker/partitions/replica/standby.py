@@ -1,0 +1,142 @@
+"""The standby of a replica: the no-ack messages that it has heard on NATS, matched with its log.
+
+A follower's standby holds what the log lacks, so that it is not lost with the leader. A leader's holds new
+messages while older ones are recovered. `core/replication/standby.py` has the rules, and `intake.py` owns the
+standby and its subscriptions.
+
+Invariant: while the replica listens, the buffer learns of every record that is appended or truncated.
+
+Tests: tests/virtual/test_virtual_standby.py.
+"""
+
+from __future__ import annotations
+
+import sys
+
+import trio
+
+from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
+from liftbridge.core.replication.standby import ListenerState
+from liftbridge.log import LogError, ReceivedBatches
+from liftbridge.native._wire import StandbyBuffer, StandbyMemory
+
+# How many of its newest messages a new leader examines for no-ack ones.
+EXAMINED_MESSAGES = 100
+
+
+class Standby:
+    """The messages that one replica holds.
+
+    Attributes:
+        is_for_no_ack: whether the stream gets no-ack messages. Otherwise this only serves a merge.
+        has_news: whether this leader has stored a no-ack message since it last told the stream's replicas.
+        alignment_generation: increases when this leader may have stored messages twice, or has skipped some.
+        listeners: on a leader, when each replica last asked for a checkpoint.
+        complete_listeners: those of them that hold all that the log lacks.
+        held_since: on a leader that holds messages, a time before all of them, in ns since the epoch.
+    """
+
+    def __init__(self, replica: ReplicaLog, memory: StandbyMemory) -> None:
+        self._replica = replica
+        self.buffer = StandbyBuffer(memory)
+        self.state = ListenerState(self.buffer)
+        self.is_for_no_ack = False
+        self.has_news = False
+        self.alignment_generation = 0
+        self.listeners: dict[str, float] = {}
+        self.complete_listeners: set[str] = set()
+        self.held_since = 0
+        self._covered_until: float | None = None
+        self._position_at_hold = 0
+        self._evicted_at_hold = 0
+
+    def reset(self) -> None:
+        """Forget all messages."""
+        self.buffer.clear()
+        self.alignment_generation = 0
+        self.listeners.clear()
+        self.complete_listeners.clear()
+        self.mark_incomplete()
+
+    def mark_incomplete(self) -> None:
+        """Note that messages were missed, so that the buffer has to be aligned again."""
+        self.state = ListenerState(self.buffer)
+
+    def forget_duplicates(self) -> None:
+        self.buffer.forget_duplicates(self._replica.log.deduplication, self._replica.high_watermark + 1)
+
+    # -- on a follower
+
+    def match(self, received: ReceivedBatches, count: int) -> bool:
+        """Match the last `count` of the leader's batches, as far as they were appended. Returns False if held
+        messages may have been removed from them."""
+        log = self._replica.log
+        numbers = range(received.number - count, received.number)
+        has_gaps = any(received[each][1] - received[each][0] > received.records(each) for each in numbers)
+        if has_gaps or (fingerprints := log.writer.fingerprints(received, count)) is None:
+            return False
+        self.buffer.add_records(fingerprints, 0, log.next_offset)
+        return True
+
+    def commit(self) -> tuple[int, int] | None:
+        """Forget what the high watermark has made unnecessary. Returns a period that the leader missed."""
+        missed = self.state.commit(self._replica.high_watermark + 1)
+        self._covered_until = self.state.covered_until or self._covered_until
+        return missed
+
+    def take_covered_until(self) -> int | None:
+        """Return until when the previous leader has proven to store all messages, in ns since the epoch."""
+        until, self._covered_until = self._covered_until, None
+        if until is None:
+            return None
+        return self._replica.services.clock() - int((trio.current_time() - until) * 1e9)
+
+    # -- on a leader
+
+    def begin_holding(self, since_ns: int) -> None:
+        self.held_since = since_ns
+        self._position_at_hold = self.buffer.position
+        self.forget_overflow()
+
+    def forget_overflow(self) -> None:
+        self._evicted_at_hold = self.buffer.evicted
+
+    @property
+    def has_overflowed(self) -> bool:
+        """Whether messages were dropped for lack of memory since `begin_holding` or `forget_overflow`."""
+        return self.buffer.evicted > self._evicted_at_hold
+
+    def prepare_replay(self) -> None:
+        """Make the unmatched messages exactly those that have to be stored."""
+        self.forget_duplicates()
+        if self.buffer.has_doubts:
+            self.alignment_generation += 1
+            self.buffer.repeat_newest()
+
+    def take_older(self, *, is_whole: bool) -> bytes:
+        """Return what has to be stored before the messages of the predecessor, which were just noted.
+
+        If the predecessor's buffer `is_whole`, anything among them that only this replica has received was in
+        its uncommitted tail, and so goes first too.
+        """
+        if not self.state.is_complete:
+            return b""
+        first = self.buffer.position_of(self._replica.log.next_offset)
+        if first is None:
+            first = self._position_at_hold
+        elif is_whole:
+            first = max(first, min(self._position_at_hold, self.buffer.newest_match()))
+        return self.buffer.take(first, sys.maxsize)
+
+
+def ends_with_no_ack(replica: ReplicaLog) -> bool:
+    """Return whether the newest messages of a log include a no-ack one, if the page cache can tell."""
+    log = replica.log
+    if log.start_offset == log.next_offset:
+        return False
+    try:
+        first = max(log.start_offset, log.next_offset - EXAMINED_MESSAGES)
+        payload, batches = log.reader.read_batches(first, 0, nowait=True)
+        return bool(log.writer.fingerprints(ReceivedBatches(payload, 0), len(batches)))
+    except (OSError, LogError, ValueError):  # the next such message activates the standby
+        return False

@@ -1,0 +1,71 @@
+"""Fits a replica's NATS subscriptions and their sink to its stream, and explains those that NATS refuses.
+
+Tests: tests/system/server/test_server_subjects.py.
+"""
+
+from __future__ import annotations
+
+import secrets
+from functools import partial
+
+from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
+from liftbridge.broker.partitions.nats.plain_subjects import plain_route, private_prefix, private_subject
+from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
+
+
+def new_queue_group(replica: ReplicaLog) -> str:
+    """Return the stream's load-balance group, or else a queue group that no other subscription is in."""
+    stream = replica.stream
+    return stream.group or f"{stream.stream_id}.{replica.metadata.id}.{secrets.token_hex(8)}"
+
+
+def adjust(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> None:
+    """Update subscriptions and their sink to the current subjects and settings of the stream."""
+    stream, number, settings = replica.stream, replica.metadata.id, replica.settings
+    sink, subjects = subscriptions.sink, stream.partition_subjects(number)
+    answering = replica.services.answering
+    replica.configure_sink(sink)
+    sink.shares_envelope_acks, sink.shares_json_acks = answering.shared_acks(stream, number)
+    if sink.json_name:
+        sink.is_answered_by = partial(answering.is_answered_by, stream.group)
+    if (route := plain_route(settings.namespace, stream)) is not None:
+        sink.receive_privately(private_prefix(route, number), route.mark)
+        subjects += (private_subject(route, number),)
+    # The sink's exclusion is never removed, because messages for an old subject may still be in flight.
+    if settings.excluded_subjects:
+        sink.skip_subjects(settings.excluded_subjects.encode())
+    subscriptions.set_subjects(subjects)
+
+
+def listening_rules(replica: ReplicaLog) -> tuple[object, ...]:
+    """Return what determines which messages a listener has to hold. It starts over when that changes."""
+    stream, settings, metadata = replica.stream, replica.settings, replica.metadata
+    return (
+        stream.partition_subjects(metadata.id),
+        stream.refuses_misplaced_keys and (len(stream.partitions), stream.settings.key_from_subject),
+        settings.nats_acks,
+        settings.check_offsets,
+        metadata.readonly_times,
+        metadata.gaps.skips,
+        replica.services.paths.copies.marks_shared,
+        replica.services.answering.shared_acks(stream, metadata.id),
+    )
+
+
+def describe_refusals(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> tuple[str, str]:
+    """Return why NATS refuses the subject on which gRPC publishers depend, and why it refuses others.
+
+    Those publishers need the partition's first subject and, with `nats-plain`, its private subject. Without
+    that setting, the private subject is unused.
+    """
+    if not (refused := subscriptions.refused):
+        return "", ""
+    stream, number = replica.stream, replica.metadata.id
+    texts = {subject: f"NATS does not deliver {subject!r}: {why}" for subject, why in refused.items()}
+    for subject in stream.zero_subjects:
+        texts.pop(subject, None)  # only a warning; see `ReplicaManager.zero_subject_warnings`
+    route = plain_route(replica.settings.namespace, stream)
+    private = texts.pop(private_subject(route, number), "") if route else ""
+    is_needed = stream.settings.uses_private_subjects
+    first = private if is_needed and private else texts.pop(stream.partition_subject(number), "")
+    return first, next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")

@@ -1,0 +1,144 @@
+"""The states of a replica's intake from NATS, and the plan with which a new leader takes over.
+
+`broker/partitions/replica/intake.py` carries these out. A state alone decides what happens to a message:
+
+| state | the replica | a message is |
+|---|---|---|
+| `IDLE` | has no subscriptions | |
+| `LISTENING` | follows | held by the standby until the log has it, or dropped if its publisher will retry |
+| `REJECTING` | is named leader, but has no usable log | refused |
+| `STARTING` | is taking over | queued behind what its predecessor hands over |
+| `MERGING` | is taking over, and may hear what its predecessor does | held by the standby |
+| `RECOVERING` | leads, and may lack older messages | held by the standby |
+| `BLOCKED` | leads, and cannot write | held by the standby, or refused if its publisher will retry |
+| `STORING` | leads | stored |
+| `TRANSFERRING` | is handing over | queued for its successor |
+
+Invariants:
+- Held messages come first. Once a leader's standby holds messages, only `RECOVERED` leads back to `STORING`.
+- A takeover counts as covered only if it is the partition's first, or the predecessor hands over.
+
+Tests: tests/core/replication/test_intake.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class IntakeState(Enum):
+    IDLE = auto()
+    LISTENING = auto()
+    REJECTING = auto()
+    STARTING = auto()
+    MERGING = auto()
+    RECOVERING = auto()
+    BLOCKED = auto()
+    STORING = auto()
+    TRANSFERRING = auto()
+
+
+class IntakeEvent(Enum):
+    LISTEN = auto()
+    REJECT = auto()
+    UNSUBSCRIBE = auto()
+    START = auto()
+    START_MERGE = auto()
+    STARTED = auto()
+    # The next two occur only where followers listen. Other leaders have nowhere to recover from, and go on.
+    FALL_BEHIND = auto()  # a listener may have messages that the leader lacks, or has them in a better order
+    WRITE_FAILED = auto()
+    WRITABLE = auto()
+    RECOVERED = auto()  # the missing messages are stored or reported as lost, and the held ones are stored
+    TRANSFER = auto()
+    RESUME = auto()
+
+
+_S = IntakeState
+NOT_LEADING = frozenset({_S.IDLE, _S.LISTENING, _S.REJECTING})
+LEADING = frozenset(IntakeState) - NOT_LEADING
+# The states in which the sink queues messages unchanged, and those in which a leader's standby holds them.
+QUEUEING = frozenset({_S.STARTING, _S.TRANSFERRING})
+HOLDING = frozenset({_S.MERGING, _S.RECOVERING, _S.BLOCKED})
+
+# An event changes nothing in a state that its row does not list.
+_TRANSITIONS: Mapping[IntakeEvent, Mapping[IntakeState, IntakeState]] = {
+    IntakeEvent.LISTEN: {_S.IDLE: _S.LISTENING},
+    IntakeEvent.REJECT: dict.fromkeys({_S.IDLE, *LEADING}, _S.REJECTING),
+    IntakeEvent.UNSUBSCRIBE: dict.fromkeys(IntakeState, _S.IDLE),
+    IntakeEvent.START: dict.fromkeys(NOT_LEADING, _S.STARTING),
+    IntakeEvent.START_MERGE: dict.fromkeys(NOT_LEADING, _S.MERGING),
+    IntakeEvent.STARTED: {_S.STARTING: _S.STORING, _S.MERGING: _S.RECOVERING},
+    IntakeEvent.FALL_BEHIND: dict.fromkeys((_S.STORING, _S.TRANSFERRING), _S.RECOVERING),
+    IntakeEvent.WRITE_FAILED: dict.fromkeys((_S.STORING, _S.TRANSFERRING, _S.RECOVERING), _S.BLOCKED),
+    IntakeEvent.WRITABLE: {_S.BLOCKED: _S.RECOVERING},
+    IntakeEvent.RECOVERED: {_S.RECOVERING: _S.STORING},
+    IntakeEvent.TRANSFER: {_S.STORING: _S.TRANSFERRING},
+    IntakeEvent.RESUME: {_S.TRANSFERRING: _S.STORING},
+}
+
+
+def after(state: IntakeState, event: IntakeEvent) -> IntakeState:
+    """Return the state that follows an event."""
+    return _TRANSITIONS[event].get(state, state)
+
+
+class Predecessor(Enum):
+    """What a new leader can get from the previous one."""
+
+    NONE = auto()  # the partition was just created, resumed or promoted
+    GONE = auto()  # it has failed, or holds nothing
+    JOINABLE = auto()  # it holds messages, in a queue group that the new leader can join
+    SEPARATE = auto()  # it holds messages, and each of the two receives all new ones
+
+
+class Listening(Enum):
+    """What the replicas of a partition do about no-ack messages."""
+
+    UNNEEDED = auto()  # the stream is not known to get any
+    IMPOSSIBLE = auto()  # it does, but they cannot listen
+    INCOMPLETE = auto()  # they listen, but the new leader lacks some messages
+    COMPLETE = auto()  # the new leader has all messages that its log lacks
+
+
+class TakeoverPlan(NamedTuple):
+    """How a new leader begins.
+
+    Attributes:
+        start: the event with which it subscribes.
+        joins: whether it subscribes in the queue group of its predecessor.
+        takes: whether it first stores what its predecessor holds.
+        is_covered: whether nothing is missing before it, provided that the handover succeeds. Otherwise only
+            a complete standby can prove that.
+    """
+
+    start: IntakeEvent
+    joins: bool = False
+    takes: bool = False
+    is_covered: bool = False
+
+
+_QUEUE, _MERGE = IntakeEvent.START, IntakeEvent.START_MERGE
+_FIRST = TakeoverPlan(_QUEUE, is_covered=True)
+_JOIN = TakeoverPlan(_QUEUE, joins=True, takes=True, is_covered=True)
+# Matching cannot tell equal messages apart, so a merge proves nothing for messages that nobody will retry.
+_MERGE_BOTH = TakeoverPlan(_MERGE, takes=True)
+
+# One column for each value of `Listening`, in its order.
+_PLANS: Mapping[Predecessor, tuple[TakeoverPlan, ...]] = {
+    Predecessor.NONE: (_FIRST, _FIRST, _FIRST, TakeoverPlan(_MERGE, is_covered=True)),
+    Predecessor.GONE: (
+        TakeoverPlan(_QUEUE),
+        TakeoverPlan(_QUEUE),
+        TakeoverPlan(_MERGE),
+        TakeoverPlan(_MERGE),
+    ),
+    Predecessor.JOINABLE: (_JOIN, _JOIN, _JOIN, _MERGE_BOTH),
+    Predecessor.SEPARATE: (_MERGE_BOTH._replace(is_covered=True), _MERGE_BOTH, _MERGE_BOTH, _MERGE_BOTH),
+}
+
+
+def plan_takeover(predecessor: Predecessor, listening: Listening) -> TakeoverPlan:
+    return _PLANS[predecessor][list(Listening).index(listening)]
