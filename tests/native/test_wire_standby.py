@@ -14,10 +14,12 @@ from liftbridge.native._wire import (
     KeyRouterSink,
     MessageCollectingSink,
     NatsParser,
+    NatsRepublishBuffer,
     StandbyBuffer,
     StandbyMemory,
     encode_publish_envelope,
 )
+from liftbridge.net.sockets import ReadCycle, SendBuffer
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
 
@@ -41,9 +43,12 @@ class Pair:
         self.listener.receive(delivered(*values))
 
     def store(self, *values):
+        return self.store_raw(delivered(*values))
+
+    def store_raw(self, messages):
         """Let the leader store messages, and return the fingerprints that a follower would find."""
         log, first = self.leader.log, self.leader.log.next_offset
-        self.leader.receive(delivered(*values))
+        self.leader.receive(messages)
         payload, batches = log.reader.read_batches(first, 0)
         return log.writer.fingerprints(ReceivedBatches(payload, first), len(batches))
 
@@ -162,7 +167,7 @@ def test_duplicates_of_a_new_leader_cancel_nothing(pair):
     pair.check(0, 1, 2)
     pair.hear(b"on")
     pair.replicate(b"on", b"on")
-    pair.check(2.2, 2.4, 2.6, 2.8, repetitions=1)
+    pair.check(2.2, 2.4, 2.6, 2.8, generation=1)
     pair.hear(b"on")
     assert (pair.state.is_complete, pair.held) == (True, [b"on"])
 
@@ -189,6 +194,37 @@ def test_envelopes_are_held_only_if_no_publisher_would_retry(pair, fields, is_he
     assert pair.held == [envelope] * is_held
     pair.replicate(envelope)
     pair.buffer.release(1)
+    assert pair.buffer.size == 0
+
+
+def share_subjects(pair, *, has_rival=False):
+    """Let both sinks behave as at feature level 8."""
+    for receiver in (pair.leader, pair.listener):
+        copies = receiver.sink.copies = NatsRepublishBuffer(cycle := ReadCycle(), SendBuffer(cycle))
+        copies.enabled = copies.marks_no_ack = copies.marks_shared = True
+        receiver.sink.shares_envelope_acks = has_rival
+
+
+@pytest.mark.parametrize(
+    ("fields", "has_rival", "is_held"),
+    [
+        ({"subject": "foo"}, False, True),
+        ({"subject": "foo", "stream": "orders"}, True, False),
+        ({"ackInbox": "a"}, False, False),
+        ({"ackInbox": "a"}, True, True),
+        ({"ackInbox": "a", "stream": "orders"}, True, False),
+        ({"ackInbox": "a", "stream": "other"}, False, True),
+        ({"ackInbox": "a", "stream": "other", "producer": 7}, False, True),
+        ({"ackInbox": "a", "stream": "other", "events": [{"value": b"1"}, {"value": b"2"}]}, False, True),
+    ],
+)
+def test_envelopes_are_held_if_another_stream_acks_them(pair, fields, has_rival, is_held):
+    share_subjects(pair, has_rival=has_rival)
+    message = api_pb2.Message(key=b"k", headers={"h": b"1"}, **fields)
+    pair.hear(envelope := encode_publish_envelope(message.SerializeToString()))
+    assert pair.held == [envelope] * is_held
+    pair.replicate(envelope)
+    pair.buffer.release(pair.leader.log.next_offset)
     assert pair.buffer.size == 0
 
 
@@ -227,13 +263,30 @@ def test_router_gives_each_message_to_the_partition_of_its_key():
     assert [len(sink.take()) for sink in sinks] == [expected[number] for number in range(299)]
 
 
-def test_absence_drops_messages_only_if_the_log_has_gone_past_them_since(pair):
-    pair.hear(b"overtaken", b"stored", b"later", b"newest")
-    pair.replicate(b"stored")
-    pair.state.note_absence()
-    assert pair.state.forget_skipped() is None
-    assert pair.held == [b"overtaken", b"later", b"newest"]
-    pair.state.note_absence()
-    pair.replicate(b"later")
-    assert pair.state.forget_skipped() is not None
-    assert pair.held == [b"newest"]
+def with_headers(value, *lines):
+    block = b"\r\n".join([b"NATS/1.0", *lines, b"", b""])
+    return b"HMSG foo 1 %d %d\r\n%s%s\r\n" % (len(block), len(block + value), block, value)
+
+
+@pytest.mark.parametrize(
+    ("heard", "is_equal"),
+    [
+        ((b"a: 1", b"b: 2"), True),
+        ((b"Nats-Trace-Origin-Account: A", b"a: 1", b"b: 2", b"Nats-Trace-Hop: 2.1"), True),
+        ((b"a: 1", b"Nats-Trace-Hop: 1", b"b: 3"), False),
+        ((b"a: 1", b"Nats-Trace-Hop: 1"), False),
+    ],
+)
+def test_only_the_headers_of_nats_tracing_are_ignored(pair, heard, is_equal):
+    pair.listener.receive(with_headers(b"value", *heard))
+    pair.buffer.add_records(pair.store_raw(with_headers(b"value", b"a: 1", b"Nats-Trace-Hop: 1", b"b: 2")))
+    assert (not pair.held) == is_equal
+
+
+def test_coverage_advances_only_with_committed_checkpoints(pair):
+    pair.check(1.0, 1.2, 1.4, 1.6)
+    assert pair.state.covered_until == 1.6
+    pair.replicate(b"uncommitted")
+    pair.state.checkpoint(2.0, 2.0, pair.leader.log.next_offset, same_nats=True)
+    pair.state.commit(0)
+    assert pair.state.covered_until == 1.6

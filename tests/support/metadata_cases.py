@@ -22,6 +22,7 @@ from liftbridge.core.metadata.broker_operations import (
 )
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DeletionAgreement, DurabilitySettings, StreamSettings
+from liftbridge.core.metadata.nats_gaps import Gap, GapRecord
 from liftbridge.core.metadata.operations import (
     AddPartitionsOperation,
     CreateStreamOperation,
@@ -39,10 +40,12 @@ from liftbridge.core.metadata.replica_operations import (
     AlterIsrOperation,
     ChangeLeadersOperation,
     ElectionMode,
+    GapChange,
     IsrChange,
     LeaderChange,
     ReassignPartitionsOperation,
     RebalanceOperation,
+    RecordGapsOperation,
     ReplicaReassignment,
 )
 from liftbridge.core.metadata.state import ClusterState
@@ -229,8 +232,16 @@ def _batches(changes: st.SearchStrategy[object]) -> st.SearchStrategy[object]:
     return st.lists(changes, max_size=3).map(tuple)
 
 
+periods = st.tuples(st.integers(0, 20), st.integers(1, 10)).map(lambda each: Gap(each[0], sum(each)))
+gap_records = st.builds(
+    GapRecord,
+    st.none() | periods.map(lambda gap: gap._replace(reason="no leader")),
+    st.none() | periods,
+    st.integers(0, 3),
+)
 of_replicas = (
-    st.builds(
+    st.builds(RecordGapsOperation, _batches(st.builds(GapChange, stream_ids, st.integers(0, 3), gap_records)))
+    | st.builds(
         AlterIsrOperation,
         _batches(
             st.builds(

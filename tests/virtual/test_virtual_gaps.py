@@ -1,7 +1,10 @@
 """Where no follower listens, the plain messages that a full disk or a transfer may lose are reported."""
 
+import re
+
 import pytest
 import trio
+from chaos.gaps import DAY, check_losses
 from test_virtual_standby import FAILOVER, LEADER, create, delayed_transfer
 from virtual_cluster import servers
 from virtual_cluster.faults import FAULTS
@@ -72,7 +75,61 @@ async def test_gap_is_reported_by_the_leader_that_gets_the_next_plain_message(cl
     await plain.send(b"next")
     await trio.sleep(1)
     assert await plain.stored() == [b"acked", b"next"]
-    assert len(plain.gaps) == 1
+    assert len(plain.gaps) == shared.get("partitions", 1)  # s2 has led them all
+
+
+@scenario
+async def test_unreported_gap_outlasts_further_failures(cluster):
+    plain = await create(cluster, nats_acks=True)
+    cluster.kill(LEADER)
+    await trio.sleep(1.5)
+    lost_at = world.time_ns() / 1e9
+    await plain.send(b"lost")
+    await trio.sleep(FAILOVER)
+    await plain.send(b"acked", reply="inbox")
+    await trio.sleep(3)
+    cluster.kill(*cluster.others(LEADER))
+    await servers.start(cluster, *cluster.names)
+    await wait_healthy(cluster)
+    assert plain.gaps == []
+    await plain.send(b"next")
+    await trio.sleep(1)
+    assert await plain.stored() == [b"acked", b"next"]
+    assert check_losses({b"lost": (lost_at, lost_at)}, [], plain.gaps) == []
+
+
+@scenario
+async def test_status_shows_a_gap_with_its_date_after_a_restart(cluster):
+    plain = await create(cluster, **ALONE)
+    plain.start(0.1)
+    await trio.sleep(1)
+    cluster.lose_nats(leader := await servers.leader(cluster, PLAIN))
+    await trio.sleep(1)
+    cluster.network.heal()
+    await wait_line("may be missing from plain/0")
+    assert await plain.finish(allow_gaps=True) == []
+    ((begin, _),) = plain.gaps
+    await servers.restart(cluster, leader)
+    await wait_healthy(cluster)
+    assert plain.gauge('nats_gap_start_time_seconds{stream="plain",partition="0"}') % DAY < begin + 0.1
+    async with cluster.client() as client:
+        assert re.search(r"between \d{4}-\d\d-\d\d ", repr(await client.cluster.status()))
+
+
+@pytest.mark.parametrize("fault", ["kill", "nats-refused", "nats-forgotten", "full-disk"])
+@scenario
+async def test_stream_with_only_its_own_acks_raises_no_alarm(cluster, fault):
+    plain = await create(cluster, nats_acks=True)
+    async with cluster.client() as client:
+        await client.create_stream("audit", ">", replication_factor=3)  # which sends no such acks
+    FAULTS[fault].begin(cluster, LEADER)
+    for _ in range(20):
+        await plain.send(b"acked", reply="inbox")
+        await trio.sleep(0.5)
+    FAULTS[fault].end(cluster, LEADER)
+    await wait_healthy(cluster)
+    assert await plain.stored()
+    assert plain.gaps == []
 
 
 @scenario
@@ -110,10 +167,13 @@ async def test_transfer_in_a_queue_group_is_a_gap_unless_nats_reroutes(cluster, 
     plain = await create(cluster, nats_acks=True, **SETUPS.get(setup, {}))
     await plain.send(b"first", reply="inbox" if setup == "acks" else "")
     await trio.sleep(2)
+    earlier = len(plain.gaps)  # from the transfer that has made s2 the leader
     async with cluster.client() as client:
         await elect(client, "s1", PLAIN)
     await trio.sleep(1)
-    assert len(plain.gaps) == "".join(world.lines).count("leaf node or gateway") == (outcome == "gap")
+    assert (
+        len(plain.gaps) - earlier == "".join(world.lines).count("leaf node or gateway") == (outcome == "gap")
+    )
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause", "nats-forgotten"])

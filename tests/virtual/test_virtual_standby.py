@@ -13,7 +13,7 @@ from virtual_cluster import servers
 from virtual_cluster.faults import FAULTS
 from virtual_cluster.plain_stream import PLAIN, PlainStream
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.steps import elect, leader_of, wait_healthy, wait_line
+from virtual_cluster.steps import elect, leader_of, wait_healthy, wait_line, within
 from virtual_cluster.world import world
 
 from liftbridge.client import Move
@@ -156,6 +156,63 @@ async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absenc
     await servers.start(cluster, LEADER)
     await wait_healthy(cluster)
     assert await plain.finish(allow_gaps=True) == []
+
+
+@pytest.mark.parametrize("listener", ["out-of-sync", "in-sync"])
+@scenario
+async def test_skipped_message_does_not_follow_a_later_acked_one(cluster, listener):
+    """No later plain message shows the listener that the log has gone past the one that it holds."""
+    plain = await listening(cluster, nats_acks=True)
+    async with cluster.client() as client:
+        await client.cluster.reassign([Move(PLAIN, 0, (LEADER, "s3"))])
+        await client.cluster.edit_stream(PLAIN, min_isr=1)
+    await trio.sleep(2)
+    cluster.network.cut("s3", *([LEADER] if listener == "in-sync" else cluster.others("s3")))
+    await plain.send(b"second")  # a listener whose log lags cannot help, even through a detour
+    await trio.sleep(0.2)
+    cluster.lose_nats(LEADER)
+    await plain.send(b"skipped")
+    await trio.sleep(0.2)
+    cluster.network.heal(cluster.nats)
+    with within(20, "the leader gives up"):
+        await wait_line("no other replica was listening")
+    await plain.send(b"acked", reply="inbox")
+    await trio.sleep(0.1)
+    replicated = trio.Event()
+
+    def watch(target, data):
+        if target == "s3" and b"acked" in data:
+            replicated.set()
+        return data
+
+    cluster.network.rewrite = watch
+    cluster.network.heal()
+    await replicated.wait()
+    await trio.sleep(0.05)
+    cluster.kill(LEADER)
+    await trio.sleep(FAILOVER)
+    await servers.start(cluster, LEADER)
+    await wait_healthy(cluster)
+    assert await plain.stored() == [b"first", b"second", b"acked"]
+
+
+@pytest.mark.parametrize("delay", ["0.1", "0.3", "0.5"])
+@scenario
+async def test_acked_message_does_not_pass_those_held_while_all_disks_were_full(cluster, delay):
+    plain = await listening(cluster, nats_acks=True)
+    for name in cluster.names:
+        FAULTS["full-disk"].begin(cluster, name)
+    await wait_line("messages are refused until")
+    await trio.sleep(1)
+    await plain.send(b"older")
+    await trio.sleep(2 + float(delay))
+    for name in cluster.names:
+        FAULTS["full-disk"].end(cluster, name)
+    for _ in range(300):
+        await plain.send(b"newer", reply="inbox")
+        await trio.sleep(0.02)
+    assert (await plain.stored())[:3] == [b"first", b"older", b"newer"]
+    assert not plain.gaps
 
 
 @scenario

@@ -5,13 +5,13 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from liftbridge.net.nats.gaps import DeliveryGapTracker
 from nats_connections import Inbox, connected, publish, start
 from routers import Routers
 from waiting import TIMEOUT, until_async
 
 from liftbridge.broker.cluster import nats_paths
 from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
+from liftbridge.broker.connections.gaps import DeliveryGapTracker
 
 
 class Network:

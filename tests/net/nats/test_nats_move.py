@@ -4,8 +4,10 @@ import json
 import math
 import os
 import signal
+import time
 import uuid
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import chain, repeat
 
 import pytest
@@ -87,7 +89,7 @@ async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, c
         await wait_joined(servers)
         gaps = []
         async with connected(*(server.url for server in servers)) as connection:
-            connection.on_gap = gaps.append
+            connection.on_interrupted = lambda *gap: gaps.append(gap)
             inbox = Inbox()
             await connection.subscribe("numbers", inbox.sink, "group")
             await wait_routed(connection, servers[1:])
@@ -171,8 +173,9 @@ async def test_connection_stays_while_there_is_no_other_server(tmp_path, log):
     with start(tmp_path, config) as nats, trio.fail_after(SECONDS * 2):
         async with connected(nats.url) as connection:
             gaps = []
-            connection.on_gap = gaps.append
+            connection.on_interrupted = lambda *gap: gaps.append(gap)
             inbox = Inbox()
+            began = time.time_ns()
             await connection.subscribe("works", inbox.sink)
             nats.process.send_signal(signal.SIGUSR2)
             await log.wait("is about to stop, and there is no other one yet: .*Connection refused")
@@ -183,28 +186,13 @@ async def test_connection_stays_while_there_is_no_other_server(tmp_path, log):
             await trio.to_thread.run_sync(nats.start)
             await connection.wait_connected()
             await connection.flush()
-            while not gaps:
-                await trio.sleep(0.01)
-            (gap,) = gaps
-            assert gap.begin < gap.end
-            assert str(gap).startswith("messages that programs published on NATS between ")
+            ((covered_until, was_silent),) = gaps
+            assert began < covered_until < connection.covered_until
+            assert not was_silent
             assert connection.moves == 0
 
 
-async def send_until(condition, publisher):
-    """Publish numbers elsewhere while the server of a connection is frozen. Returns how many.
-
-    NATS shares the messages of a group among the old and the new subscription, until the old server is back.
-    """
-    number = 0
-    while not condition():
-        await publisher.send(publish("numbers", b"%d" % number))
-        number += 1
-        await trio.sleep(0.01)
-    return number
-
-
-async def test_silent_server_is_left_and_what_it_kept_arrives(tmp_path, log, monkeypatch):
+async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, monkeypatch):
     be_patient(monkeypatch)
     with cluster(tmp_path, 2) as servers, trio.fail_after(SECONDS * 3):
         await wait_joined(servers)
@@ -212,43 +200,74 @@ async def test_silent_server_is_left_and_what_it_kept_arrives(tmp_path, log, mon
             connected(*(server.url for server in servers), ping_interval=0.2) as connection,
             connected(servers[1].url) as publisher,
         ):
-            gaps = []
-            connection.on_gap = gaps.append
-            inbox = Inbox()
-            await connection.subscribe("numbers", inbox.sink, "group")
+
+            def leave_group(*gap):
+                gaps.append(gap)
+                connection.change_queue(sid, "another")
+
+            gaps, inbox = [], Inbox()
+            connection.on_interrupted = leave_group
+            sid = await connection.subscribe("numbers", inbox.sink, "group")
             await wait_routed(connection, servers[1:])
             freeze(servers[0].process.pid)
+            frozen_at = time.time_ns()
             monkeypatch.setattr(link, "SILENT_PINGS", 2)
             try:
-                sent = await send_until(lambda: connection.moves and inbox.values, publisher)
                 await log.wait(f"moved to NATS .* at {servers[1].url}, because .* does not answer")
+                await connection.flush()
+                await publisher.send(b"".join(publish("numbers", b"%d" % each) for each in range(100)))
+                assert await inbox.wait(100) == [b"%d" % each for each in range(100)]
             finally:
                 os.kill(servers[0].process.pid, signal.SIGCONT)
-            assert set(await inbox.wait(sent)) == {b"%d" % each for each in range(sent)}
-            assert (len(inbox.values), connection.reconnects, gaps) == (sent, 0, [])
+            ((covered_until, was_silent),) = gaps
+            assert covered_until < frozen_at
+            assert was_silent
 
 
-@pytest.mark.slow
-async def test_silent_server_that_does_not_come_back_leaves_a_gap(tmp_path, monkeypatch):
-    be_patient(monkeypatch)
-    with cluster(tmp_path, 2) as servers, trio.fail_after(SECONDS * 3):
+@pytest.mark.parametrize("routes", ["open", "missing"])
+async def test_connection_moves_to_its_first_choice_only_if_messages_get_there(tmp_path, routes):
+    with (
+        cluster(tmp_path, 2) as servers,
+        start(tmp_path, name="alone") as alone,
+        trio.fail_after(SECONDS * 3),
+    ):
         await wait_joined(servers)
-        async with (
-            connected(*(server.url for server in servers), ping_interval=0.2) as connection,
-            connected(servers[1].url) as publisher,
-        ):
-            gaps = []
-            connection.on_gap = gaps.append
-            await connection.subscribe("numbers", Inbox().sink, "group")
-            frozen = connection._link
-            freeze(servers[0].process.pid)
-            monkeypatch.setattr(link, "SILENT_PINGS", 2)
-            await send_until(lambda: connection.moves, publisher)
-            monkeypatch.setattr(link, "LOST_PINGS", frozen._unanswered + 2)
-            while not gaps:
-                await trio.sleep(0.01)
-            assert "was silent" in gaps[0].reason
-            assert gaps[0].begin < gaps[0].end
+        async with connected(servers[0].url, (servers[1] if routes == "open" else alone).url) as connection:
+            inbox = Inbox()
+            await connection.subscribe("numbers", inbox.sink, "group")
+            assert not await connection.can_move_to_first()
+            connection.try_first(1)
+            assert await connection.can_move_to_first()
+            connection.on_migrating = (began := trio.Event()).set
+            connection.move_to_first()
+            await began.wait()
+            await until_async(lambda: not connection.is_migrating)
+            assert connection.server_name == ("n1" if routes == "open" else "n0")
+            await connection.send(publish("numbers", b"1"))
+            assert (await inbox.wait(1), connection.interruptions) == ([b"1"], 0)
+
+
+async def test_optional_subscriptions_give_way_at_the_limit(tmp_path):
+    with start(tmp_path, "max_subscriptions: 2") as nats, trio.fail_after(SECONDS):
+        async with connected(nats.url) as connection:
+            inbox, refusals = Inbox(), {}
+
+            async def subscribe(subject, *, is_optional):
+                note = partial(refusals.__setitem__, subject)
+                sid = connection.request(subject, inbox.sink, "", note, is_optional=is_optional)
+                await connection.wait_answers()
+                return sid
+
+            for subject in "a", "b":
+                await subscribe(subject, is_optional=True)
+            late = await subscribe("c", is_optional=True)
+            await subscribe("d", is_optional=False)
+            assert {subject for subject, text in refusals.items() if not text} == {"a", "d"}
+            connection.set_optional(late, is_optional=False)
+            await connection.wait_answers()
+            assert set(connection.missing) == {"a", "b"}
+            await connection.send(b"".join(publish(subject, subject.encode()) for subject in "abcd"))
+            assert await inbox.wait(2) == [b"c", b"d"]
 
 
 async def test_only_server_may_be_silent_for_a_while(tmp_path, log, monkeypatch):

@@ -383,10 +383,9 @@ class NatsIntake:
             and not self.refusal
         ):
             if replica.stream.group:
-                self.end_gap(
-                    "NATS may not have given its share to other streams of the load-balance group, because "
-                    "it needs up to six minutes to notice a dead connection"
-                )
+                cause = "NATS may not have given its share to other streams of the load-balance group"
+                is_extended = self.coverage.open.until_ns > replica.services.clock()
+                self.end_gap(cause + "; it needs up to six minutes to notice a dead connection" * is_extended)
             elif len(replica.metadata.replicas) == 1:
                 self.end_gap("it has only one replica")
             else:

@@ -1,0 +1,37 @@
+"""The record of a partition's gaps loses no period, however its changes are repeated."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+from metadata_cases import gap_records
+
+from liftbridge.core.metadata.nats_gaps import NO_GAPS, Gap, GapRecord, decode_gaps, encode_gaps
+
+
+@given(st.lists(gap_records, max_size=6))
+def test_each_unreported_period_stays_until_a_reported_gap_contains_it(changes):
+    record, waiting = NO_GAPS, []
+    for change in changes:
+        before, record = record, record.merged(change)
+        waiting += filter(None, [change.unreported])
+        waiting = [each for each in waiting if not (record.reported and record.reported.contains(each))]
+        assert all(record.unreported.contains(each) for each in waiting)
+        assert record.skips >= before.skips
+        assert record.merged(change) == record
+
+
+@given(gap_records)
+def test_record_survives_its_encoding(record):
+    encoded = encode_gaps(record)
+    assert (NO_GAPS if encoded is None else decode_gaps(encoded)) == record
+
+
+def test_report_removes_only_what_it_contains():
+    record = GapRecord(unreported=Gap(1, 2)).merged(GapRecord(unreported=Gap(8, 9)))
+    assert record.merged(GapRecord(Gap(5, 9, "late"))).unreported == Gap(1, 9)
+    assert record.merged(GapRecord(Gap(1, 9, "all"))) == GapRecord(Gap(1, 9, "all"))
+
+
+def test_overlapping_reports_become_one():
+    record = GapRecord(Gap(1, 5, "first")).merged(GapRecord(Gap(4, 7, "second")))
+    assert record.reported == Gap(1, 7, "second")
+    assert record.merged(GapRecord(Gap(8, 9, "third"))).reported == Gap(8, 9, "third")
