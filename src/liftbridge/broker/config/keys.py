@@ -254,7 +254,8 @@ class NatsConfig:
     """`nats.*`: the NATS servers, the credentials for them, and the embedded NATS server."""
 
     servers: tuple[str, ...] = _option(values.nats_urls(), ("nats://127.0.0.1:4222",), show=False)
-    """The NATS servers to connect to, as `nats://` or `tls://` URLs."""
+    """The NATS servers to connect to, as `nats://` or `tls://` URLs. Servers with the same list spread over
+    its entries."""
     user: str | None = _option(values.text(), None)
     """The NATS user, which may also be given in a URL."""
     password: str | None = _option(values.secret(), None, show=False)
