@@ -28,7 +28,7 @@ from servers import described, metadata
 from . import impairments
 from .impairments import Impairment
 from .network import CLIENT, NATS, Network
-from .plain import pass_between
+from .plain import has_routes
 
 Steps = Iterator[float]
 
@@ -448,7 +448,7 @@ def lame_duck(place: Place) -> Steps:
             yield LOOK_SECONDS
         victim.start()
         end = time.monotonic() + STOP_SECONDS
-        while not all(pass_between(victim, other) and pass_between(other, victim) for other in others):
+        while not has_routes(victim, others):
             if time.monotonic() > end:
                 raise StopError("the NATS servers do not find each other again")
             yield LOOK_SECONDS

@@ -32,19 +32,22 @@ from .proxy import Address, Proxies
 
 NATS = "nats"
 CLIENT = "client"
+NATS_SERVERS = 3
 JOINED = "# cluster"  # begins a part of the configuration of NATS
 CURSORS = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 3}
 
 
 class Network(Servers):
-    """Servers, two NATS servers with a route between them, and a proxy before each.
+    """Servers, a cluster of three NATS servers, and a proxy before each.
+
+    All servers have the same `nats.servers`, so they spread over the NATS servers.
 
     With `tls`, the servers use TLS to their clients, to each other and to NATS. Without `machines`, they have
     the real disk and clock, and start sooner.
 
     Attributes:
         proxies: the proxies of all links.
-        nats_servers: the NATS servers. Both are "nats" for the proxies.
+        nats_servers: the NATS servers. All are "nats" for the proxies.
         machines: what each server runs on, by its name; empty without a compiler.
         nats_port: where clients reach the first NATS server.
         directory: has the files of all of them.
@@ -65,8 +68,9 @@ class Network(Servers):
         self.directory = directory
         for server in self.all:
             server.environment |= MASTER_KEY
-        ports = [free_port(), free_port()]
-        self.nats_servers = [self.nats, Nats(directory / "nats2")]
+        ports = [free_port() for _ in range(NATS_SERVERS)]
+        others = [Nats(directory / f"nats{number}") for number in range(1, NATS_SERVERS)]
+        self.nats_servers = [self.nats, *others]
         for number, nats in enumerate(self.nats_servers):
             nats.config = f"{_users()}\n{joined(number, ports)}"
         self.proxies = Proxies(self._pids)
@@ -143,7 +147,8 @@ class Network(Servers):
 
     def __enter__(self) -> Network:
         self.proxies.__enter__()
-        self.nats_servers[1].start()
+        for nats in self.nats_servers[1:]:
+            nats.start()
         for nats in self.nats_servers:
             self._nats_ports.append(self.proxies.listen(NATS, partial(_nats_address, nats)))
         self.nats_port = self.proxies.listen(NATS, partial(_nats_address, self.nats), CLIENT)
@@ -168,7 +173,8 @@ class Network(Servers):
 
     def __exit__(self, *args: object) -> None:
         super().__exit__(*args)
-        self.nats_servers[1].stop()
+        for nats in self.nats_servers[1:]:
+            nats.stop()
         self.proxies.__exit__()
 
     def nats_urls(self) -> list[str]:

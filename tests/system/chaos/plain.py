@@ -26,7 +26,7 @@ BATCH = 5
 
 
 class PlainPublisher:
-    """Publishes numbers on a subject until it is told to end.
+    """Publishes numbers on its subjects in turn, until it is told to end.
 
     Attributes:
         published: what NATS has taken, and between which times.
@@ -34,13 +34,13 @@ class PlainPublisher:
         moves: how often the program has gone to another server.
     """
 
-    def __init__(self, servers: Sequence[Nats], subject: str, name: str, pause: float) -> None:
+    def __init__(self, servers: Sequence[Nats], subjects: Sequence[str], name: str, pause: float) -> None:
         self.published: dict[bytes, Period] = {}
         self.unknown: list[bytes] = []
         self.moves = 0
         self.over = threading.Event()
         self._servers = itertools.cycle(servers)
-        self._subject = subject.encode()
+        self._subjects = itertools.cycle(subject.encode() for subject in subjects)
         self._name = name
         self._pause = pause
         self._numbers = itertools.count()
@@ -59,7 +59,9 @@ class PlainPublisher:
         stays, began = True, time.time()
         try:
             stream.sendall(
-                b"".join(b"PUB %s %d\r\n%s\r\n" % (self._subject, len(value), value) for value in values)
+                b"".join(
+                    b"PUB %s %d\r\n%s\r\n" % (next(self._subjects), len(value), value) for value in values
+                )
                 + b"PING\r\n"
             )
             while (line := next(lines, b"")) != b"PONG\r\n":
@@ -89,7 +91,7 @@ def _connected(port: int) -> Iterator[tuple[socket.socket, Iterator[bytes]]]:
 def publishing(servers: Sequence[Nats], subject: str, pause: float) -> Iterator[list[PlainPublisher]]:
     """Programs that publish as long as the block runs, one that begins at each server."""
     found = [
-        PlainPublisher([*servers[number:], *servers[:number]], subject, f"plain{number}", pause)
+        PlainPublisher([*servers[number:], *servers[:number]], [subject], f"plain{number}", pause)
         for number in range(len(servers))
     ]
     threads = [threading.Thread(target=each.run, daemon=True) for each in found]
@@ -142,6 +144,12 @@ def check(publishers: Sequence[PlainPublisher], stored: Sequence[bytes]) -> list
         )
         if values
     ]
+
+
+def has_routes(nats: Nats, servers: Sequence[Nats]) -> bool:
+    """Whether messages pass in both directions between a NATS server and each of the others."""
+    others = (other for other in servers if other is not nats)
+    return all(pass_between(nats, other) and pass_between(other, nats) for other in others)
 
 
 def pass_between(one: Nats, other: Nats) -> bool:
