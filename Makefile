@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-all test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-groups virtual-repeat planted-bugs chaos chaos-mirrors busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-all test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-groups virtual-repeat planted-bugs chaos chaos-mirrors chaos-nats busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -30,6 +30,7 @@ help:
 	@echo "make virtual-repeat  check that a hundred random runs give the same log twice"
 	@echo "make planted-bugs  plant bugs in the real code, and check that each is found; BUGS= selects some"
 	@echo "make chaos   run real servers under faults for MINUTES=5, and check the clients' history"
+	@echo "make chaos-nats  check that FAULTS=20 failures of NATS servers and RESTARTS=10 rolling restarts lose nothing"
 	@echo "make busy-machine  check that no leader changes in MINUTES=20 of overloaded processors and disk"
 	@echo "make model   compare real servers with a model over MINUTES=60 of random steps"
 	@echo "make disk-faults  inject FAULTS=1000 file corruptions; SYSTEM=jetstream tests JetStream instead"
@@ -143,6 +144,13 @@ planted-bugs: $(VENV)/.test
 
 chaos-mirrors: $(VENV)/.test
 	$(BIN)/python tests/system/chaos/mirrors.py --minutes $(MINUTES)
+
+RESTARTS ?= 10
+chaos-nats: FAULTS = 20
+chaos-nats: $(VENV)/.test
+	$(BIN)/python tests/system/chaos/nats_failures.py --faults $(FAULTS) --restarts $(RESTARTS) \
+	  $(if $(TLS),--tls) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
+	  $(if $(SERVER_SOURCE),--server-source $(SERVER_SOURCE))
 
 busy-machine: MINUTES = 20
 busy-machine: $(VENV)/.test

@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import logging
 import math
 import random
 import shutil
@@ -76,7 +75,7 @@ from chaos.queue_worker import GROUP
 from chaos.queues import Workers, produce_jobs
 from chaos.stub_producers import StubProducers
 from chaos.timed_faults import FAULTS, NAMES, TimedFaults
-from chaos.timeline import Timeline
+from chaos.timeline import Timeline, log_clients
 from liftbridge.client import LiftbridgeError
 from liftbridge.proto import api_pb2
 
@@ -578,20 +577,13 @@ def _parse_arguments() -> argparse.Namespace:
     return options
 
 
-def _log_clients(file: Path) -> None:
-    """Write what the clients log to a file, with the same timestamps as the timeline."""
-    logging.Formatter.converter = time.gmtime
-    layout = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
-    logging.basicConfig(filename=file, level=logging.INFO, format=layout, datefmt="%Y-%m-%dT%H:%M:%S")
-
-
 def main() -> int:
     """Run as the command line says; the exit status says whether anything was found."""
     options = _parse_arguments()
     harness.START_SECONDS = max(harness.START_SECONDS, options.patience)
     directory = Path(tempfile.mkdtemp(prefix="liftbridge-chaos-"))
     print(f"seed {options.seed}, {options.servers} servers in {directory}", flush=True)
-    _log_clients(directory / "clients.log")
+    log_clients(directory / "clients.log")
     config = {"streams.sync.policy": options.sync, **SNAPSHOTS}
     network = Network(directory, options.servers, config, tls=options.tls)
     for server in network.all if options.server_source else ():

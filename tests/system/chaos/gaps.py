@@ -24,6 +24,11 @@ def logged_gaps(log: str, stream: str) -> list[Period]:
     ]
 
 
+def gap_reports(log: str) -> list[str]:
+    """Return the lines that report a gap, whether of one partition or of all."""
+    return [line for line in log.splitlines() if " UTC may be missing" in line]
+
+
 def with_clock_errors(gaps: Sequence[Period], errors: Collection[float]) -> list[Period]:
     """Return what the gaps may be in true time. Their ends can come from different clocks."""
     return [

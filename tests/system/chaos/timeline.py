@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from datetime import datetime, timezone
 from pathlib import Path
@@ -26,3 +27,10 @@ class Timeline:
         print(line, flush=True)
         with self._file.open("a") as file:
             print(line, file=file)
+
+
+def log_clients(file: Path) -> None:
+    """Write what the clients log to a file, with the same timestamps as the timeline."""
+    logging.Formatter.converter = time.gmtime
+    layout = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
+    logging.basicConfig(filename=file, level=logging.INFO, format=layout, datefmt="%Y-%m-%dT%H:%M:%S")
