@@ -1,10 +1,11 @@
-"""Searches for bugs with many runs of the scenarios in test_virtual_{matrix,random,damage,groups}.py.
+"""Searches for bugs with many runs of test_virtual_{matrix,random,damage,groups,nats_cluster}.py.
 
     matrix   every fault against every role, alone and with a restart of the other servers, and then all pairs
     random   random runs, without end
     damage   damaged files, with and without replicas that leave, in every combination of three choices
     groups   a lagging consumer group whose members come and go while servers fail, without end
-    all      the single faults of the leader, and then random runs, groups and the rest of the matrix in turn
+    nats     plain messages for two streams while NATS servers and servers fail, without end
+    all      the single faults of the leader, and then random runs, groups, nats and the other cases in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
 
 Results are kept in build/virtual for each version of the source, so a search continues where the last one has
@@ -75,11 +76,18 @@ def group_runs(seed: int) -> Iterator[Run]:
         yield Run("test_virtual_groups", "test_lagging_group", {"members": "all", "faults": "3"}, each)
 
 
+def nats_runs(seed: int) -> Iterator[Run]:
+    for each, faults in zip(itertools.count(seed * 10**6), itertools.cycle(("overlapping", "separate"))):
+        yield Run("test_virtual_nats_cluster", "test_series_of_faults", {"faults": faults}, each)
+
+
 def planned_runs(kind: str, seed: int) -> Iterator[Run]:
     if kind == "damage":
         return damage_runs(seed)
     if kind == "groups":
         return group_runs(seed)
+    if kind == "nats":
+        return nats_runs(seed)
     seeds = itertools.count(seed * 10**6)
     randoms = (Run("test_virtual_random", "test_random_faults", {}, each) for each in seeds)
     if kind == "random":
@@ -89,14 +97,16 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
     first, *parts = matrix_runs(seed)
     if kind == "matrix":
         return itertools.chain(first, *parts)
-    in_turn = itertools.chain.from_iterable(itertools.zip_longest(randoms, *parts, group_runs(seed)))
+    in_turn = itertools.chain.from_iterable(
+        itertools.zip_longest(randoms, *parts, group_runs(seed), nats_runs(seed))
+    )
     return itertools.chain(first, filter(None, in_turn))
 
 
 def source_version() -> str:
     """Return a digest of everything that decides the result of a run."""
     digest = hashlib.sha256()
-    for name in ("matrix", "random", "damage", "groups"):
+    for name in ("matrix", "random", "damage", "groups", "nats_cluster"):
         digest.update((TESTS / f"virtual/test_virtual_{name}.py").read_bytes())
     for folder in (
         line_counts.source_directory(),
@@ -180,7 +190,7 @@ class Search:
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("kind", choices=("matrix", "random", "damage", "groups", "all", "repeat"))
+    parser.add_argument("kind", choices=("matrix", "random", "damage", "groups", "nats", "all", "repeat"))
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(
         "--minutes", type=float, default=0, help="stop after this much CPU time; 0 for no limit"

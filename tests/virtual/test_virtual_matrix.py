@@ -10,7 +10,14 @@ import math
 import pytest
 import trio
 from virtual_cluster import raw_rpc
-from virtual_cluster.faults import FAULTS, MIRROR_FAULTS, copy_disks, end_with_late_network, let_time_pass
+from virtual_cluster.faults import (
+    FAULTS,
+    MIRROR_FAULTS,
+    NATS_SERVER_FAULTS,
+    copy_disks,
+    end_with_late_network,
+    let_time_pass,
+)
 from virtual_cluster.probes import GROUP
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import FREQUENT_SNAPSHOTS, STREAM, controller_of, leaderships, take_snapshot
@@ -29,6 +36,8 @@ async def start(cluster, *cases, snapshots=None):
     """Form a cluster under load. Return the workload, and the fault and the server of each case."""
     faults, roles = zip(*(case.split("@") for case in cases), strict=True)
     snapshots = snapshots or {"clustering.raft.snapshot.threshold": world.choices.choice((1, 1, 5, 20, 8192))}
+    if not NATS_SERVER_FAULTS.keys().isdisjoint(faults):
+        cluster.nats_cluster.grow()
     await cluster.form(server_settings() | snapshots, size=4 if "forwarder" in roles else 3)
     workload = Workload(cluster)
     leader = await workload.prepare("controller" if "leading-controller" in roles else "other")

@@ -1,7 +1,8 @@
 """Random settings, and overlapping faults at delicate moments. `make virtual-random` tries many seeds.
 
 A run has two episodes. In each, a first fault hits a healthy cluster during an operation. More faults
-follow while the cluster reacts, or just after it has recovered, and then all end in a random order.
+follow while the cluster reacts, or just after it has recovered, and then all end in a random order. Half of
+the runs have three NATS servers, which fail too.
 """
 
 import trio
@@ -38,6 +39,7 @@ FAMILIES = (
     (faults.OTHER_FAULTS, 1),
 )
 MIRROR_FAMILY = (faults.MIRROR_FAULTS, 4)
+NATS_SERVER_FAMILY = (faults.NATS_SERVER_FAULTS, 7)
 EPISODES = 2
 MOMENTS = ("calm", "election", "transfer", "drain", "reassignment", "snapshot", "erasure", "administration")
 
@@ -50,11 +52,13 @@ class Episode:
         self._synced = settings["streams.sync.policy"] == "always"
         self._cursors_need_two = settings["clustering.min.insync.replicas"] == 2
         self._families = (*FAMILIES, MIRROR_FAMILY) if workload.has_mirror else FAMILIES
+        if len(cluster.nats_cluster.names) > 1:
+            self._families += (NATS_SERVER_FAMILY,)
         self._faulty = {}  # the fault of each server
         self._has_lost_data = False
 
     def _loses_data(self, name):
-        return FAULTS[name].loses_data or (name == "power-loss" and not self._synced)
+        return FAULTS[name].loses_data or (name.startswith("power-loss") and not self._synced)
 
     def _can_spare_cursor_replica(self, more_faults):
         """Whether a server that loses data cannot become the last in-sync replica of the cursors.
@@ -120,7 +124,9 @@ async def test_random_faults(cluster):
         world.choices.random() < 0.2,
         world.choices.random() < 0.3,
     )
-    world.log(f"{size} servers with {settings}")
+    if world.choices.random() < 0.5:
+        cluster.nats_cluster.grow()
+    world.log(f"{size} servers and {len(cluster.nats_cluster.names)} of NATS, with {settings}")
     if upgrading:
         # From 0.4.0, so that finishing it also enables the placement rules of level 6.
         moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=5)

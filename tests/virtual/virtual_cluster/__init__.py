@@ -32,7 +32,7 @@ The outside world:
     threads.py       threads that run one at a time
     network.py       connections and their faults, with the sockets of sockets.py
     disk.py          syncs, their faults, and power loss
-    nats.py          a model of a NATS server
+    nats.py          a model of one NATS server or a cluster of three, and their faults
     patches.py       puts all these in the place of the real ones; wall_clock.c does so for C code
 
 Running:

@@ -27,7 +27,7 @@ from liftbridge.proto.health_pb2 import HealthCheckResponse
 from liftbridge.util.containment import FAILURES, FailureRegistry
 from virtual_cluster import raw_rpc
 from virtual_cluster.disk import Disk
-from virtual_cluster.nats import Nats
+from virtual_cluster.nats import NatsCluster
 from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.world import CURRENT, Machine, Process, describe, world
 
@@ -56,7 +56,8 @@ class Cluster:
 
     Attributes:
         tasks: a nursery for background tasks, which are cancelled when the scenario ends.
-        nats: the name of the cluster's NATS server in the network.
+        nats: the name of the cluster's first NATS server in the network.
+        nats_cluster: all its NATS servers. Call its `grow` before `form` to have three.
     """
 
     def __init__(self, servers: trio.Nursery, tasks: trio.Nursery, prefix: str = "s") -> None:
@@ -71,7 +72,7 @@ class Cluster:
         self._settings: dict[str, object] = {}
         self._servers = servers
         self._lives: dict[str, _Life] = {}
-        servers.start_soon(Nats(self.nats).run)
+        self.nats_cluster = NatsCluster(servers, self.nats)
 
     def another(self) -> Cluster:
         """Return a second cluster in the same network, with the servers m1, m2 and so on and its own NATS."""
@@ -100,6 +101,11 @@ class Cluster:
     def others(self, *names: str) -> list[str]:
         return [name for name in self.names if name not in names]
 
+    def nats_of(self, name: str) -> str:
+        """Return the NATS server that a server prefers, and that counts as being on its machine."""
+        names = self.nats_cluster.names
+        return names[self.names.index(name) % len(names)]
+
     def client(self, *names: str, **options: float) -> AbstractAsyncContextManager[Client]:
         """Connect a client that starts from these servers, or from all."""
         return connect(*self.addresses(*names), options=Options(**options))
@@ -118,7 +124,7 @@ class Cluster:
             "listen": f"{HOST}:{PORTS[name]}",
             "data.dir": self.directories[name],
             "clustering.server.id": name,
-            "nats.servers": [f"nats://{HOST}:{PORTS[self.nats]}"],
+            "nats.servers": self.nats_cluster.urls,
         }
         server = LiftbridgeServer(load(None, self._settings | own | (settings or {}), MASTER_KEY))
         life = _Life(Process(name, machine), server)
@@ -205,11 +211,12 @@ class Cluster:
 
     def cut_off(self, name: str, *, keep_nats: bool = False) -> None:
         """Cut a server from everything but its clients."""
-        self.network.cut(name, *self.others(name), *(() if keep_nats else (self.nats,)))
+        self.network.cut(name, *self.others(name), *(() if keep_nats else self.nats_cluster.names))
 
     def lose_nats(self, name: str, how: str = "refused") -> None:
         """Take NATS from a server, whose connections are then "refused" or stay "silent"."""
-        {"refused": self.network.refuse, "silent": self.network.cut}[how](name, self.nats)
+        for nats in self.nats_cluster.names:
+            {"refused": self.network.refuse, "silent": self.network.cut}[how](name, nats)
 
     # Health.
 

@@ -17,6 +17,7 @@ from chaos.progress import DISK_SECONDS, NATS_SECONDS
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.damage import DAMAGES, LOG_FILES, SERVER_FILES, back_up, damage_files
 from virtual_cluster.disk import JOURNAL, LOGS
+from virtual_cluster.nats import NatsCluster
 from virtual_cluster.world import world
 
 Action = Callable[[Cluster, str], None]
@@ -57,7 +58,7 @@ def _restart(cluster: Cluster, name: str) -> None:
 
 def _lose_power(cluster: Cluster, name: str) -> None:
     """Nothing closes the connections of a machine without power."""
-    cluster.network.cut(name, *cluster.others(name), cluster.nats, "client", MIRROR)
+    cluster.network.cut(name, *cluster.others(name), *cluster.nats_cluster.names, "client", MIRROR)
     cluster.kill(name, power_lost=True, torn=world.choices.random() < 0.7)
 
 
@@ -199,15 +200,40 @@ def _forget_servers(cluster: Cluster, name: str) -> None:
 
 
 def _heal(cluster: Cluster, name: str) -> None:
-    cluster.network.heal(name, *cluster.others(name), cluster.nats)
+    cluster.network.heal(name, *cluster.others(name), *cluster.nats_cluster.names)
 
 
 def _heal_nats(cluster: Cluster, name: str) -> None:
-    cluster.network.heal(name, cluster.nats)
+    cluster.network.heal(name, *cluster.nats_cluster.names)
+
+
+def _forget_nats(cluster: Cluster, name: str) -> None:
+    for nats in cluster.nats_cluster.names:
+        cluster.network.forget(name, nats)
 
 
 def _nothing(cluster: Cluster, name: str) -> None:
     pass
+
+
+# The NATS server that a server prefers.
+
+
+def _at_its_nats(action: Callable[[NatsCluster, str], None]) -> Action:
+    return lambda cluster, name: action(cluster.nats_cluster, cluster.nats_of(name))
+
+
+_repair_nats = _at_its_nats(NatsCluster.repair)
+
+
+def _lose_power_with_nats(cluster: Cluster, name: str) -> None:
+    cluster.nats_cluster.kill_machine(cluster.nats_of(name))
+    _lose_power(cluster, name)
+
+
+def _restore_power_with_nats(cluster: Cluster, name: str) -> None:
+    _repair_nats(cluster, name)
+    _restore_power(cluster, name)
 
 
 PROCESS_FAULTS = {
@@ -252,7 +278,7 @@ OTHER_FAULTS = {
     "nats-silent": Fault(
         lambda cluster, name: cluster.lose_nats(name, "silent"), _heal_nats, NATS_SECONDS, unready=True
     ),
-    "nats-forgotten": Fault(lambda cluster, name: cluster.network.forget(name, cluster.nats), _nothing),
+    "nats-forgotten": Fault(_forget_nats, _nothing),
     "clock-jump": Fault(
         _set_wrong_clock, lambda cluster, name: cluster.machines[name].set_clock(0), harmless=True
     ),
@@ -268,9 +294,16 @@ MIRROR_FAULTS = {
         lambda cluster, name: cluster.network.forget(MIRROR, name), _nothing, harmless=True
     ),
 }
+# These need three NATS servers.
+NATS_SERVER_FAULTS = {
+    "nats-server-frozen": Fault(_at_its_nats(NatsCluster.freeze), _repair_nats, NATS_SECONDS),
+    "nats-server-killed": Fault(_at_its_nats(NatsCluster.kill), _repair_nats, NATS_SECONDS),
+    "nats-machine-dies": Fault(_at_its_nats(NatsCluster.kill_machine), _repair_nats, NATS_SECONDS),
+    "power-loss-with-nats": Fault(_lose_power_with_nats, _restore_power_with_nats),
+}
 FAULTS = (
     PROCESS_FAULTS | FILE_FAULTS | DAMAGE_FAULTS | DISK_FAULTS | NETWORK_FAULTS | OTHER_FAULTS | MIRROR_FAULTS
-)
+) | NATS_SERVER_FAULTS
 
 
 async def let_time_pass() -> None:

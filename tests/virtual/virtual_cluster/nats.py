@@ -1,23 +1,37 @@
-"""A model of one NATS server.
+"""A model of NATS: one server, or a cluster of three with routes between them.
 
-It has wildcards, queue groups, headers, `echo` and the status "no responders", but no clustering, logins or
-limits for slow consumers. It reports that it has no leaf nodes.
+It has wildcards, queue groups, headers, `echo`, the status "no responders" and `max_subscriptions`, but no
+logins, lame duck mode or limits for slow consumers. It reports that it has no leaf nodes.
 
-Invariant: a command that the model lacks fails the run, and is never ignored.
+Invariants:
+- A command that the model lacks fails the run, and is never ignored.
+- A route carries messages and changes of subscriptions in one order, and no cut of the network affects it.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
+from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from functools import partial
+from typing import Any, NamedTuple
 
 import trio
 
-from virtual_cluster.network import PORTS
+from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.world import CURRENT, Process, world
+
+NO_RESPONDERS = b"NATS/1.0 503\r\n\r\n"
+ROUTE_LATENCIES = (0, 0.001, 0.005)  # seconds, in addition to the delay of the network
+# The ranges of seconds until a started server has a route, and until a route to a silent one is closed.
+ROUTE_OPENING = (0.02, 0.3)
+ROUTE_TIMEOUT = (60, 90)
+
+Subscription = tuple[list[bytes], bytes]  # the pattern and the queue group
 
 
 def subject_matches(pattern: list[bytes], subject: list[bytes]) -> bool:
@@ -32,7 +46,7 @@ def subject_matches(pattern: list[bytes], subject: list[bytes]) -> bool:
 class NatsClient:
     output: trio.MemorySendChannel
     options: dict[str, Any] = field(default_factory=dict)
-    subscriptions: dict[bytes, tuple[list[bytes], bytes]] = field(default_factory=dict)  # pattern and queue
+    subscriptions: dict[bytes, Subscription] = field(default_factory=dict)
 
     def deliver(self, subject: bytes, sid: bytes, reply: list[bytes], header_size: int, body: bytes) -> None:
         sizes = b"%d %d" % (header_size, len(body)) if header_size else b"%d" % len(body)
@@ -40,29 +54,104 @@ class NatsClient:
         self.output.send_nowait(line + b"\r\n" + body + b"\r\n")
 
 
+class Message(NamedTuple):
+    subject: bytes
+    reply: list[bytes]
+    header_size: int
+    body: bytes
+
+    def traced(self, hop: int) -> Message:
+        """Return the message as it crosses a route, which adds a header if it is traced."""
+        if b"\r\ntraceparent:" not in self.body[: self.header_size]:
+            return self
+        header, end = b"Nats-Trace-Hop: %d\r\n" % hop, self.header_size - 2
+        body = self.body[:end] + header + self.body[end:]
+        return self._replace(header_size=self.header_size + len(header), body=body)
+
+
+class Route:
+    """The way from one server to another.
+
+    Attributes:
+        interest: the subscriptions of the target, as far as the source has heard of them.
+    """
+
+    reverse: Route
+
+    def __init__(self, target: Nats, latency: float) -> None:
+        self.target = target
+        self.interest: dict[tuple[NatsClient, bytes], Subscription] = {}
+        self._latency = latency
+        self._in_transit: deque[Callable[[], object]] = deque()
+
+    def send(self, arrive: Callable[[], object]) -> None:
+        self._in_transit.append(arrive)
+        world.call_soon(lambda: self.target.receive(self._in_transit.popleft()), self._latency)
+
+    def announce(self, client: NatsClient, sid: bytes) -> None:
+        """Tell the target that a subscription of the source has begun or ended."""
+        interest = self.reverse.interest
+        if sid in client.subscriptions:
+            self.send(partial(interest.update, {(client, sid): client.subscriptions[sid]}))
+        else:
+            self.send(partial(interest.pop, (client, sid), None))
+
+
 class Nats:
-    """The server, which listens while `run` runs."""
+    """One life of a server, which listens while `run` runs."""
 
-    INFO: ClassVar = {
-        "server_id": "VIRTUAL",
-        "server_name": "nats",
-        "version": "2.15.1",
-        "max_payload": 1 << 20,
-    }
-    NO_RESPONDERS = b"NATS/1.0 503\r\n\r\n"
-
-    def __init__(self, name: str) -> None:
-        self._name = name
+    def __init__(self, cluster: NatsCluster, name: str, number: int) -> None:
+        self.process = Process(name)
+        self.routes: dict[Nats, Route] = {}
+        self._cluster = cluster
+        self._id = f"VIRTUAL{number}"
         self._clients: list[NatsClient] = []
+        self._backlog: list[Callable[[], object]] = []  # what routes have brought while it was frozen
 
     async def run(self) -> None:
-        CURRENT.set(Process(self._name))
-        await trio.serve_listeners(self._serve, [world.network.listen(PORTS[self._name])])
+        CURRENT.set(self.process)
+        await trio.lowlevel.checkpoint()  # it may have been frozen or killed already
+        await trio.serve_listeners(self._serve, [world.network.listen(PORTS[self.process.name])])
+
+    def open_route(self, other: Nats) -> None:
+        if other in self.routes or self.process.paused or other.process.paused:
+            return
+        latency = world.delays.choice(ROUTE_LATENCIES)
+        forth, back = Route(other, latency), Route(self, latency)
+        forth.reverse, back.reverse = back, forth
+        for server, route in ((self, forth), (other, back)):
+            server.routes[route.target] = route
+            for client in server._clients:
+                for sid in client.subscriptions:
+                    route.announce(client, sid)
+
+    def close_routes(self) -> None:
+        for other in self.routes:
+            del other.routes[self]
+        self.routes.clear()
+
+    def receive(self, arrive: Callable[[], object]) -> None:
+        if self.process.paused:
+            self._backlog.append(arrive)
+        else:
+            arrive()
+
+    def resume(self) -> None:
+        self.process.resume()
+        backlog, self._backlog = self._backlog, []
+        for arrive in backlog:
+            arrive()
+
+    def _info(self) -> bytes:
+        info = {"server_id": self._id, "server_name": "nats", "version": "2.15.1", "max_payload": 1 << 20}
+        if len(self._cluster.names) > 1:
+            info |= {"server_name": self.process.name, "cluster": "virtual"}
+        return b"INFO %s\r\n" % json.dumps({**info, "proto": 1, "headers": True}).encode()
 
     async def _serve(self, stream: trio.SocketStream) -> None:
         output, queued = trio.open_memory_channel(math.inf)
         self._clients.append(client := NatsClient(output))
-        output.send_nowait(b"INFO %s\r\n" % json.dumps({**self.INFO, "proto": 1, "headers": True}).encode())
+        output.send_nowait(self._info())
 
         async def write() -> None:
             with suppress(trio.BrokenResourceError):
@@ -78,6 +167,8 @@ class Nats:
                     while used := self._command(client, buffer):
                         del buffer[:used]
             self._clients.remove(client)
+            for sid in list(client.subscriptions):
+                self._unsubscribe(client, sid)
             tasks.cancel_scope.cancel()
 
     def _command(self, client: NatsClient, buffer: bytearray) -> int:
@@ -92,9 +183,9 @@ class Nats:
             header_size = int(words.pop()) if verb == b"HPUB" else 0
             self._publish(client, words[0], words[1:], header_size, bytes(buffer[start:end]))
         elif verb == b"SUB":
-            client.subscriptions[words[-1]] = words[0].split(b"."), b"".join(words[1:-1])
+            self._subscribe(client, words[-1], (words[0].split(b"."), b"".join(words[1:-1])))
         elif verb == b"UNSUB" and len(words) == 1:
-            client.subscriptions.pop(words[0], None)
+            self._unsubscribe(client, words[0])
         elif verb == b"CONNECT":
             client.options = json.loads(buffer[len(verb) : end])
         elif verb == b"PING":
@@ -103,23 +194,160 @@ class Nats:
             raise NotImplementedError(f"the model of NATS lacks {bytes(buffer[:end])!r}")
         return end + 2
 
+    def _subscribe(self, client: NatsClient, sid: bytes, subscription: Subscription) -> None:
+        if len(client.subscriptions) >= self._cluster.max_subscriptions:
+            client.output.send_nowait(b"-ERR 'maximum subscriptions exceeded'\r\n")
+            return
+        client.subscriptions.setdefault(sid, subscription)
+        for route in self.routes.values():
+            route.announce(client, sid)
+
+    def _unsubscribe(self, client: NatsClient, sid: bytes) -> None:
+        client.subscriptions.pop(sid, None)
+        for route in self.routes.values():
+            route.announce(client, sid)
+
     def _publish(
         self, sender: NatsClient, subject: bytes, reply: list[bytes], headers: int, body: bytes
     ) -> None:
         if subject == b"$SYS.REQ.ACCOUNT.PING.STATZ":
             subject, reply, body = reply[0], [], b'{"data":{"account_statz":[{"leafnodes":0}]}}'
-        groups: dict[object, list[tuple[NatsClient, bytes]]] = {}
-        tokens = subject.split(b".")
-        for client in self._clients:
-            if client is not sender or sender.options.get("echo", True):
-                for sid, (pattern, queue) in client.subscriptions.items():
-                    if subject_matches(pattern, tokens):
-                        groups.setdefault(queue or (client, sid), []).append((client, sid))
-        for members in groups.values():
-            client, sid = world.delays.choice(members)
-            client.deliver(subject, sid, reply, headers, body)
-        if not groups and reply and sender.options.get("no_responders"):
+        is_wanted = self._distribute(Message(subject, reply, headers, body), sender, None)
+        if not is_wanted and reply and sender.options.get("no_responders"):
             for sid, (pattern, _) in sender.subscriptions.items():
                 if subject_matches(pattern, reply[0].split(b".")):
-                    sender.deliver(reply[0], sid, [], len(self.NO_RESPONDERS), self.NO_RESPONDERS)
+                    sender.deliver(reply[0], sid, [], len(NO_RESPONDERS), NO_RESPONDERS)
                     break
+
+    def _distribute(self, message: Message, sender: NatsClient | None, queues: set[bytes] | None) -> bool:
+        """Deliver and forward a message, and return whether anybody subscribes to it.
+
+        One that has come over a route is only for `queues`, where b"" stands for the subscriptions without a
+        queue group. It goes to a local member of each group, or is forwarded again if the last one has left.
+        """
+        tokens = message.subject.split(b".")
+        local: dict[object, list[tuple[NatsClient, bytes]]] = {}
+        for client in self._clients:
+            if client is not sender or client.options.get("echo", True):
+                for sid, (pattern, queue) in client.subscriptions.items():
+                    if (queues is None or queue in queues) and subject_matches(pattern, tokens):
+                        local.setdefault(queue or (client, sid), []).append((client, sid))
+        remote: dict[bytes, list[Route]] = {}
+        for route in self.routes.values():
+            for pattern, queue in route.interest.values():
+                if (queues is None or (queue and queue in queues)) and subject_matches(pattern, tokens):
+                    remote.setdefault(queue, []).append(route)
+        prefers_local = queues is not None or self._cluster.prefers_local
+        for group, members in local.items():
+            member = world.delays.choice(members if prefers_local else [*members, *remote.get(group, ())])
+            remote.pop(group, None)
+            if isinstance(member, Route):
+                remote[group] = [member]
+            else:
+                client, sid = member
+                client.deliver(message.subject, sid, *message[1:])
+        chosen = {queue: [world.delays.choice(each)] if queue else each for queue, each in remote.items()}
+        for hop, route in enumerate(self.routes.values(), 1):
+            if forwarded := {queue for queue, routes in chosen.items() if route in routes}:
+                route.send(partial(route.target._distribute, message.traced(hop), None, forwarded))
+        return bool(local or remote)
+
+
+class NatsCluster:
+    """The NATS servers of a cluster, and their faults. There is one until `grow` is called.
+
+    Attributes:
+        max_subscriptions: the limit for each connection.
+        prefers_local: whether a queue group's members at the publisher's server get all its messages, as
+            with gateways. Otherwise all members get equal shares, as with the routes of nats-server.
+        outages: for each server, the periods of virtual time from a fault until its routes were open again.
+    """
+
+    def __init__(self, tasks: trio.Nursery, name: str) -> None:
+        self.names: list[str] = []
+        self.max_subscriptions = math.inf
+        self.prefers_local = False
+        self.outages: dict[str, list[list[float]]] = {}
+        self._tasks = tasks
+        self._numbers = itertools.count(1)
+        self._servers: dict[str, Nats] = {}
+        self._unplugged: set[str] = set()
+        self._add(name)
+
+    def grow(self) -> None:
+        """Add two servers. Call this before anybody connects."""
+        for number in (2, 3):
+            self._add(f"{self.names[0]}{number}")
+        for one, other in itertools.combinations(self._servers.values(), 2):
+            one.open_route(other)
+
+    @property
+    def urls(self) -> list[str]:
+        return [f"nats://{HOST}:{PORTS[name]}" for name in self.names]
+
+    def is_healthy(self, name: str) -> bool:
+        return not self.outages[name] or self.outages[name][-1][1] <= world.now()
+
+    def freeze(self, name: str) -> None:
+        """Act like SIGSTOP. The others go on sending messages to it until their routes time out."""
+        server = self._servers[name]
+        if server.process.paused:
+            return
+        world.log(f"freeze {name}")
+        server.process.pause()
+        outage = self._begin_outage(name)
+
+        def time_out() -> None:
+            if outage is self.outages[name][-1] and outage[1] == math.inf:
+                world.log(f"the routes to {name} time out")
+                server.close_routes()
+
+        world.call_soon(time_out, world.delays.uniform(*ROUTE_TIMEOUT))
+
+    def kill(self, name: str) -> None:
+        """Act like kill -9, which closes all connections and routes."""
+        if name not in self._unplugged:
+            world.log(f"kill {name}")
+            self._servers[name].process.end()
+            self._servers[name].close_routes()
+            self._begin_outage(name)
+
+    def kill_machine(self, name: str) -> None:
+        """Act like a power loss. Its connections stay open until the machine is back to reset them."""
+        world.log(f"the machine of {name} dies")
+        self.freeze(name)
+        self._unplugged.add(name)
+
+    def repair(self, name: str) -> None:
+        """Resume a frozen server, or restart a dead one, which accepts clients before it has routes."""
+        if name in self._unplugged:
+            self._unplugged.remove(name)
+            self.kill(name)
+        server = self._servers[name]
+        if not server.process.paused:
+            return
+        world.log(f"{'resume' if server.process.alive else 'start'} {name}")
+        if server.process.alive:
+            server.resume()
+        else:
+            server = self._start(name)
+        for other in self._servers.values():
+            if other is not server:
+                world.call_soon(partial(server.open_route, other), world.delays.uniform(*ROUTE_OPENING))
+        self.outages[name][-1][1] = world.now() + ROUTE_OPENING[1] + 2 * max(ROUTE_LATENCIES)
+
+    def _begin_outage(self, name: str) -> list[float]:
+        outages = self.outages[name]
+        if not outages or outages[-1][1] < math.inf:
+            outages.append([world.now(), math.inf])
+        return outages[-1]
+
+    def _add(self, name: str) -> None:
+        self.names.append(name)
+        self.outages[name] = []
+        self._start(name)
+
+    def _start(self, name: str) -> Nats:
+        self._servers[name] = server = Nats(self, name, next(self._numbers))
+        self._tasks.start_soon(server.run)
+        return server

@@ -25,7 +25,7 @@ import trio
 from virtual_cluster.sockets import BUFFER_BYTES, HOST, VirtualSocket
 from virtual_cluster.world import world
 
-PORTS = {"nats-s": 4222, "nats-m": 4223}
+PORTS = {"nats-s": 4222, "nats-m": 4223, "nats-s2": 4224, "nats-s3": 4225}
 PORTS |= {f"s{number}": 9000 + number for number in range(1, 10)}
 PORTS |= {f"m{number}": 9100 + number for number in range(1, 10)}
 FULL_BUFFER_RETRY = 0.01  # seconds

@@ -25,7 +25,7 @@ from virtual_cluster import side_streams
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.keyed_stream import KeyedStream
 from virtual_cluster.network import HOST, PORTS
-from virtual_cluster.plain_stream import PlainStream
+from virtual_cluster.plain_stream import AUDIT, PlainStream
 from virtual_cluster.probes import FAILURES, TIMEOUT, Probes
 from virtual_cluster.stale_steps import StaleStepWatch
 from virtual_cluster.steps import (
@@ -94,6 +94,7 @@ class Workload:
                     await elect(client, leader, stream)
             await self._keyed.create(client, leader)
             await self._plain.create(client, leader)
+            await self._plain.create(client, world.choices.choice((leader, *others)), AUDIT)
             stream_id = (await client.cluster.contents([STREAM]))[STREAM, 0].stream_id
         self._truncations = TruncationWatch(self._cluster, stream_id, self.history)
         StaleStepWatch(self._cluster, self.history)
