@@ -46,6 +46,7 @@ from liftbridge.core.metadata.replica_operations import (
     ReassignPartitionsOperation,
     RebalanceOperation,
     RecordGapsOperation,
+    ReplicaOperation,
     ReplicaReassignment,
 )
 from liftbridge.core.metadata.state import ClusterState
@@ -357,7 +358,7 @@ def fitted(state: ClusterState, operation: Operation) -> Operation:
     """An operation on brokers, replicas or groups, so changed that it fits the state."""
     if isinstance(operation, RegisterBrokerOperation | SetMaintenanceFlagOperation):
         return operation
-    if isinstance(operation, AlterIsrOperation | ChangeLeadersOperation | ReassignPartitionsOperation):
+    if isinstance(operation, ReplicaOperation):
         if not state.streams:
             return operation
         return dataclasses.replace(
@@ -383,11 +384,15 @@ def fitted(state: ClusterState, operation: Operation) -> Operation:
     return dataclasses.replace(operation, **changes)  # type: ignore[arg-type]
 
 
-def _fitted_change(state: ClusterState, change: IsrChange | LeaderChange | ReplicaReassignment) -> object:
+def _fitted_change(
+    state: ClusterState, change: IsrChange | LeaderChange | ReplicaReassignment | GapChange
+) -> object:
     streams = list(state.streams.values())
     stream = streams[change.stream_id.int % len(streams)]
     partition = stream.partitions[change.partition % len(stream.partitions)]
-    values = {"stream_id": stream.stream_id, "partition": partition.id, "epoch": partition.epoch}
+    values = {"stream_id": stream.stream_id, "partition": partition.id}
+    if not isinstance(change, GapChange):
+        values["epoch"] = partition.epoch
     if isinstance(change, IsrChange):
         members = {partition.leader, *(broker for broker, _ in change.isr)} & set(state.brokers)
         values |= {

@@ -98,6 +98,25 @@ async def test_unreported_gap_outlasts_further_failures(cluster):
     assert check_losses({b"lost": (lost_at, lost_at)}, [], plain.gaps) == []
 
 
+@pytest.mark.parametrize("closed", ["readonly", "paused"])
+@scenario
+async def test_closing_a_partition_without_a_leader_does_not_hide_its_gap(cluster, closed):
+    plain = await create(cluster, **ALONE)
+    plain.start(0.5)
+    await trio.sleep(1)
+    cluster.kill(leader := await servers.leader(cluster, PLAIN))
+    await trio.sleep(FAILOVER)
+    plain.stop()
+    async with cluster.client(*cluster.others(leader)) as client:
+        await (client.set_readonly if closed == "readonly" else client.pause_stream)(PLAIN)
+        await servers.start(cluster, leader)
+        await wait_healthy(cluster)
+        await client.set_readonly(PLAIN, readonly=False)
+        await client.publish(PLAIN, b"resumed-1")
+    await plain.send(b"next-1")
+    assert await plain.finish(allow_gaps=True) == []
+
+
 @scenario
 async def test_status_shows_a_gap_with_its_date_after_a_restart(cluster):
     plain = await create(cluster, **ALONE)

@@ -103,6 +103,41 @@ async def restart_in_turn(cluster, names):
 
 
 @scenario
+async def test_readonly_keeps_what_the_leader_holds_during_a_move(cluster):
+    def is_migrating():
+        with cluster.inside(LEADER) as services:
+            return services[ConnectionService].streams.is_migrating
+
+    plain = await flowing(cluster)
+    cluster.nats_cluster.kill(own := cluster.nats_of(LEADER))
+    await trio.sleep(6)
+    plain.stop()
+    cluster.nats_cluster.repair(own)
+    async with cluster.client() as client:
+        with within(20, "the leader returns to its first choice"):
+            while not is_migrating():
+                await trio.sleep(0.01)
+        await plain.send(b"held-1", nats=cluster.nats_of(FOLLOWER))
+        await trio.sleep(0.08)
+        await client.set_readonly(PLAIN)
+    await trio.sleep(2)
+    assert (await plain.stored())[-1] == b"held-1"
+
+
+@scenario
+async def test_server_stays_away_from_its_first_choice_if_moving_could_only_reorder(cluster):
+    plain = await create(cluster, replication_factor=1, min_isr=1)
+    leader = await servers.leader(cluster, PLAIN)
+    await plain.send(b"first")
+    await trio.sleep(1)
+    cluster.nats_cluster.kill(own := cluster.nats_of(leader))
+    await trio.sleep(1)
+    cluster.nats_cluster.repair(own)
+    await trio.sleep(20)
+    assert nats_in_use(cluster)[cluster.names.index(leader)] != own
+
+
+@scenario
 async def test_servers_spread_and_return_after_a_rolling_restart_of_nats(cluster):
     plain = await flowing(cluster)
     assert sorted(nats_in_use(cluster)) == cluster.nats_cluster.names

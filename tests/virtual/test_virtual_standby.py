@@ -11,6 +11,7 @@ import trio
 from chaos.gaps import check_once_and_in_order
 from virtual_cluster import servers
 from virtual_cluster.faults import FAULTS
+from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.plain_stream import PLAIN, PlainStream
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import elect, leader_of, wait_healthy, wait_line, within
@@ -127,9 +128,12 @@ async def test_leader_waits_for_the_only_listener_while_that_is_in_sync(cluster,
     assert await plain.finish() == []
 
 
+@pytest.mark.parametrize("upgrade", ["finished", "unfinished"])
 @pytest.mark.parametrize("listener", ["out-of-sync", "in-sync"])
 @scenario
-async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absence(cluster, listener):
+async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absence(cluster, listener, upgrade):
+    if upgrade == "unfinished":
+        create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
     plain = await flowing(cluster)
     async with cluster.client() as client:
         await client.cluster.reassign([Move(PLAIN, 0, (LEADER, "s3"))])
@@ -158,10 +162,13 @@ async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absenc
     assert await plain.finish(allow_gaps=True) == []
 
 
+@pytest.mark.parametrize("upgrade", ["finished", "unfinished"])
 @pytest.mark.parametrize("listener", ["out-of-sync", "in-sync"])
 @scenario
-async def test_skipped_message_does_not_follow_a_later_acked_one(cluster, listener):
+async def test_skipped_message_does_not_follow_a_later_acked_one(cluster, listener, upgrade):
     """No later plain message shows the listener that the log has gone past the one that it holds."""
+    if upgrade == "unfinished":
+        create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
     plain = await listening(cluster, nats_acks=True)
     async with cluster.client() as client:
         await client.cluster.reassign([Move(PLAIN, 0, (LEADER, "s3"))])

@@ -31,13 +31,13 @@ async def stalled(subject, seconds):
         if its_subject != subject.encode():
             publish(nats, sender, its_subject, *message)
             return
-        members = [
-            (client, sid)
-            for client in nats._clients
-            for sid, (pattern, _) in client.subscriptions.items()
-            if subject_matches(pattern, its_subject.split(b"."))
-        ]
-        nursery.start_soon(deliver_later, members, message)
+        groups = {}
+        for client in nats._clients:
+            for sid, (pattern, queue) in client.subscriptions.items():
+                if subject_matches(pattern, its_subject.split(b".")):
+                    groups.setdefault(queue or (client, sid), []).append((client, sid))
+        for members in groups.values():
+            nursery.start_soon(deliver_later, members, message)
 
     async with trio.open_nursery() as nursery:
         Nats._publish = stall

@@ -1486,7 +1486,7 @@ class PartitionsLeft(_message.Message):
     def __init__(self, partitions: _Optional[_Iterable[_Union[PartitionLeft, _Mapping]]] = ...) -> None: ...
 
 class PartitionLeft(_message.Message):
-    __slots__ = ("partition", "group", "messages", "later", "nats_cluster", "overflowed", "interrupted", "unreported_gap", "next_offset")
+    __slots__ = ("partition", "group", "messages", "later", "nats_cluster", "overflowed", "interrupted", "unreported_gap", "next_offset", "unordered")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
@@ -1496,6 +1496,7 @@ class PartitionLeft(_message.Message):
     INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
     UNREPORTED_GAP_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    UNORDERED_FIELD_NUMBER: _ClassVar[int]
     partition: ReplicaId
     group: str
     messages: bytes
@@ -1505,7 +1506,8 @@ class PartitionLeft(_message.Message):
     interrupted: bool
     unreported_gap: NatsGap
     next_offset: int
-    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., group: _Optional[str] = ..., messages: _Optional[bytes] = ..., later: bool = ..., nats_cluster: _Optional[str] = ..., overflowed: bool = ..., interrupted: bool = ..., unreported_gap: _Optional[_Union[NatsGap, _Mapping]] = ..., next_offset: _Optional[int] = ...) -> None: ...
+    unordered: bool
+    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., group: _Optional[str] = ..., messages: _Optional[bytes] = ..., later: bool = ..., nats_cluster: _Optional[str] = ..., overflowed: bool = ..., interrupted: bool = ..., unreported_gap: _Optional[_Union[NatsGap, _Mapping]] = ..., next_offset: _Optional[int] = ..., unordered: bool = ...) -> None: ...
 
 class NatsGap(_message.Message):
     __slots__ = ("since_ns", "until_ns", "reason")

@@ -510,7 +510,7 @@ async def test_outdated_server_is_reported_once(log, caplog, nursery, version, w
     peer = Peer(HELLO.replace(b"2.10.0", version.encode()), b"PONG\r\n", b"garbage\r\n", close=False)
     await nursery.start(peer.run)
     async with running(peer.url) as connection:
-        connection.on_interrupted = lambda *_: None  # as on the connection of the streams
+        connection.warns_if_outdated = True
         await log.wait("lost the connection to NATS", times=3)
     assert caplog.text.count("upgrade it to 2.14.3 or later") == warnings
 

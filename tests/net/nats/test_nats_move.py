@@ -225,7 +225,7 @@ async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, monk
 
 
 @pytest.mark.parametrize("routes", ["open", "missing"])
-async def test_connection_moves_to_its_first_choice_only_if_messages_get_there(tmp_path, routes):
+async def test_connection_moves_to_its_first_choice_only_if_messages_get_there(tmp_path, log, routes):
     with (
         cluster(tmp_path, 2) as servers,
         start(tmp_path, name="alone") as alone,
@@ -238,10 +238,10 @@ async def test_connection_moves_to_its_first_choice_only_if_messages_get_there(t
             assert not await connection.can_move_to_first()
             connection.try_first(1)
             assert await connection.can_move_to_first()
-            connection.on_migrating = (began := trio.Event()).set
             connection.move_to_first()
-            await began.wait()
+            await log.wait("moved to NATS" if routes == "open" else "not moving .* check its routes")
             await until_async(lambda: not connection.is_migrating)
+            assert connection.has_migrated_within(3600) == (routes == "open")
             assert connection.server_name == ("n1" if routes == "open" else "n0")
             await connection.send(publish("numbers", b"1"))
             assert (await inbox.wait(1), connection.interruptions) == ([b"1"], 0)

@@ -61,7 +61,7 @@ class NatsSpreader:
             before, self._choice = self._choice, await self._choose()
             if self._choice != before:
                 responding, next_return = set(self._connections), 0.0
-            if trio.current_time() >= next_return:
+            if self._others_first and trio.current_time() >= next_return:
                 responding = await self._move(responding)
                 next_return = trio.current_time() + RETURN_INTERVAL
             await trio.sleep_until(next_check(POLL_INTERVAL))

@@ -106,6 +106,7 @@ class ConnectionService(BaseServerService):
         for connection in self._to_nats:
             connection.outage = self.acks.outage  # shared, so that an outage is logged only once
             connection.inboxes = f"{config.clustering.namespace}.ack"
+        self.streams.warns_if_outdated = True
         self.gaps = DeliveryGapTracker()
         self.health = HealthServicer(lambda: not services.unready())
         self.rpc = RpcServer(

@@ -246,7 +246,7 @@ class ReplicaLifecycle:
                 # where NATS should deliver the messages to another stream of the group.
                 should_receive = partition.is_named_leader and partition.subscribes_to_nats
                 if should_receive:
-                    partition.intake.note_offline()
+                    partition.intake.begin_offline_gap()
                 if should_receive and not (partition.stream.group or partition.intake.is_subscribed):
                     with trio.CancelScope(shield=True):
                         await partition.intake.subscribe_to_reject(str(offline.problem))

@@ -104,6 +104,7 @@ class PartitionService(BaseServerService):
             config.nats.standby_max_bytes,
             services[ClusterService],
             connections,
+            replication.held_messages,
             lambda key: self.streams.replica(key),
         )
         self.streams: ReplicaManager = ReplicaManager(

@@ -161,6 +161,7 @@ class ReplicaManager:
         self._local: dict[uuid.UUID, LocalStream] = {}
         self._paused_readers: Counter[PartitionKey] = Counter()
         self._replicates_paused = False  # whether all servers support replicating paused partitions
+        self._outdated_intakes: set[str] = set()  # the names of their streams
         self._has_started = False  # whether the partitions from before this process have been created
         self._nursery: trio.Nursery | None = None  # None while no tasks may start
         storage.log_resources.open_files.capacity = _max_open_logs()
@@ -253,8 +254,17 @@ class ReplicaManager:
 
     def _update_intakes(self, names: Iterable[str]) -> None:
         """Let the replicas of some streams decide anew which messages nobody will retry for them."""
-        for name in sorted(names):
-            for partition in self.of_stream(name):
+        if self._nursery is None:
+            return
+        was_idle = not self._outdated_intakes
+        self._outdated_intakes.update(names)
+        if was_idle and self._outdated_intakes:
+            self._spawn(self._update_outdated_intakes)
+
+    async def _update_outdated_intakes(self) -> None:
+        names, self._outdated_intakes = self._outdated_intakes, set()
+        async for partition in in_slices([each for name in sorted(names) for each in self.of_stream(name)]):
+            with contained("standby", partition):
                 partition.intake.apply_settings()
 
     async def _maintain_open_files(self) -> None:

@@ -148,6 +148,11 @@ class LeaderHandoverBuffer:
         requests.serve(JOIN, self._answer_join)
         requests.serve(TAKE, self._answer_take)
 
+    @property
+    def is_holding(self) -> bool:
+        """Whether this broker holds messages for a successor."""
+        return bool(self._held)
+
     def is_alive(self, broker: str) -> bool:
         """Whether a broker is active, so that messages can be exchanged with it."""
         return self._controller.state.registry.alive(broker)
@@ -308,6 +313,7 @@ class LeaderHandoverBuffer:
                 interrupted=not self._ingest.is_intact or self._ingest.interruptions != held.interruptions,
                 unreported_gap=encode_gap(held.leadership.unreported),
                 next_offset=held.leadership.next_offset,
+                unordered=self._ingest.has_migrated_within(self.timeouts.handover_start),
             )
             self._report_loss(held.leadership, left)  # which would take `nats_cluster` for the successor's
             left.nats_cluster = self._ingest.cluster_name

@@ -172,6 +172,11 @@ class PartitionRecord(NamedTuple):
     gaps: GapRecord = NO_GAPS
 
     @property
+    def opened_ns(self) -> int:
+        """When a partition that takes messages was last resumed or made writable, or 0."""
+        return max(self.pause_times.latest_ns, self.readonly_times.latest_ns)
+
+    @property
     def moving(self) -> bool:
         """Whether a reassignment is in progress."""
         return bool(self.adding or self.removing)

@@ -20,6 +20,7 @@ from dataclasses import replace
 
 from liftbridge.core.metadata.elections import resume_partition
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.core.metadata.nats_gaps import Gap, GapRecord
 from liftbridge.core.metadata.operations import (
     PauseStreamOperation,
     ResumeStreamOperation,
@@ -66,7 +67,9 @@ def no_such_partition(stream: StreamRecord, partition_id: int) -> MetadataError:
     )
 
 
-def changed(index: int, stream: StreamRecord, operation: PartitionsOperation) -> StreamRecord:
+def changed(
+    index: int, stream: StreamRecord, operation: PartitionsOperation, *, records_gaps: bool
+) -> StreamRecord:
     """Return the stream after applying the validated pause, resume or read-only operation at `index`."""
     partitions = list(stream.partitions)
     for partition_id in operation.partitions or range(len(partitions)):
@@ -75,10 +78,24 @@ def changed(index: int, stream: StreamRecord, operation: PartitionsOperation) ->
             partitions[partition_id] = _with_readonly(partition, operation)
         else:
             partitions[partition_id] = _with_pause(index, stream, partition, operation)
+        if (
+            records_gaps
+            and not partition.leader
+            and _is_open(partition)
+            and not _is_open(partitions[partition_id])
+        ):
+            # No leader can record this gap later, because a closed partition misses messages on purpose.
+            gap = Gap(max(stream.creation_ns, partition.opened_ns), operation.time_ns)
+            gaps = partition.gaps.merged(GapRecord(unreported=gap))
+            partitions[partition_id] = partitions[partition_id]._replace(gaps=gaps)
     resume_all = stream.resume_all
     if not isinstance(operation, SetStreamReadonlyOperation):
         resume_all = isinstance(operation, PauseStreamOperation) and operation.resume_all
     return replace(stream, partitions=tuple(partitions), resume_all=resume_all)
+
+
+def _is_open(partition: PartitionRecord) -> bool:
+    return not (partition.paused or partition.readonly)
 
 
 def _with_readonly(partition: PartitionRecord, operation: SetStreamReadonlyOperation) -> PartitionRecord:

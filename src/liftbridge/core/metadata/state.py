@@ -41,6 +41,7 @@ from liftbridge.core.metadata.features import (
     COMPARISON_LEVEL,
     EXPLICIT_UPGRADE_LEVEL,
     FEATURE_LEVEL,
+    GAPS_LEVEL,
     LANES_LEVEL,
     TOPOLOGY_LEVEL,
     check_level,
@@ -316,7 +317,8 @@ class ClusterState:
         elif isinstance(operation, FinishUpgradeOperation):
             outcome = ClusterOperationResult(())
         else:
-            outcome = changed(index, self._streams[operation.name], operation)
+            stream = self._streams[operation.name]
+            outcome = changed(index, stream, operation, records_gaps=self.in_effect(GAPS_LEVEL))
             self._replace(outcome)
         self._applied_index = index
         self._feature_level = max(self._feature_level, level_of(operation))

@@ -47,7 +47,7 @@ class IntakeEvent(Enum):
     START = auto()
     START_MERGE = auto()
     STARTED = auto()
-    # The next two occur only where followers listen. Other leaders have nowhere to recover from, and go on.
+    # A leader without listeners has nowhere to recover from, so the next two never take it out of `STORING`.
     FALL_BEHIND = auto()  # a listener may have messages that the leader lacks, or has them in a better order
     WRITE_FAILED = auto()
     WRITABLE = auto()
@@ -125,20 +125,22 @@ _FIRST = TakeoverPlan(_QUEUE, is_covered=True)
 _JOIN = TakeoverPlan(_QUEUE, joins=True, takes=True, is_covered=True)
 # Matching cannot tell equal messages apart, so a merge proves nothing for messages that nobody will retry.
 _MERGE_BOTH = TakeoverPlan(_MERGE, takes=True)
+_AFTER_FAILURE = TakeoverPlan(_QUEUE)
+_L = Listening
 
-# One column for each value of `Listening`, in its order.
-_PLANS: Mapping[Predecessor, tuple[TakeoverPlan, ...]] = {
-    Predecessor.NONE: (_FIRST, _FIRST, _FIRST, TakeoverPlan(_MERGE, is_covered=True)),
-    Predecessor.GONE: (
-        TakeoverPlan(_QUEUE),
-        TakeoverPlan(_QUEUE),
-        TakeoverPlan(_MERGE),
-        TakeoverPlan(_MERGE),
-    ),
-    Predecessor.JOINABLE: (_JOIN, _JOIN, _JOIN, _MERGE_BOTH),
-    Predecessor.SEPARATE: (_MERGE_BOTH._replace(is_covered=True), _MERGE_BOTH, _MERGE_BOTH, _MERGE_BOTH),
+_PLANS: Mapping[Predecessor, Mapping[Listening, TakeoverPlan]] = {
+    Predecessor.NONE: dict.fromkeys(_L, _FIRST) | {_L.COMPLETE: TakeoverPlan(_MERGE, is_covered=True)},
+    Predecessor.GONE: {
+        _L.UNNEEDED: _AFTER_FAILURE,
+        _L.IMPOSSIBLE: _AFTER_FAILURE,
+        _L.INCOMPLETE: TakeoverPlan(_MERGE),
+        _L.COMPLETE: TakeoverPlan(_MERGE),
+    },
+    Predecessor.JOINABLE: dict.fromkeys(_L, _JOIN) | {_L.COMPLETE: _MERGE_BOTH},
+    Predecessor.SEPARATE: dict.fromkeys(_L, _MERGE_BOTH)
+    | {_L.UNNEEDED: _MERGE_BOTH._replace(is_covered=True)},
 }
 
 
 def plan_takeover(predecessor: Predecessor, listening: Listening) -> TakeoverPlan:
-    return _PLANS[predecessor][list(Listening).index(listening)]
+    return _PLANS[predecessor][listening]

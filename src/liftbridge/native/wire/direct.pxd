@@ -19,6 +19,8 @@ cdef class NatsRepublishBuffer:
     cdef object flush  # `send_due`, bound once, so that a read cycle schedules it only once
     cdef ByteBuffer data
     cdef size_t sent
+    cdef uint64_t late_from  # the value of `total` before the oldest copy that a lost connection may still deliver
+    cdef int64_t late_until  # ns since the epoch
     cdef bint due  # whether `flush` will be called
     cdef public dict waiters  # as keys, the objects whose `on_confirmation` the subclass has to call
     cdef public bint is_urgent  # whether a confirmation is needed now
@@ -32,6 +34,8 @@ cdef class NatsRepublishBuffer:
     cdef readonly uint64_t total, repeated, dropped
 
     cdef inline bint is_full(self) noexcept
+    # How many of the latest copies NATS may deliver again.
+    cdef inline uint32_t repeatable(self, int64_t now) noexcept
     cdef int notify_confirmation(self, waiter) except -1
     # Count copies that the caller has appended to `data`.
     cdef int added(self, uint32_t count) except -1

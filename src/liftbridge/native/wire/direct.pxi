@@ -5,7 +5,7 @@
 #   16 bytes  UUID of the stream that has stored the message
 #    4        its partition
 #    8, 8     a producer id and a sequence number, with which other streams deduplicate a resent copy
-#    4        the number of earlier copies that NATS has not confirmed, and that may therefore be resent
+#    4        the number of earlier copies that may arrive again
 #
 # Uses: bytes, envelope, read_cycle
 
@@ -13,6 +13,10 @@ cdef enum:
     UNCONFIRMED_LIMIT = 8388608
     URGENT_BYTES = 2097152  # so many unconfirmed bytes are confirmed without delay
     MAX_UNSENT_COPY_BYTES = 262144
+    # A NATS server that has hung delivers its copies when it wakes, long after they were resent. Other streams
+    # recognize them within these limits.
+    MAX_LATE_SECONDS = 120
+    MAX_LATE_COPIES = 1000000
 
 
 def copy_mark(bytes stream_id, uint32_t partition) -> bytes:
@@ -56,6 +60,11 @@ cdef class NatsRepublishBuffer:
 
     cdef inline bint is_full(self) noexcept:
         return self.data.length > UNCONFIRMED_LIMIT
+
+    cdef inline uint32_t repeatable(self, int64_t now) noexcept:
+        if now < self.late_until and self.total - self.late_from < MAX_LATE_COPIES:
+            return <uint32_t> (self.total - self.late_from)
+        return self.count
 
     cdef int notify_confirmation(self, waiter) except -1:
         self.waiters[waiter] = None
@@ -112,8 +121,11 @@ cdef class NatsRepublishBuffer:
 
     def lose(self) -> None:
         """Mark all copies for resending, because the NATS connection was lost."""
+        cdef int64_t now = time.time_ns()
         if self.sent:
             self.repeated += self.count
+            self.late_from = self.total - self.repeatable(now)
+            self.late_until = now + <int64_t> MAX_LATE_SECONDS * 1000000000
         self.sent = 0
         self.generation += 1
 

@@ -179,7 +179,7 @@ cdef class PartitionIntake:
                 if size > limit:
                     part.refuse(index, too_large_for_nats(size, limit))
                 else:
-                    self.mark.unconfirmed = self.copies.count
+                    self.mark.unconfirmed = self.copies.repeatable(self.copied_at)
                     self.copies.added(put_copies(&self.copies.data, &request, self.route, &layout, &self.mark))
                     self.mark.number += 1
             entry = next_entry(entry)

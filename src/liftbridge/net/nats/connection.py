@@ -16,9 +16,9 @@ that time, the connection migrates to another server:
 3. After `PROPAGATION_DELAY`, the old link unsubscribes and reads the remaining messages (`_retire`). The old
    server forwards later messages from other NATS servers to the new one.
 
-NATS gives each message to one member of a queue group, preferably at the server where it was published. So
-each message reaches one of the two links, with no loss or duplication, but in no order. Subscriptions without
-a queue group briefly receive duplicates. `move_to_first` begins the same migration.
+NATS gives each message to one member of a queue group. So each message reaches one of the two links, with no
+loss or duplication, but in no order. Subscriptions without a queue group briefly receive duplicates.
+`move_to_first` begins the same migration, but only after a probe has shown that it will work.
 
 A server that stops responding cannot take part in that. Its link is closed as soon as another server is
 reachable. NATS may take minutes to notice, and meanwhile gives the old link a share of the messages of its
@@ -133,7 +133,9 @@ class NatsConnection:
         on_refused: called with the subject of each publish that NATS refuses.
         on_interrupted: called when a link has ended and its messages may be missing, before later ones
             arrive. It gets the link's `covered_until`, and whether the link was silent.
+        may_move: returns whether a migration that is not necessary may begin now.
         on_migrating: called before messages begin to arrive on two links.
+        warns_if_outdated: whether this connection logs that NATS lacks security fixes.
         inboxes: the subject prefix for the probe messages of a migration. Subjects under its parent count as
             internal to the cluster.
         outage: logs failed connection attempts. Connections to the same servers share one.
@@ -188,7 +190,11 @@ class NatsConnection:
         self.outage = OutageLogger()
         self.inboxes = "_INBOX"
         self.on_interrupted: Callable[[int, bool], None] | None = None
+        self.may_move: Callable[[], bool] = lambda: True
         self.on_migrating: Callable[[], None] | None = None
+        self.warns_if_outdated = False
+        self._migrated_at = -math.inf
+        self._has_logged_no_route = False
         self.interruptions = 0
         self.last_error = ""
         self.reconnects = 0
@@ -223,7 +229,11 @@ class NatsConnection:
     @property
     def is_migrating(self) -> bool:
         """Whether messages arrive on two links, and so in no order."""
-        return len(self._links) > 1
+        return sum(not link.is_drained for link in self._links) > 1
+
+    def has_migrated_within(self, seconds: float) -> bool:
+        """Return whether the messages of the last `seconds` may have arrived out of order."""
+        return self.is_migrating or trio.current_time() < self._migrated_at + seconds
 
     @property
     def covered_until(self) -> int:
@@ -244,7 +254,7 @@ class NatsConnection:
     async def can_move_to_first(self) -> bool:
         """Return whether the first of `servers` responds, and is not the one in use."""
         link, first = self._link, self.servers[0]
-        if link is None or link.opened.address.url == first.url:
+        if link is None or link.opened.address.url == first.url or not self.may_move():
             return False
         return await identify(first, self._name, self._credentials) not in (None, link.info.get("server_id"))
 
@@ -590,11 +600,7 @@ class NatsConnection:
         """Make `link` the current link."""
         self._link, self._parser = link, link.parser
         self.on_info(link)
-        if (
-            link.is_outdated
-            and self.on_interrupted is not None
-            and link.info["version"] != self._outdated_version
-        ):
+        if link.is_outdated and self.warns_if_outdated and link.info["version"] != self._outdated_version:
             self._outdated_version = link.info["version"]
             self._log.warning(_OUTDATED, link.opened.address, self._outdated_version, *MIN_VERSION)
         self._note_lost()
@@ -639,6 +645,8 @@ class NatsConnection:
         self._log.error("NATS says: %s", text)
 
     def on_end(self, link: NatsLink) -> None:
+        if self.is_migrating:
+            self._migrated_at = trio.current_time()
         self._links.remove(link)
         if link.parser is not self._parser:
             self._received += link.parser.messages
@@ -757,14 +765,14 @@ class NatsConnection:
     async def _close_drained(self, link: NatsLink) -> None:
         """Close a link that is not the current one, when its last messages have arrived."""
         link.retired = True
-        if link.is_open and not link.silent:
+        if link.is_open and not (link.silent or link.is_drained):
             link.is_drained = await self._retire([link], set(link.requested), PROPAGATION_DELAY)
+            self._migrated_at = trio.current_time()
         link.close()
 
     async def _try_migration(self, old: NatsLink, new: NatsLink) -> bool:
         """Take the steps in the module docstring, and return whether `new` has become the current link."""
-        if self.on_migrating is not None:
-            self.on_migrating()
+        new.is_drained = True  # until it has the subscriptions
         try:
             if await self._hand_over(old, new):
                 await self._request_all(new)
@@ -779,7 +787,7 @@ class NatsConnection:
     async def _hand_over(self, old: NatsLink, new: NatsLink) -> bool:
         """Subscribe on the new link, and switch the send buffer once the old server knows of that.
 
-        Returns False if the old link should stay, because it works and its server does not reach the new one.
+        Returns False if the old link should stay, because it works and a move is impossible or unwanted now.
         """
         arrival = _RoutingProbeReceiver()
         subject = f"{self.inboxes}.{secrets.token_hex(11)}"
@@ -799,15 +807,32 @@ class NatsConnection:
             return arrival.event.is_set()
 
         try:
+            if not old.stops:
+                new.parser.attach(passage.sid, passage.sink)
+                new.ping(passage)
+                if not (self._check_route(new, is_routed=await probe_arrives()) and self.may_move()):
+                    return False
+                self.unsubscribe(passage.sid)  # the next probe has to follow all subscriptions
+                passage = self._subscriptions.add(subject, "", arrival.sink, lambda _: None)
+            new.is_drained = False
+            if self.on_migrating is not None:
+                self.on_migrating()
             await self._request_all(new)
             routed = await probe_arrives()
-            if not routed and old.is_open and not (old.stops or old.silent):
-                return False
             self._moving = trio.Event()
             await self._move_writer(old, new, probe_arrives if routed else None)
             return True
         finally:
             self.unsubscribe(passage.sid)
+
+    def _check_route(self, new: NatsLink, *, is_routed: bool) -> bool:
+        if not (is_routed or self._has_logged_no_route):
+            text = (
+                "not moving to the NATS server at %s, because it gets no messages from %s; check its routes"
+            )
+            self._log.warning(text, new.opened.address, self.server_name)
+        self._has_logged_no_route = not is_routed
+        return is_routed
 
     async def _request_all(self, link: NatsLink) -> None:
         """Request all subscriptions on a link, including those that are added while NATS responds."""

@@ -61,7 +61,7 @@ class NatsLink:
         requested: the ids of the subscriptions that were requested on this link.
         covered_until: when the last answered PING was sent, in ns since the epoch. Its PONG came behind all
             messages that the server had for this link at that time.
-        is_drained: whether the subscriptions have ended, and all their messages have arrived.
+        is_drained: whether it has no subscriptions, and all their messages have arrived.
         displacements: how often an optional subscription has given way to a required one.
     """
 

@@ -5,7 +5,7 @@ listen. Each of them then asks for checkpoints, in one request for all partition
 answers that such messages have stopped. A server without such partitions does nothing here.
 
 Invariants:
-- A checkpoint comes from a leader that has missed nothing, and has read all that NATS has sent to it.
+- A checkpoint comes from a leader that has nothing to recover, and has read all that NATS has sent to it.
 - At most one request of each kind is on its way to a server, and a silent server delays no other.
 
 Tests: tests/virtual/test_virtual_standby.py.
@@ -27,6 +27,7 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partitions.handover.standby_recovery import (
     ALIGNMENT_INTERVAL,
     FETCH,
+    UNORDERED_SECONDS,
     StandbyRecovery,
     describe,
 )
@@ -38,12 +39,13 @@ from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.periodic import next_check
+from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.features import STANDBY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.replication.intake import HOLDING, IntakeState
+from liftbridge.core.replication.intake import HOLDING, LEADING, IntakeState
 from liftbridge.native._wire import StandbyMemory
 from liftbridge.net.nats.anchors import SubjectAnchors
 from liftbridge.net.nats.connection import NatsUnavailableError
@@ -56,6 +58,8 @@ DRAIN = PeerRequest("standby.drain", NOTHING, NOTHING)
 CHECKPOINT_INTERVAL = 0.5
 # A replica that has asked for no checkpoint for this many seconds is invited again.
 INVITATION_INTERVAL = 1.0
+# While a stream keeps getting no-ack messages, each of its leaders tells the other servers this often.
+ANNOUNCEMENT_INTERVAL = 2.0
 POLL_INTERVAL = 0.01
 
 
@@ -75,6 +79,7 @@ class StandbyCoordinator:
         max_bytes: int,
         cluster_service: ClusterService,
         connections: ConnectionService,
+        held_messages: LeaderHandoverBuffer,
         find: Callable[[PartitionKey], PartitionReplica | None],
     ) -> None:
         self._state = cluster_service.controller.state
@@ -91,11 +96,14 @@ class StandbyCoordinator:
             self._connection,
             lambda: (each for stream in self._state.streams.values() for each in stream.subjects),
         )
+        self._connection.may_move = self._may_move
         self._connection.on_migrating = self._on_migrating
+        self._held_messages = held_messages
         self._find = find
         self._running: set[Hashable] = set()
         # The streams of whose no-ack messages each server has yet to be told.
-        self._news: defaultdict[str, set[uuid.UUID]] = defaultdict(set)
+        self._unannounced: defaultdict[str, set[uuid.UUID]] = defaultdict(set)
+        self._announced_at: dict[uuid.UUID, float] = {}  # within the last `ANNOUNCEMENT_INTERVAL`
         self._nats_servers: dict[str, str] = {}  # of the listening servers
         self.drain = CoalescedCall(partial(cluster_service.nats_paths.drain, self._timeout / 2))
         requests.serve(INVITE, self._answer_invitation)
@@ -154,6 +162,18 @@ class StandbyCoordinator:
                 if intakes.quick_rounds:
                     await trio.sleep(ALIGNMENT_INTERVAL)
 
+    def _may_move(self) -> bool:
+        """Return whether a move to another NATS server is worth it now.
+
+        It can reorder the messages of leaders without listeners, and those of a leadership that is changing.
+        """
+        intakes = self.intakes.watched
+        if self._held_messages.is_holding or any(
+            each.state in LEADING - {IntakeState.STORING} for each in intakes
+        ):
+            return False
+        return any(each.has_listeners for each in intakes) or not any(each.gets_no_ack for each in intakes)
+
     def _on_migrating(self) -> None:
         """Let leaders take their messages from a listener while their own arrive in no order."""
         for intake in self.intakes.watched:
@@ -163,21 +183,25 @@ class StandbyCoordinator:
     async def _update_intakes(self) -> None:
         """Do what needs no response from NATS."""
         subjects: set[str] = set()
-        news: set[uuid.UUID] = set()
+        announced: set[uuid.UUID] = set()
+        due = trio.current_time() - ANNOUNCEMENT_INTERVAL
+        self._announced_at = {each: at for each, at in self._announced_at.items() if at > due}
         async for intake in in_slices(self.intakes.watched):
             with contained("standby", intake):
                 stream = intake.replica.stream
-                if intake.take_news() and len(stream.partitions) > 1:
-                    news.add(stream.stream_id)
+                is_due = len(stream.partitions) == 1 or stream.stream_id not in self._announced_at
+                if is_due and intake.take_announcement() and len(stream.partitions) > 1:
+                    announced.add(stream.stream_id)
                 _update(intake)
                 if intake.may_listen:
                     subjects.update(stream.partition_subjects(intake.replica.metadata.id))
                 if intake.standby is None and intake.coverage.open is None:
                     self.intakes.watched.pop(intake, None)
         self._anchors.set_subjects(subjects)
-        for stream_id in news:
+        for stream_id in announced:
+            self._announced_at[stream_id] = trio.current_time()
             for broker in await self._activate_stream(stream_id):
-                self._news[broker].add(stream_id)
+                self._unannounced[broker].add(stream_id)
 
     async def _activate_stream(self, stream_id: uuid.UUID) -> set[str]:
         """Tell the local replicas of a stream that it gets no-ack messages. Returns its other servers."""
@@ -220,7 +244,7 @@ class StandbyCoordinator:
                 self._start_request(
                     tasks, (CHECKPOINT, broker), partial(self._ask_checkpoints, broker, asked)
                 )
-            if invitations[broker] or self._news.get(broker):
+            if invitations[broker] or self._unannounced.get(broker):
                 self._start_request(
                     tasks, (INVITE, broker), partial(self._invite, broker, invitations[broker])
                 )
@@ -245,7 +269,7 @@ class StandbyCoordinator:
             await self._activate_stream(uuid.UUID(bytes=stream_id))
         async for named in in_slices(invitation.partitions):
             if (partition := self._replica_for(named)) is not None:
-                partition.intake.activate(is_news=False)
+                partition.intake.activate(is_recent=False)
 
     async def _ask_checkpoints(self, leader: str, intakes: Sequence[NatsIntake]) -> None:
         asked = trio.current_time()
@@ -272,6 +296,7 @@ class StandbyCoordinator:
                 if named.unneeded:
                     partition.intake.deactivate()
                     continue
+                standby.contacted_at = asked
                 standby.state.checkpoint(
                     asked, heard, named.end, same_nats=same_nats, generation=named.alignment_generation
                 )
@@ -284,6 +309,9 @@ class StandbyCoordinator:
         if (partition := self._replica_for(named)) is None or partition.intake.complete_standby is None:
             return standby_pb2.Held()
 
+        if not question.max_bytes and self._connection.has_migrated_within(UNORDERED_SECONDS):
+            return standby_pb2.Held(later=True)  # the leader should prefer a listener that has kept the order
+
         def has_caught_up() -> bool:
             has_log = _follows(partition, named) and partition.replica_log.written_offset + 1 >= named.end
             return has_log and partition.metadata.gaps.skips >= question.skips
@@ -293,6 +321,7 @@ class StandbyCoordinator:
             while not has_caught_up():  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
             if (standby := partition.intake.complete_standby) is not None:
+                standby.contacted_at = trio.current_time()
                 buffer = standby.buffer
                 if question.max_bytes and not question.position:
                     standby.prepare_replay()
@@ -322,13 +351,13 @@ class StandbyCoordinator:
         return [each for each in replicas if standby.listeners.get(each, due) <= due]
 
     async def _invite(self, broker: str, intakes: Sequence[NatsIntake]) -> None:
-        news = self._news.pop(broker, set())
+        streams = self._unannounced.pop(broker, set())
         invitation = standby_pb2.Partitions(
-            partitions=map(describe, intakes), streams=sorted(each.bytes for each in news)
+            partitions=map(describe, intakes), streams=sorted(each.bytes for each in streams)
         )
         answer = await self._requests.ask(broker, INVITE, invitation, self._timeout)
         if isinstance(answer, NoResponse):
-            self._news[broker].update(filter(self._state.stream_by_id, news))
+            self._unannounced[broker].update(filter(self._state.stream_by_id, streams))
 
     async def _answer_checkpoint(self, question: standby_pb2.Partitions) -> standby_pb2.Partitions:
         answer = standby_pb2.Partitions(nats_server=self._connection.server_name)
@@ -351,7 +380,7 @@ class StandbyCoordinator:
                 continue
             named.end, named.unneeded = partition.log.next_offset, not intake.may_need_listeners
             if not named.unneeded:
-                standby = intake.activate(is_news=False)
+                standby = intake.activate(is_recent=False)
                 named.alignment_generation = standby.alignment_generation
                 standby.listeners[question.broker] = trio.current_time()
                 standby.complete_listeners.discard(question.broker)

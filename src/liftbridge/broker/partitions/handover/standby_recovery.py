@@ -33,6 +33,8 @@ STEP_BYTES = 4 << 20
 # The pause between the checkpoints of an alignment.
 ALIGNMENT_INTERVAL = USUAL_SKEW * 1.05
 RETRY_DELAY = 0.1
+# For this long after a migration between NATS servers, a standby may have messages in the wrong order.
+UNORDERED_SECONDS = 1.0
 # A leader stores nothing while it waits for a listener, so it gives up after this many timeouts of a request.
 MAX_TIMEOUTS = 5
 NO_MEMORY = "no replica has held them all; raise nats.standby.max.bytes"
@@ -68,7 +70,7 @@ class StandbyRecovery:
     ) -> None:
         self._intake = intake
         self._standby = standby
-        self._setbacks = intake.setbacks
+        self._generation = intake.recovery_generation
         self._requests = requests
         self._drain_at = drain_at
         self._timeout = timeout
@@ -81,7 +83,8 @@ class StandbyRecovery:
         intake, standby = self._intake, self._standby
         first = self._replica.log.next_offset
         try:
-            if not standby.state.is_complete and intake.gets_no_ack:
+            is_unordered = self._connection.has_migrated_within(UNORDERED_SECONDS)
+            if intake.gets_no_ack and (is_unordered or not standby.state.is_complete):
                 await self._fetch_from_any()
             if not (is_complete := standby.state.is_complete):
                 if intake.coverage.open is not None and self._may_be_deposed():
@@ -107,7 +110,10 @@ class StandbyRecovery:
         return now >= lease.until and self._replica.followed_at < now - self._timeout
 
     def _check(self) -> None:
-        if self._intake.setbacks != self._setbacks or self._intake.state is not IntakeState.RECOVERING:
+        if (
+            self._intake.recovery_generation != self._generation
+            or self._intake.state is not IntakeState.RECOVERING
+        ):
             raise _InterruptedError
 
     def _report_gap(self) -> None:
@@ -118,10 +124,7 @@ class StandbyRecovery:
             # Without an alignment, a record that waits for its message may be of one that was never heard.
             self._buffer.forget_records(self._buffer.position)
             standby.alignment_generation += 1
-            if self._replica.metadata.readonly:
-                intake.end_gap("it was made readonly meanwhile")
-            else:
-                intake.end_gap(NO_MEMORY if self._buffer.evicted else "no other replica was listening")
+            intake.end_gap(NO_MEMORY if self._buffer.evicted else intake.coverage.why_unheard())
 
     async def _fetch_from_any(self) -> None:
         brokers = sorted(set(self._replica.metadata.replicas) - {self._requests.own})
@@ -146,7 +149,7 @@ class StandbyRecovery:
             if (answer := await self._ask_any([broker], position, STEP_BYTES)) is None:
                 break
             _, held = answer
-            self._intake.note_recovered(held.messages)
+            self._intake.cancel_held(held.messages)
             self._intake.store_recovered(held.messages)
             self._check()
             position, end = held.position, self._replica.log.next_offset

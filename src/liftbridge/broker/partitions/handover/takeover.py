@@ -44,6 +44,7 @@ class Takeover:
         self._handover = self._replica.services.held_messages
         self._connection = self._replica.services.ingest.connection
         self._key = key_of(partition)
+        self._was_readonly = partition.metadata.readonly
         self._previous, partition.predecessor = partition.predecessor, ""
 
     async def run(self) -> None:
@@ -51,7 +52,7 @@ class Takeover:
         role, intake, log = self._role, self._intake, self._replica.log
         newest_epoch, since = epoch_before(log.epochs, log.next_offset), self._covered_until()
         if ends_with_no_ack(self._replica):
-            intake.note_no_ack()
+            intake.announce_no_ack()
         await self._drain_listener()
         predecessor, group = await self._find_predecessor()
         if role.ended:
@@ -63,15 +64,18 @@ class Takeover:
         if not plan.is_covered:
             self._begin_gap(since, predecessor)
         try:
-            is_new = intake.complete_standby is None
             await intake.start(role.committer, plan.start, group)
             if plan.takes and plan.start is IntakeEvent.START_MERGE:
-                await trio.sleep(USUAL_SKEW if is_new else 0)  # for NATS to learn of the subscriptions
+                await trio.sleep(
+                    0 if self._is_complete else USUAL_SKEW
+                )  # for NATS to learn of the subscriptions
                 await self._standbys.drain_at(self._previous)
             if plan.takes and not role.ended:
                 with trio.CancelScope(shield=True):  # cancelling would lose the predecessor's messages
                     left = await self._handover.take(self._previous, self._key)
-                held += b"" if left is None else left.messages
+                # A complete standby has all no-ack messages in their order, and the others are retried.
+                if left is not None and not (left.unordered and self._is_complete):
+                    held += left.messages
                 self._check_handover(left, since, is_joined=plan.joins)
         finally:
             is_whole = left is not None and not (left.overflowed or left.interrupted)
@@ -87,16 +91,15 @@ class Takeover:
                 intake.started(held, is_whole=is_whole)
         await self._standbys.restore(intake)
 
-    def _opened_at(self) -> int:
-        """Return when the partition was last resumed or made writable, or 0."""
-        metadata = self._replica.metadata
-        return max(metadata.pause_times.latest_ns, metadata.readonly_times.latest_ns)
-
     def _covered_until(self) -> int:
         """Return the last time for which the previous leaders are known to have stored everything."""
         standby = self._intake.standby
         proven = None if standby is None else standby.take_covered_until()
-        return max(proven or self._replica.log.last_timestamp, self._opened_at())
+        return max(proven or self._replica.log.last_timestamp, self._replica.metadata.opened_ns)
+
+    @property
+    def _is_complete(self) -> bool:
+        return self._intake.standby is not None and self._intake.standby.state.is_complete
 
     def _listening(self) -> Listening:
         if self._intake.complete_standby is not None:
@@ -123,7 +126,7 @@ class Takeover:
             return Predecessor.SEPARATE, ""
         offer = await self._handover.join(self._previous, self._key) if self._previous else None
         if offer is None:
-            is_resumed = self._opened_at() > max(
+            is_resumed = self._replica.metadata.opened_ns > max(
                 log.last_timestamp, self._replica.services.clock() - RESUME_NS
             )
             return Predecessor.NONE if intake.is_first or is_resumed else Predecessor.GONE, ""
@@ -161,3 +164,5 @@ class Takeover:
             reason = "its previous leader had stored messages that it could not replicate"
         if reason:
             intake.begin_gap(since, reason)
+        if left is not None and left.messages and self._replica.metadata.readonly and not self._was_readonly:
+            intake.coverage.begin(since, "its leadership was being transferred")

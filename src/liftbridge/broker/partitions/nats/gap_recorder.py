@@ -45,12 +45,20 @@ class GapRecorder:
         self._changed = AutoResetEvent()
         self._committed = trio.Event()
 
+    @property
+    def is_replicated(self) -> bool:
+        """Whether changes reach the other servers."""
+        return self._controller.state.in_effect(GAPS_LEVEL)
+
     def record_of(self, stream: StreamRecord, partition: PartitionRecord) -> GapRecord:
         pending = self._pending.get(stream.stream_id, {}).get(partition.id)
         return partition.gaps if pending is None else partition.gaps.merged(pending)
 
     def add(self, stream: StreamRecord, partition: PartitionRecord, change: GapRecord) -> None:
         """Merge a change into the record of a partition."""
+        record = self.record_of(stream, partition)
+        if record.merged(change) == record:
+            return
         pending = self._pending.setdefault(stream.stream_id, {})
         pending[partition.id] = pending.get(partition.id, NO_GAPS).merged(change)
         self._changed.set()
@@ -60,15 +68,12 @@ class GapRecorder:
 
     async def wait_skips_committed(self, stream: StreamRecord, partition_id: int) -> None:
         """Wait until no listener can be elected without learning what its leader has skipped."""
-        while (
-            self._controller.state.in_effect(GAPS_LEVEL)
-            and self._pending.get(stream.stream_id, {}).get(partition_id, NO_GAPS).skips
-        ):
+        while self.is_replicated and self._pending.get(stream.stream_id, {}).get(partition_id, NO_GAPS).skips:
             await self._committed.wait()
 
     async def run(self) -> None:
         """Commit the changes, until cancelled."""
-        await self._controller.wait_until(lambda: self._controller.state.in_effect(GAPS_LEVEL))
+        await self._controller.wait_until(lambda: self.is_replicated)
         while True:
             while not self._pending:
                 await self._changed.wait()

@@ -48,15 +48,12 @@ class NatsAckSubjectLookup:
 
     def shared_acks(self, stream: StreamRecord, partition_id: int) -> tuple[bool, bool]:
         """Return whether another stream acks envelopes on the subjects of a partition, and plain messages."""
+        if stream.group:
+            return False, False  # its followers cannot listen, and its whole group counts as one stream
         has_rival = False
         for name in self._paths.others_on(stream.name, stream.partition_subjects(partition_id)):
             other = self._state.streams.get(name)
-            if (
-                other is None
-                or other.mirror
-                or name in RESERVED_NAMES
-                or (other.group and other.group == stream.group)
-            ):
+            if other is None or other.mirror is not None or name in RESERVED_NAMES:
                 continue
             has_rival = True
             if not self._answers(stream) or self._answers(other):

@@ -20,6 +20,9 @@ from liftbridge.core.metadata.validation import RESERVED_NAMES
 GAP_MARGIN = 10**9
 # With its default settings, NATS gives a dead connection a share of its queue groups for up to this many ns.
 DEAD_MEMBER_NS = 360 * 10**9
+# A gap in which messages are stored is recorded this many ns ahead, because no successor could find it.
+RECORDED_AHEAD_NS = 60 * 10**9
+NO_LISTENER = "no other replica was listening, or could be reached"
 _EARLIER = "its leader was absent or could not store them, before the stream was known to get such messages"
 
 
@@ -48,9 +51,9 @@ class Coverage:
         return None if gap is None else gap._replace(reason=_EARLIER)
 
     def begin(self, since_ns: int, reason: str, *, lasts_ns: int = 0) -> None:
-        """Open a gap, or extend the open one, unless the partition takes no messages from NATS anyway."""
+        """Open a gap, or extend the open one. Internal streams get no messages from other programs."""
         stream, now = self._replica.stream, self._replica.services.clock()
-        if not (self._replica.metadata.readonly or stream.name in RESERVED_NAMES):
+        if stream.name not in RESERVED_NAMES:
             gap = Gap(min(max(since_ns, stream.creation_ns), now), now + lasts_ns, reason)
             self.open = gap.extended(self.open)
 
@@ -63,6 +66,29 @@ class Coverage:
         if self.open is not None:
             self._show(self._until_now(self.open), is_new=not self._is_shown)
             self._is_shown = True
+
+    def record_ahead(self, *, is_reported: bool) -> None:
+        """Keep the open gap in the record while it lasts, in case this leader fails."""
+        if self.open is None:
+            return
+        gap, record = self._until_now(self.open), self.record
+        if not any(each is not None and each.contains(gap) for each in (record.reported, record.unreported)):
+            gap = gap._replace(until_ns=gap.until_ns + RECORDED_AHEAD_NS)
+            self._add(
+                GapRecord(reported=gap) if is_reported else GapRecord(unreported=gap._replace(reason=""))
+            )
+
+    def why_unheard(self) -> str:
+        """Return why no listener could fill the open gap of a partition that has none."""
+        if self._replica.stream.group:
+            cause = "NATS may not have given its share to other streams of the load-balance group"
+            is_extended = self.open is not None and self.open.until_ns > self._replica.services.clock()
+            return (
+                f"{cause}; it needs up to six minutes to notice a dead connection" if is_extended else cause
+            )
+        if self._replica.metadata.readonly:
+            return "it was made readonly meanwhile"
+        return "it has only one replica" if len(self._replica.metadata.replicas) == 1 else NO_LISTENER
 
     def end(self, *, is_reported: bool, skips: bool = False, cause: str = "") -> None:
         """Record the open gap, if any. `cause` says why no standby has filled it.
@@ -83,6 +109,12 @@ class Coverage:
     def report(self, since_ns: int, until_ns: int, reason: str) -> None:
         """Report a period in which no-ack messages are known to have been lost."""
         self._report(Gap(since_ns - GAP_MARGIN, until_ns, reason))
+
+    def record_loss(self, since_ns: int, reason: str, *, is_reported: bool) -> None:
+        """Record a gap until now, apart from the open one."""
+        lost = Coverage(self._replica, self._recorder)
+        lost.begin(since_ns, reason)
+        lost.end(is_reported=is_reported)
 
     def add_unreported(self, gap: Gap) -> None:
         self._add(GapRecord(unreported=gap._replace(reason="")))

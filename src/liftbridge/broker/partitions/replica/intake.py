@@ -18,13 +18,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
+
+import trio
 
 from liftbridge.broker.events import AutoResetEvent
-from liftbridge.broker.partition_health import (
-    PartitionHealthProblem,
-    PartitionProblemCategory,
-    PartitionProblemCause,
-)
 from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP, SharedSubscriptions
@@ -36,6 +34,7 @@ from liftbridge.broker.partitions.replica.subscribing import (
     describe_refusals,
     listening_rules,
     new_queue_group,
+    set_refusal_problems,
 )
 from liftbridge.broker.replication.held_messages import OVERFLOWED, EndedLeadership
 from liftbridge.core.replication.intake import HOLDING, LEADING, QUEUEING, IntakeEvent, IntakeState, after
@@ -59,9 +58,10 @@ _STANDBY_MODES = {
     IntakeState.STORING: StandbyMode.STANDBY_LEAD,
     IntakeState.TRANSFERRING: StandbyMode.STANDBY_LEAD,
 }
-# Replicas stop listening when a stream has stored about this many messages since its last no-ack one.
+# A partition's replicas stop listening when it has stored its share of this many messages since the stream's
+# last no-ack one, but not within the given seconds.
 MAX_AWAITED_MESSAGES = 1_000_000
-MIN_AWAITED_PER_PARTITION = 10_000
+MIN_LISTENING_SECONDS = 10.0
 # After a change, this many rounds of the coordinator follow each other quickly, enough for an alignment.
 QUICK_ROUNDS = 6
 _CANNOT_WRITE = "its leader could not write"
@@ -99,12 +99,12 @@ class NatsIntake:
     Attributes:
         standby: exists while the stream gets no-ack messages, and during a merge.
         is_first: whether this replica is about to be the first leader since the partition took messages.
-        setbacks: increases when a recovery has to begin again.
+        recovery_generation: increases when a recovery has to begin again.
     """
 
     __slots__ = (
         "_committer",
-        "_no_ack_end",
+        "_last_no_ack",
         "_refused_at_hold",
         "_registry",
         "_rules",
@@ -112,8 +112,8 @@ class NatsIntake:
         "_subscriptions",
         "coverage",
         "is_first",
+        "recovery_generation",
         "replica",
-        "setbacks",
         "standby",
         "state",
     )
@@ -124,14 +124,14 @@ class NatsIntake:
         self.coverage = Coverage(replica, registry.gaps)
         self.standby: Standby | None = None
         self.is_first = is_first
-        self.setbacks = 0
+        self.recovery_generation = 0
         self._registry = registry
         self._subscriptions: NatsSubscriptions | None = None
         self._sink: PartitionSink | None = None
         self._committer: BatchCommitter | None = None  # of a leader
         self._rules: tuple[object, ...] = ()  # under which it began to listen
         self._refused_at_hold = 0
-        self._no_ack_end = 0  # the end of the log at the stream's last no-ack message, or at the election
+        self._last_no_ack = 0, 0.0  # the end of the log and the time, for `may_need_listeners`
 
     def __str__(self) -> str:
         return str(self.replica)
@@ -144,8 +144,11 @@ class NatsIntake:
     @property
     def may_need_listeners(self) -> bool:
         """Whether the stream's last no-ack message, or else the election of this leader, is recent."""
-        limit = max(MAX_AWAITED_MESSAGES // len(self.replica.stream.partitions), MIN_AWAITED_PER_PARTITION)
-        return self.replica.written_offset + 1 - self._no_ack_end < limit
+        end, at = self._last_no_ack
+        limit = MAX_AWAITED_MESSAGES // len(self.replica.stream.partitions)
+        return (
+            self.replica.written_offset + 1 - end < limit or trio.current_time() < at + MIN_LISTENING_SECONDS
+        )
 
     @property
     def has_listeners(self) -> bool:
@@ -157,10 +160,15 @@ class NatsIntake:
 
     @property
     def may_listen(self) -> bool:
-        """Whether the replicas listen, and this one leads or could be elected."""
-        return self.has_listeners and self.replica.metadata.is_candidate(
-            self.replica.services.replicator.broker
+        """Whether the replicas listen, and this one leads or could be elected.
+
+        Until the metadata can tell a listener that its leader has given up on it, it has to be in sync.
+        """
+        metadata, own = self.replica.metadata, self.replica.services.replicator.broker
+        is_candidate = (
+            metadata.is_candidate(own) if self._registry.gaps.is_replicated else own in metadata.isr
         )
+        return is_candidate and self.has_listeners
 
     @property
     def is_subscribed(self) -> bool:
@@ -197,10 +205,10 @@ class NatsIntake:
                 self.begin_gap(self.replica.log.last_timestamp, OVERFLOWED)
             self._replay(before_queued + sink.take_held())
 
-    def _configure_sink(self, *, bypass: bool = False, noted: bool = False) -> None:
+    def _configure_sink(self, *, bypass: bool = False, as_records: bool = False) -> None:
         """Make the sink treat messages as the state demands.
 
-        For a replay, messages can instead `bypass` the standby, or only be `noted` there as stored.
+        For a replay, messages can instead `bypass` the standby, or only enter it `as_records`.
         """
         sink, standby, mode = self._sink, self.standby, _STANDBY_MODES.get(self.state)
         if sink is None:
@@ -209,10 +217,10 @@ class NatsIntake:
         if standby is None or mode is None or bypass:
             sink.standby = None
         else:
-            standby.buffer.mode = StandbyMode.STANDBY_NOTE if noted else mode
+            standby.buffer.mode = StandbyMode.STANDBY_NOTE if as_records else mode
             sink.standby = standby.buffer if standby.buffer.size or mode != StandbyMode.STANDBY_LEAD else None
-        is_wanted = self.state in LEADING and not (standby is not None and standby.has_news)
-        sink.on_no_ack = self.note_no_ack if is_wanted else None
+        needs_callback = self.state in LEADING and not (standby is not None and standby.must_announce)
+        sink.on_no_ack = self.announce_no_ack if needs_callback else None
 
     def _subscribe(self, sink: PartitionSink, group: str = "") -> NatsSubscriptions:
         """Deliver messages to `sink`, on the present subscriptions if there are any.
@@ -307,19 +315,9 @@ class NatsIntake:
             self.replica.send_refusals(self._sink)
 
     def _report_refusals(self) -> None:
-        """Update a leader's problems from the subjects that NATS refuses. The connection retries them."""
-        if self.state not in LEADING or self._subscriptions is None:
-            return
-        first, others = describe_refusals(self.replica, self._subscriptions)
-        cause, problems = PartitionProblemCause.NATS_REFUSED, self.replica.problems
-        problems.set(
-            PartitionProblemCategory.SUBSCRIPTION, PartitionHealthProblem(cause, first) if first else None
-        )
-        problems.set(
-            PartitionProblemCategory.MORE_SUBJECTS,
-            PartitionHealthProblem(cause, others, stores=True) if others else None,
-        )
-        if first or others:
+        """Report the subjects that NATS refuses to a leader. The connection keeps retrying them."""
+        subscriptions = self._subscriptions if self.state in LEADING else None
+        if subscriptions is not None and set_refusal_problems(self.replica, subscriptions):
             self.begin_gap(self._stored_until(), "NATS refused a subscription of its leader")
 
     # -- no-ack messages and gaps ------------------------------------------------------------------------
@@ -335,25 +333,25 @@ class NatsIntake:
             self.watch()
         return self.standby
 
-    def activate(self, *, is_news: bool = True) -> Standby:
-        """Note that the stream gets no-ack messages. `is_news` says that one was stored just now."""
+    def activate(self, *, is_recent: bool = True) -> Standby:
+        """Note that the stream gets no-ack messages. `is_recent` says that one was stored just now."""
         standby = self.ensure_standby()
         standby.is_for_no_ack = True
-        if is_news:
-            self._no_ack_end = self.replica.written_offset + 1
+        if is_recent:
+            self._last_no_ack = self.replica.written_offset + 1, trio.current_time()
         if self.state in LEADING:
             self.coverage.report_unreported(skips=self.has_listeners and self.state is IntakeState.STORING)
         return standby
 
-    def note_no_ack(self) -> None:
-        """Note that this leader has stored a no-ack message."""
-        self.activate().has_news = True
+    def announce_no_ack(self) -> None:
+        """Have the stream's replicas told that this leader has stored a no-ack message."""
+        self.activate().must_announce = True
 
-    def take_news(self) -> bool:
+    def take_announcement(self) -> bool:
         """Return whether this leader has stored a no-ack message since the last call."""
-        if self.standby is None or not self.standby.has_news:
+        if self.standby is None or not self.standby.must_announce:
             return False
-        self.standby.has_news = False
+        self.standby.must_announce = False
         self._configure_sink()
         return True
 
@@ -365,8 +363,10 @@ class NatsIntake:
         self._configure_sink()
 
     def begin_gap(self, since_ns: int, reason: str, *, lasts_ns: int = 0) -> None:
-        self.coverage.begin(since_ns, reason, lasts_ns=lasts_ns)
-        self.watch()
+        """Open a gap, or extend the open one, unless the partition refuses all messages anyway."""
+        if not self.replica.metadata.readonly:
+            self.coverage.begin(since_ns, reason, lasts_ns=lasts_ns)
+            self.watch()
 
     def end_gap(self, cause: str = "") -> None:
         """Record the open gap, and tell the listeners that this leader goes on without its messages."""
@@ -374,22 +374,12 @@ class NatsIntake:
 
     def end_gap_if_covered(self, write_problem: str) -> None:
         """End the open gap of a leader that receives and stores everything again."""
-        replica = self.replica
-        is_storing = self.state in (IntakeState.STORING, IntakeState.TRANSFERRING) and not write_problem
-        if (
-            self.coverage.open
-            and is_storing
-            and replica.services.ingest.connection.is_intact
-            and not self.refusal
-        ):
-            if replica.stream.group:
-                cause = "NATS may not have given its share to other streams of the load-balance group"
-                is_extended = self.coverage.open.until_ns > replica.services.clock()
-                self.end_gap(cause + "; it needs up to six minutes to notice a dead connection" * is_extended)
-            elif len(replica.metadata.replicas) == 1:
-                self.end_gap("it has only one replica")
-            else:
-                self.end_gap("" if self.has_listeners else "no other replica was listening")
+        if self.coverage.open is None or self.state not in (IntakeState.STORING, IntakeState.TRANSFERRING):
+            return
+        if self.refusal:
+            self.coverage.record_ahead(is_reported=self.gets_no_ack)
+        elif self.replica.services.ingest.connection.is_intact and not write_problem:
+            self.end_gap("" if self.has_listeners else self.coverage.why_unheard())
 
     def _leave_gap(self) -> None:
         """End the open gap of a former leader, unless its successor can tell from the checkpoints."""
@@ -448,8 +438,10 @@ class NatsIntake:
                 self.unsubscribe()
 
     def appended(self, received: ReceivedBatches, count: int) -> None:
-        if self.state is IntakeState.LISTENING and self.standby and not self.standby.match(received, count):
-            self.unsubscribe()
+        if self.state is IntakeState.LISTENING and (standby := self.standby) is not None:
+            may_have_skipped = not self._registry.gaps.is_replicated and standby.may_be_given_up
+            if may_have_skipped or not standby.match(received, count):
+                self.unsubscribe()
 
     def truncated(self) -> None:
         if self.standby is not None:
@@ -481,7 +473,7 @@ class NatsIntake:
         self.reject(Reason.UNKNOWN, cause)
         await subscriptions.begin(lambda: None)
 
-    def note_offline(self) -> None:
+    def begin_offline_gap(self) -> None:
         """Open a gap, because this replica should lead and its log is unusable."""
         replica = self.replica
         self.begin_gap(
@@ -505,7 +497,7 @@ class NatsIntake:
         subscriptions = self._subscribe(committer.sink, group)
         self._committer = committer
         self.is_first = False
-        self._no_ack_end = self.replica.log.next_offset
+        self._last_no_ack = self.replica.log.next_offset, trio.current_time()
         self._transition(event)
         self.coverage.show_recorded()
         if self.gets_no_ack:
@@ -521,7 +513,7 @@ class NatsIntake:
             self._transition(IntakeEvent.STARTED)
             if handed_over:
                 self.standby.prepare_replay()
-                self.note_recovered(handed_over)
+                self.cancel_held(handed_over)
                 self.store_recovered(self.standby.take_older(is_whole=is_whole) + handed_over)
         elif self.has_listeners:  # the messages of two members of a queue group have no order
             self._transition(IntakeEvent.STARTED, IntakeEvent.FALL_BEHIND, before_queued=handed_over)
@@ -533,24 +525,26 @@ class NatsIntake:
         if self.state in LEADING and self._subscriptions is not None:
             await self._subscriptions.wait_changed()
 
-    def fall_behind(self, event: IntakeEvent = IntakeEvent.FALL_BEHIND) -> None:
+    def fall_behind(self) -> None:
         """Hold new messages until those of a listener are stored, if this replica leads and has listeners."""
-        if (
-            self._committer is None
-            or self.standby is None
-            or not (self.has_listeners or self.state in HOLDING)
-        ):
-            return
-        if event is IntakeEvent.FALL_BEHIND:
+        if self._committer is not None:
             self._committer.complete_batch()
-        self.setbacks += 1
-        self.standby.mark_incomplete()
-        self._transition(event)
+        self._begin_recovery(IntakeEvent.FALL_BEHIND)
 
-    def note_unwritten(self) -> None:
+    def on_write_failed(self) -> None:
         """Recover the no-ack messages of a batch that was not appended, or else report them as lost."""
         self.begin_gap(self._stored_until(), _CANNOT_WRITE)
-        self.fall_behind(IntakeEvent.WRITE_FAILED)
+        self._begin_recovery(IntakeEvent.WRITE_FAILED)
+
+    def _begin_recovery(self, event: IntakeEvent) -> None:
+        if (
+            self.state in LEADING
+            and self.standby is not None
+            and (self.has_listeners or self.state in HOLDING)
+        ):
+            self.recovery_generation += 1
+            self.standby.mark_incomplete()
+            self._transition(event)
 
     def set_write_problem(self, problem: str) -> None:
         """Let a leader that holds messages refuse the awaited ones for as long as it cannot write."""
@@ -559,23 +553,37 @@ class NatsIntake:
                 self._sink.refusal = Reason.UNKNOWN, problem
             self._transition(IntakeEvent.WRITE_FAILED if problem else IntakeEvent.WRITABLE)
 
-    def note_recovered(self, messages: bytes) -> None:
+    def cancel_held(self, messages: bytes) -> None:
         """Let messages from another server, which are about to be stored, cancel those of the standby."""
         assert self.standby is not None, f"{self} recovers nothing"
         self.standby.buffer.noted_offset = self.replica.log.next_offset
-        self._configure_sink(noted=True)
+        self._configure_sink(as_records=True)
         self._replay(messages)
         self._configure_sink()
 
     def store_recovered(self, messages: bytes) -> None:
         """Store messages without offering them to the standby. If a write fails, the rest is dropped."""
         self._configure_sink(bypass=True)
-        self._replay(messages, stop_at_setback=True)
+        self._replay(messages, stop_at_failure=True)
         self._configure_sink()
 
     def recovered(self) -> None:
         self._transition(IntakeEvent.RECOVERED)
         self._report_refusals()
+
+    def store_held_now(self) -> None:
+        """Store what this leader holds without asking a listener, because it is about to take no more."""
+        standby = self.standby
+        if standby is None or self.state not in HOLDING:
+            return
+        if self.state is not IntakeState.RECOVERING or standby.has_overflowed:
+            self.coverage.begin(standby.held_since, "its leader could not store what it held")
+        elif standby.state.is_complete:
+            self.coverage.discard()
+        if self.state is IntakeState.RECOVERING:
+            standby.prepare_replay()
+            self.store_recovered(standby.buffer.take(standby.buffer.position, standby.buffer.size + 1))
+            self.recovered()
 
     def shrink_standby(self) -> None:
         """Free what a leader's standby has kept for recovered messages that were still on their way."""
@@ -583,9 +591,9 @@ class NatsIntake:
             self.standby.buffer.release(0)
             self._configure_sink()
 
-    def _replay(self, messages: bytes, *, stop_at_setback: bool = False) -> None:
+    def _replay(self, messages: bytes, *, stop_at_failure: bool = False) -> None:
         """Give messages in the NATS protocol to a leader's sink, and append them."""
-        committer, setbacks = self._committer, self.setbacks
+        committer, generation = self._committer, self.recovery_generation
         if not messages or committer is None:
             return
         parser = NatsParser(len(messages))
@@ -594,7 +602,7 @@ class NatsIntake:
         try:
             while parser.parse(self.replica.services.clock()):
                 committer.append()
-                if stop_at_setback and self.setbacks != setbacks:
+                if stop_at_failure and self.recovery_generation != generation:
                     break
         except ProtocolError as error:
             logger.warning("%s: the messages that the previous leader held are lost: %s", self, error)
@@ -639,15 +647,12 @@ class NatsIntake:
             refused=self._refused_at_hold,
             unreported=self.coverage.unreported,
             successor=replica.metadata.leader,
-            record_loss=lambda reason: self._record_loss(since, reason),
+            record_loss=None
+            if replica.metadata.readonly
+            else partial(self.coverage.record_loss, since, is_reported=self.gets_no_ack),
         )
         self.unsubscribe()
         return leadership
-
-    def _record_loss(self, since_ns: int, reason: str) -> None:
-        lost = Coverage(self.replica, self._registry.gaps)  # this replica may lead again by now
-        lost.begin(since_ns, reason)
-        lost.end(is_reported=self.gets_no_ack)
 
     async def finish(self) -> None:
         """Unsubscribe, and wait until the messages in flight have arrived."""
@@ -661,15 +666,8 @@ class NatsIntake:
         if self.state is IntakeState.STARTING:
             self._transition(IntakeEvent.STARTED)
         self.resume()
-        standby = self.standby
-        if self.state is IntakeState.RECOVERING and standby is not None:
-            if standby.state.is_complete:
-                self.coverage.discard()
-            if self.coverage.open is None or not self.has_listeners:  # otherwise the next leader has more
-                standby.prepare_replay()
-                self.store_recovered(standby.buffer.take(standby.buffer.position, standby.buffer.size + 1))
-        elif self.state in HOLDING and standby is not None:
-            self.begin_gap(standby.held_since, "its leader was closed before it could store them")
+        if self.coverage.open is None or not self.has_listeners:  # otherwise the next leader has more
+            self.store_held_now()
         self._leave_gap()
         self.unsubscribe()
         self.deactivate()

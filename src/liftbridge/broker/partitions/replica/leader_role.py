@@ -145,6 +145,8 @@ class LeaderRole(ReplicaRole):
             self._log.deduplication.purge(metadata.purged)
         if not self.ended and self._sink.readonly != metadata.readonly:
             self.committer.append()
+            if metadata.readonly:
+                self._intake.store_held_now()
             if not self.ended:
                 self._set_readonly()
 
@@ -290,7 +292,7 @@ class LeaderRole(ReplicaRole):
         self._discard_batch()
         self._replica.send_refusals(self._sink)
         if has_no_ack:
-            self._intake.note_unwritten()
+            self._intake.on_write_failed()
         if self.acks_wait:  # the rest of a part may have been waiting only for this batch
             self.commit_stored()
 

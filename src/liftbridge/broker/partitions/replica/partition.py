@@ -612,6 +612,7 @@ class PartitionReplica:
         self.stop()
         if self.leader_role is not None:
             self.leader_role.stop("the stream was deleted", Reason.UNKNOWN)
+        self.intake.coverage.discard()
         self.transition(ReplicaEvent.DELETED, ReplicaRole())
 
     def mark_moved(self, stream: StreamRecord, metadata: PartitionRecord) -> None:

@@ -11,6 +11,7 @@ Tests: tests/virtual/test_virtual_standby.py.
 
 from __future__ import annotations
 
+import math
 import sys
 
 import trio
@@ -22,6 +23,8 @@ from liftbridge.native._wire import StandbyBuffer, StandbyMemory
 
 # How many of its newest messages a new leader examines for no-ack ones.
 EXAMINED_MESSAGES = 100
+# No leader gives up on an in-sync listener sooner, in seconds.
+MIN_LISTENER_TIMEOUT = 10.0
 
 
 class Standby:
@@ -29,10 +32,12 @@ class Standby:
 
     Attributes:
         is_for_no_ack: whether the stream gets no-ack messages. Otherwise this only serves a merge.
-        has_news: whether this leader has stored a no-ack message since it last told the stream's replicas.
+        must_announce: whether this leader has stored a no-ack message since it last told the stream's
+            replicas.
         alignment_generation: increases when this leader may have stored messages twice, or has skipped some.
         listeners: on a leader, when each replica last asked for a checkpoint.
         complete_listeners: those of them that hold all that the log lacks.
+        contacted_at: on a follower, when its leader last showed that it counts on this listener.
         held_since: on a leader that holds messages, a time before all of them, in ns since the epoch.
     """
 
@@ -41,10 +46,11 @@ class Standby:
         self.buffer = StandbyBuffer(memory)
         self.state = ListenerState(self.buffer)
         self.is_for_no_ack = False
-        self.has_news = False
+        self.must_announce = False
         self.alignment_generation = 0
         self.listeners: dict[str, float] = {}
         self.complete_listeners: set[str] = set()
+        self.contacted_at = math.inf
         self.held_since = 0
         self._covered_until: float | None = None
         self._position_at_hold = 0
@@ -56,6 +62,7 @@ class Standby:
         self.alignment_generation = 0
         self.listeners.clear()
         self.complete_listeners.clear()
+        self.contacted_at = math.inf
         self.mark_incomplete()
 
     def mark_incomplete(self) -> None:
@@ -77,6 +84,11 @@ class Standby:
             return False
         self.buffer.add_records(fingerprints, 0, log.next_offset)
         return True
+
+    @property
+    def may_be_given_up(self) -> bool:
+        """Whether the leader may have stopped waiting for this listener."""
+        return trio.current_time() >= self.contacted_at + MIN_LISTENER_TIMEOUT
 
     def commit(self) -> tuple[int, int] | None:
         """Forget what the high watermark has made unnecessary. Returns a period that the leader missed."""

@@ -8,6 +8,11 @@ from __future__ import annotations
 import secrets
 from functools import partial
 
+from liftbridge.broker.partition_health import (
+    PartitionHealthProblem,
+    PartitionProblemCategory,
+    PartitionProblemCause,
+)
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.nats.plain_subjects import plain_route, private_prefix, private_subject
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
@@ -69,3 +74,14 @@ def describe_refusals(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> 
     is_needed = stream.settings.uses_private_subjects
     first = private if is_needed and private else texts.pop(stream.partition_subject(number), "")
     return first, next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
+
+
+def set_refusal_problems(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> bool:
+    """Update a leader's problems from the subjects that NATS refuses, and return whether there are any."""
+    first, others = describe_refusals(replica, subscriptions)
+    problem = partial(PartitionHealthProblem, PartitionProblemCause.NATS_REFUSED)
+    replica.problems.set(PartitionProblemCategory.SUBSCRIPTION, problem(first) if first else None)
+    replica.problems.set(
+        PartitionProblemCategory.MORE_SUBJECTS, problem(others, stores=True) if others else None
+    )
+    return bool(first or others)
