@@ -125,19 +125,6 @@ async def test_readonly_keeps_what_the_leader_holds_during_a_move(cluster):
 
 
 @scenario
-async def test_server_stays_away_from_its_first_choice_if_moving_could_only_reorder(cluster):
-    plain = await create(cluster, replication_factor=1, min_isr=1)
-    leader = await servers.leader(cluster, PLAIN)
-    await plain.send(b"first")
-    await trio.sleep(1)
-    cluster.nats_cluster.kill(own := cluster.nats_of(leader))
-    await trio.sleep(1)
-    cluster.nats_cluster.repair(own)
-    await trio.sleep(20)
-    assert nats_in_use(cluster)[cluster.names.index(leader)] != own
-
-
-@scenario
 async def test_servers_spread_and_return_after_a_rolling_restart_of_nats(cluster):
     plain = await flowing(cluster)
     assert sorted(nats_in_use(cluster)) == cluster.nats_cluster.names
@@ -331,8 +318,10 @@ async def test_only_replica_leaves_its_nats_server_and_reports_the_gap(cluster, 
     await trio.sleep(10)
     earlier = len(plain.sent)
     await trio.sleep(5)
+    in_use = nats_in_use(cluster)[cluster.names.index(leader)]
     FAULTS[fault].end(cluster, leader)
-    await recover(cluster)
+    await trio.sleep(12)
+    assert nats_in_use(cluster)[cluster.names.index(leader)] == in_use, "moving back could only reorder"
     assert await plain.finish(allow_gaps=True) == []
     assert set(plain.sent[earlier:]) <= set(await plain.stored())
     assert 0 < sum(end - begin for begin, end in plain.gaps) < 15

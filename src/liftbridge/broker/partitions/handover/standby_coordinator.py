@@ -296,7 +296,6 @@ class StandbyCoordinator:
                 if named.unneeded:
                     partition.intake.deactivate()
                     continue
-                standby.contacted_at = asked
                 standby.state.checkpoint(
                     asked, heard, named.end, same_nats=same_nats, generation=named.alignment_generation
                 )
@@ -321,7 +320,7 @@ class StandbyCoordinator:
             while not has_caught_up():  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
             if (standby := partition.intake.complete_standby) is not None:
-                standby.contacted_at = trio.current_time()
+                standby.fetched_at = trio.current_time()
                 buffer = standby.buffer
                 if question.max_bytes and not question.position:
                     standby.prepare_replay()

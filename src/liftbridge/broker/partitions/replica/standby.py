@@ -37,7 +37,7 @@ class Standby:
         alignment_generation: increases when this leader may have stored messages twice, or has skipped some.
         listeners: on a leader, when each replica last asked for a checkpoint.
         complete_listeners: those of them that hold all that the log lacks.
-        contacted_at: on a follower, when its leader last showed that it counts on this listener.
+        fetched_at: on a follower, when its leader last fetched messages from it.
         held_since: on a leader that holds messages, a time before all of them, in ns since the epoch.
     """
 
@@ -50,7 +50,7 @@ class Standby:
         self.alignment_generation = 0
         self.listeners: dict[str, float] = {}
         self.complete_listeners: set[str] = set()
-        self.contacted_at = math.inf
+        self.fetched_at = -math.inf
         self.held_since = 0
         self._covered_until: float | None = None
         self._position_at_hold = 0
@@ -62,7 +62,6 @@ class Standby:
         self.alignment_generation = 0
         self.listeners.clear()
         self.complete_listeners.clear()
-        self.contacted_at = math.inf
         self.mark_incomplete()
 
     def mark_incomplete(self) -> None:
@@ -88,7 +87,10 @@ class Standby:
     @property
     def may_be_given_up(self) -> bool:
         """Whether the leader may have stopped waiting for this listener."""
-        return trio.current_time() >= self.contacted_at + MIN_LISTENER_TIMEOUT
+        proven = self.state.covered_until
+        return (
+            proven is not None and trio.current_time() >= max(proven, self.fetched_at) + MIN_LISTENER_TIMEOUT
+        )
 
     def commit(self) -> tuple[int, int] | None:
         """Forget what the high watermark has made unnecessary. Returns a period that the leader missed."""
