@@ -454,5 +454,6 @@ async def test_series_of_faults(cluster, faults):
     for _ in range(3):
         await (overlapping_episode if is_overlapping else separate_episode)(cluster)
     await recover(cluster)
-    assert await plain.finish(allow_gaps=is_overlapping) == []
+    findings = await plain.finish(allow_gaps=is_overlapping)
+    assert not findings, findings
     assert is_overlapping or reported_gaps() == []

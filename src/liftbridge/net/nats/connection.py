@@ -131,8 +131,8 @@ class NatsConnection:
         on_lost: called when the connection is lost. If the cause was a message above `max_payload`, the call
             is deferred until after the next connection attempt, which reveals the new limit.
         on_refused: called with the subject of each publish that NATS refuses.
-        on_interrupted: called when a link has ended and its messages may be missing, before later ones
-            arrive. It gets the link's `covered_until`, and whether the link was silent.
+        on_interrupted: called when messages of a link may be missing, before later ones arrive. It gets the
+            link's `covered_until`, and whether the link was given up for its silence.
         may_move: returns whether a migration that is not necessary may begin now.
         on_migrating: called before messages begin to arrive on two links.
         warns_if_outdated: whether this connection logs that NATS lacks security fixes.
@@ -644,6 +644,16 @@ class NatsConnection:
             link.error = text
         self._log.error("NATS says: %s", text)
 
+    def on_silence_over(self, link: NatsLink) -> None:
+        """Handle that a NATS server responds again. Others of its cluster may have gone on without it."""
+        if "cluster" in link.info:
+            self._interrupt(link)
+
+    def _interrupt(self, link: NatsLink) -> None:
+        self.interruptions += 1
+        if self.on_interrupted is not None:
+            self.on_interrupted(link.covered_until, link.silent)
+
     def on_end(self, link: NatsLink) -> None:
         if self.is_migrating:
             self._migrated_at = trio.current_time()
@@ -656,9 +666,7 @@ class NatsConnection:
             self.last_error = link.error
             self._is_restoring = True
         if not link.is_drained:
-            self.interruptions += 1
-            if self.on_interrupted is not None:
-                self.on_interrupted(link.covered_until, link.silent)
+            self._interrupt(link)
         if not is_current:
             return
         self._too_large = _TOO_LARGE in link.error.lower()
@@ -730,7 +738,9 @@ class NatsConnection:
             try:
                 if must_leave or link.opened.address.url != self.servers[0].url:
                     opened = await self._open(servers if must_leave else servers[:1])
-                    if (successor := await self._move(links, link, opened)) is not None:
+                    if must_leave and link.is_open and not (link.stops or link.silent):
+                        opened.stream.close()  # the old server has recovered meanwhile
+                    elif (successor := await self._move(links, link, opened)) is not None:
                         return successor
             except NatsConnectError as error:
                 if must_leave and not logged:

@@ -47,6 +47,7 @@ class NatsLinkCallbacks(Protocol):
 
     def on_info(self, link: NatsLink) -> None: ...
     def on_error(self, link: NatsLink, text: str) -> None: ...
+    def on_silence_over(self, link: NatsLink) -> None: ...
     def on_end(self, link: NatsLink) -> None: ...
 
 
@@ -207,7 +208,9 @@ class NatsLink:
         """Handle data from the NATS server, and return whether reading may continue without a pause."""
         self.parser.feed(data)
         self._last_received = trio.current_time()
-        self._unanswered = 0
+        was_silent, self._unanswered = self._unanswered >= SILENT_PINGS, 0
+        if was_silent:
+            self._owner.on_silence_over(self)
         self._parse()
         if self._owner.pace is not None:
             self._pause = self._owner.pace()
