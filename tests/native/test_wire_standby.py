@@ -8,6 +8,7 @@ import pytest
 from harness import run_command
 from test_wire_ingest import Receiver
 
+from liftbridge._log import DeduplicationState
 from liftbridge.core.replication.standby import MAX_SKEW, USUAL_SKEW, ListenerState
 from liftbridge.log import ReceivedBatches
 from liftbridge.native._wire import (
@@ -32,7 +33,9 @@ class Pair:
     """A leader and a listener."""
 
     def __init__(self, directory):
-        self.leader, self.listener = Receiver(directory / "leader"), Receiver(directory / "listener")
+        self.known = DeduplicationState()
+        self.leader = Receiver(directory / "leader", deduplication=self.known)
+        self.listener = Receiver(directory / "listener")
         self.use(StandbyMemory(1 << 24))
 
     def use(self, memory):
@@ -225,6 +228,20 @@ def test_envelopes_are_held_if_another_stream_acks_them(pair, fields, has_rival,
     assert pair.held == [envelope] * is_held
     pair.replicate(envelope)
     pair.buffer.release(pair.leader.log.next_offset)
+    assert pair.buffer.size == 0
+
+
+def test_resent_copy_is_forgotten_when_its_original_is_committed(pair):
+    share_subjects(pair)
+    message = api_pb2.Message(value=b"v", stream="other", ackInbox="a", producer=7)
+    pair.hear(envelope := encode_publish_envelope(message.SerializeToString()), envelope)
+    pair.replicate(envelope)
+    assert pair.held == [envelope]
+    pair.buffer.forget_duplicates(pair.known, 0)
+    assert pair.held == [envelope]
+    pair.buffer.forget_duplicates(pair.known, 1)
+    assert pair.held == []
+    pair.buffer.release(1)
     assert pair.buffer.size == 0
 
 

@@ -13,8 +13,8 @@ cdef enum:
     UNCONFIRMED_LIMIT = 8388608
     URGENT_BYTES = 2097152  # so many unconfirmed bytes are confirmed without delay
     MAX_UNSENT_COPY_BYTES = 262144
-    # A NATS server that has hung delivers its copies when it wakes, long after they were resent. Other streams
-    # recognize them within these limits.
+    # A NATS server or a leader that has hung sends its copies when it wakes, long after they were sent again. Other
+    # streams are asked to remember their numbers within these limits.
     MAX_LATE_SECONDS = 120
     MAX_LATE_COPIES = 1000000
 
@@ -119,13 +119,17 @@ cdef class NatsRepublishBuffer:
         if not self.count and size < URGENT_BYTES:
             bytes_clear(&self.data)
 
+    def expect_late_copies(self) -> None:
+        """Let other streams recognize the unconfirmed copies and the next ones if they arrive again much later."""
+        cdef int64_t now = time.time_ns()
+        self.late_from = self.total - self.repeatable(now)
+        self.late_until = now + <int64_t> MAX_LATE_SECONDS * 1000000000
+
     def lose(self) -> None:
         """Mark all copies for resending, because the NATS connection was lost."""
-        cdef int64_t now = time.time_ns()
         if self.sent:
             self.repeated += self.count
-            self.late_from = self.total - self.repeatable(now)
-            self.late_until = now + <int64_t> MAX_LATE_SECONDS * 1000000000
+            self.expect_late_copies()
         self.sent = 0
         self.generation += 1
 

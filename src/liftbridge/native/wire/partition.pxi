@@ -279,10 +279,11 @@ cdef class PartitionSink(SubscriptionSink):
         cdef bint is_done
         if not (message.is_no_ack and has_text_subjects(message) and self.validate(message).error == ACK_OK):
             return self.standby.offer_awaited(delivery, &self.headers, message.timestamp)
-        ids = IdFields(
-            self.headers.data, self.headers.length, message.envelope.key,
-            self.id_key_length(message) if self.headers.length else 0,
-            numbered.producer != 0 and self.deduplication.find_number(numbered.producer, numbered.number) >= 0,
+        ids.headers, ids.length = self.headers.data, self.headers.length
+        ids.key, ids.key_length = message.envelope.key, self.id_key_length(message) if ids.length else 0
+        ids.number[0], ids.number[1] = numbered.producer, numbered.number
+        ids.has_stored_number = (
+            numbered.producer != 0 and self.deduplication.find_number(numbered.producer, numbered.number) >= 0
         )
         self.use_key_subject(message, buffer)
         is_done = self.standby.offer(delivery, message, &ids)

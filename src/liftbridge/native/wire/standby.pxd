@@ -38,13 +38,14 @@ cdef struct StandbyEntry:
     int64_t offset  # of the record, or NO_RECORD or SETTLED
     int64_t timestamp
     uint32_t subject_length, reply_length, header_size, size, encoded_length, key_length
-    uint8_t is_record, is_awaited, is_doubtful
+    uint8_t is_record, is_awaited, is_doubtful, is_numbered
 
 cdef struct IdFields:  # what identifies a duplicate
     const uint8_t* headers
     size_t length
     const uint8_t* key
     size_t key_length
+    uint64_t[2] number  # the producer and its number, or zeros
     bint has_stored_number  # whether the log has a message with the same producer number
 
 cdef struct EntryList:
@@ -69,6 +70,7 @@ cdef class StandbyBuffer:
     cdef EqualEntries* slots
     cdef size_t capacity, occupied
     cdef bint is_aligned
+    cdef bint has_numbers  # whether an entry has had a producer number
     cdef public StandbyMode mode
     cdef public int64_t noted_offset
     cdef readonly uint64_t position, evicted

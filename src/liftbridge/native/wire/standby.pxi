@@ -19,6 +19,7 @@ cdef int64_t NO_RECORD = 0x7FFFFFFFFFFFFFFF  # the offset of an unmatched messag
 cdef enum:
     SETTLED = -1  # the offset of an entry that only waits to be freed
     ENTRY_OVERHEAD = 184  # an entry, the allocator's header, and up to four slots
+    NUMBER_BYTES = 16
     MIN_SLOTS = 8
     KEPT_SLOTS = 4096  # a larger table shrinks when it is nearly empty
 
@@ -55,6 +56,20 @@ cdef inline Delivery delivery_of(const StandbyEntry* entry) noexcept nogil:
 
 cdef inline bint is_unmatched(const StandbyEntry* entry) noexcept nogil:
     return entry.offset != SETTLED if entry.is_record else entry.offset == NO_RECORD
+
+
+cdef int64_t find_original(DeduplicationState known, const StandbyEntry* entry) noexcept:
+    """Return the offset of the record with the id or the producer number of a message, or a negative value."""
+    cdef const uint8_t* headers = delivery_of(entry).data + entry.size
+    cdef const uint8_t* key = headers + entry.encoded_length
+    cdef int64_t offset = -1
+    cdef uint64_t[2] number
+    if entry.encoded_length and known.window:
+        offset = known.find(headers, entry.encoded_length, key, entry.key_length, entry.timestamp)
+    if offset < 0 and entry.is_numbered:
+        memcpy(number, key + entry.key_length, NUMBER_BYTES)
+        offset = known.find_number(number[0], number[1])
+    return offset
 
 
 @cython.final
@@ -127,6 +142,7 @@ cdef class StandbyBuffer:
         cdef StandbyEntry* entry
         cdef int64_t offset = NO_RECORD
         cdef size_t encoded = 0 if ids == NULL else ids.length + ids.key_length
+        cdef bint is_numbered = ids != NULL and ids.number[0] != 0
         cdef ByteBuffer content
         if self.mode == STANDBY_NOTE:
             self.add_record(hash, self.noted_offset, ids == NULL)
@@ -139,6 +155,7 @@ cdef class StandbyBuffer:
         if offset == NO_RECORD and ids != NULL and ids.has_stored_number:
             return True  # it was sent again, and gets no second record
         content.length, content.capacity = 0, delivery.subject_length + delivery.reply_length + delivery.size + encoded
+        content.capacity += NUMBER_BYTES * is_numbered
         entry = self.append(&self.messages, hash, content.capacity)
         if entry == NULL:
             return True
@@ -154,6 +171,9 @@ cdef class StandbyBuffer:
             entry.encoded_length, entry.key_length = <uint32_t> ids.length, <uint32_t> ids.key_length
             put(&content, ids.headers, ids.length)
             put(&content, ids.key, ids.key_length)
+        if is_numbered:
+            entry.is_numbered = self.has_numbers = True
+            put(&content, ids.number, NUMBER_BYTES)
         if offset == NO_RECORD:
             self.index(entry)
         entry.offset = offset
@@ -265,14 +285,10 @@ cdef class StandbyBuffer:
         return count
 
     def forget_duplicates(self, DeduplicationState known not None, int64_t committed) -> None:
-        """Forget the unmatched messages that have the id of a record below `committed`."""
-        cdef StandbyEntry* entry = self.messages.oldest if known.window else NULL
-        cdef const uint8_t* headers
+        """Forget the unmatched messages that have the id or the producer number of a record below `committed`."""
+        cdef StandbyEntry* entry = self.messages.oldest if known.window or self.has_numbers else NULL
         while entry != NULL:
-            headers = delivery_of(entry).data + entry.size
-            if entry.encoded_length and is_unmatched(entry) and 0 <= known.find(
-                headers, entry.encoded_length, headers + entry.encoded_length, entry.key_length, entry.timestamp
-            ) < committed:
+            if is_unmatched(entry) and 0 <= find_original(known, entry) < committed:
                 self.settle(entry)
             entry = entry.newer
 
@@ -380,7 +396,7 @@ cdef class StandbyBuffer:
     cdef void remove_oldest(self, EntryList* entries) noexcept nogil:
         cdef StandbyEntry* entry = entries.oldest
         cdef size_t size = <size_t> ENTRY_OVERHEAD + entry.subject_length + entry.reply_length + entry.size
-        size += entry.encoded_length + entry.key_length
+        size += entry.encoded_length + entry.key_length + NUMBER_BYTES * entry.is_numbered
         self.settle(entry)
         entries.oldest = entry.newer
         free(entry)

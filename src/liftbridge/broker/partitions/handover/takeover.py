@@ -57,6 +57,8 @@ class Takeover:
         predecessor, group = await self._find_predecessor()
         if role.ended:
             return
+        if predecessor is Predecessor.GONE:  # it may only hang, with messages that publishers now resend
+            self._replica.services.paths.copies.expect_late_copies()
         plan = plan_takeover(predecessor, self._listening())
         group = group if plan.joins else ""
         held, left = self._handover.take_own(self._key, group, newest_epoch), None
