@@ -118,7 +118,7 @@ async def test_closing_a_partition_without_a_leader_does_not_hide_its_gap(cluste
 
 
 @scenario
-async def test_status_shows_a_gap_with_its_date_after_a_restart(cluster):
+async def test_status_shows_a_dated_gap_through_further_failures_until_the_stream_is_deleted(cluster):
     plain = await create(cluster, **ALONE)
     plain.start(0.1)
     await trio.sleep(1)
@@ -133,6 +133,15 @@ async def test_status_shows_a_gap_with_its_date_after_a_restart(cluster):
     assert plain.gauge('nats_gap_start_time_seconds{stream="plain",partition="0"}') % DAY < begin + 0.1
     async with cluster.client() as client:
         assert re.search(r"between \d{4}-\d\d-\d\d ", repr(await client.cluster.status()))
+        cluster.lose_nats(leader)
+        await trio.sleep(1)
+        cluster.network.heal()
+        await trio.sleep(3)
+        assert len(plain.gaps) > 1
+        assert plain.gauge('nats_gap_start_time_seconds{stream="plain",partition="0"}') % DAY < begin + 0.1
+        await client.delete_stream(PLAIN)
+        await trio.sleep(1)
+        assert "may be missing" not in repr(await client.cluster.status())
 
 
 @pytest.mark.parametrize("fault", ["kill", "nats-refused", "nats-forgotten", "full-disk"])

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from metadata_cases import gap_records
 
-from liftbridge.core.metadata.nats_gaps import NO_GAPS, Gap, GapRecord, decode_gaps, encode_gaps
+from liftbridge.core.metadata.nats_gaps import NO_GAPS, SHOWN_NS, Gap, GapRecord, decode_gaps, encode_gaps
 
 
 @given(st.lists(gap_records, max_size=6))
@@ -31,7 +31,8 @@ def test_report_removes_only_what_it_contains():
     assert record.merged(GapRecord(Gap(1, 9, "all"))) == GapRecord(Gap(1, 9, "all"))
 
 
-def test_overlapping_reports_become_one():
-    record = GapRecord(Gap(1, 5, "first")).merged(GapRecord(Gap(4, 7, "second")))
-    assert record.reported == Gap(1, 7, "second")
-    assert record.merged(GapRecord(Gap(8, 9, "third"))).reported == Gap(8, 9, "third")
+def test_later_report_hides_no_recent_one():
+    record = GapRecord(Gap(1, 5, "first")).merged(GapRecord(Gap(8, 9, "second")))
+    assert record.reported == Gap(1, 9, "second")
+    much_later = Gap(SHOWN_NS + 10, SHOWN_NS + 11, "third")
+    assert record.merged(GapRecord(much_later)).reported == much_later

@@ -44,7 +44,6 @@ UNGUARDED = {
         "broker/datadir/service.py": ["self.clock.run", "role.run"],
         "broker/partitions/streams.py": ["self._create_in_slices"],
         "broker/peers/peers.py": ["self._reach.run", "self._keep"],
-        "net/nats/connection.py": ["self._drain_silent_link"],
         "net/nats/embedded.py": ["self._forward_log"],
     },
 }

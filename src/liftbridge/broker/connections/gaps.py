@@ -13,8 +13,8 @@ import time
 from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 
-# How long a gap is reported as a health problem after it has ended.
-SHOWN_SECONDS = 900
+from liftbridge.core.metadata.nats_gaps import SHOWN_NS
+
 # The number of partitions whose newest gap is kept.
 MAX_KEPT = 1000
 
@@ -45,7 +45,7 @@ class DeliveryGap:
 
 
 class DeliveryGapTracker:
-    """The number of delivery gaps since the server started, and the newest one of each partition."""
+    """The number of gaps since the server started, and a period with the recent ones of each partition."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -55,7 +55,7 @@ class DeliveryGapTracker:
         """Show a gap. It is not new if it has only become longer, or another server has counted it."""
         self.count += is_new
         before = self._newest.pop(gap.partition, None)
-        if before is not None and before.begin <= gap.end and gap.begin <= before.end:
+        if before is not None and before.begin <= gap.end + SHOWN_NS and gap.begin <= before.end + SHOWN_NS:
             gap = replace(gap, begin=min(before.begin, gap.begin), end=max(before.end, gap.end))
         elif before is not None and gap.end < before.begin:
             gap = before
@@ -63,10 +63,13 @@ class DeliveryGapTracker:
         if len(self._newest) > MAX_KEPT:
             del self._newest[next(iter(self._newest))]
 
+    def forget_stream(self, name: str) -> None:
+        self._newest = {key: gap for key, gap in self._newest.items() if key is None or key[0] != name}
+
     @property
     def shown(self) -> list[DeliveryGap]:
-        """The gaps that ended within SHOWN_SECONDS, the newest first."""
-        oldest = time.time_ns() - SHOWN_SECONDS * 10**9
+        """The gaps that ended within SHOWN_NS, the newest first."""
+        oldest = time.time_ns() - SHOWN_NS
         return [gap for gap in reversed(self._newest.values()) if gap.end >= oldest]
 
 

@@ -395,6 +395,7 @@ class ReplicaManager:
         self.routes.on_stream_deleted(stream_id)
         self._update_intakes(neighbours)
         self.standbys.intakes.gaps.forget_stream(stream_id)
+        self.standbys.intakes.gaps.tracker.forget_stream(local.name.decode())
         for partition in local.partitions.values():
             partition.mark_deleted()
         self._spawn(partial(self.remover.remove_stream, stream_id, known))

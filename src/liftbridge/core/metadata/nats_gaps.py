@@ -17,6 +17,9 @@ from typing import NamedTuple
 
 from liftbridge.proto import internal_pb2
 
+# How long a gap counts as a health problem after its end. A later one within that time extends it.
+SHOWN_NS = 900 * 10**9
+
 
 class Gap(NamedTuple):
     """A period in ns since the epoch, and why no subscription covers it."""
@@ -31,8 +34,10 @@ class Gap(NamedTuple):
             return self
         return Gap(min(self.since_ns, other.since_ns), max(self.until_ns, other.until_ns), self.reason)
 
-    def overlaps(self, other: Gap) -> bool:
-        return self.since_ns <= other.until_ns and other.since_ns <= self.until_ns
+    def followed_by(self, later: Gap) -> Gap:
+        """Return what is shown after both were reported. It hides none that is still recent."""
+        is_near = later.since_ns <= self.until_ns + SHOWN_NS and self.since_ns <= later.until_ns + SHOWN_NS
+        return later.extended(self) if is_near else later
 
     def contains(self, other: Gap) -> bool:
         return self.since_ns <= other.since_ns and other.until_ns <= self.until_ns
@@ -42,7 +47,7 @@ class GapRecord(NamedTuple):
     """The gaps of one partition.
 
     Attributes:
-        reported: the gap that was reported last.
+        reported: the gap that was reported last, extended over the recent ones before it.
         unreported: one period that contains all others that have yet to be reported. It has no reason.
         skips: increases whenever a leader goes on without messages that a listener may hold.
     """
@@ -53,8 +58,8 @@ class GapRecord(NamedTuple):
 
     def merged(self, later: GapRecord) -> GapRecord:
         reported = later.reported or self.reported
-        if later.reported and self.reported and later.reported.overlaps(self.reported):
-            reported = later.reported.extended(self.reported)
+        if later.reported and self.reported:
+            reported = self.reported.followed_by(later.reported)
         unreported = None
         for each in (self.unreported, later.unreported):
             if each is not None and not (reported and reported.contains(each)):

@@ -768,7 +768,8 @@ class NatsConnection:
             return None
         self.moves += 1
         text = "moved to NATS %s at %s, because the server at %s %s"
-        self._log.info(text, new.info.get("version", "?"), opened.address, old.opened.address, reason)
+        level = logging.WARNING if old.silent else logging.INFO
+        self._log.log(level, text, new.info.get("version", "?"), opened.address, old.opened.address, reason)
         await self._close_drained(old)
         return new
 

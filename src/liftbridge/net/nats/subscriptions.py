@@ -219,5 +219,6 @@ def _explain(text: str) -> str:
 
 
 def _join_limited(texts: list[str], separator: str) -> str:
+    texts = list(dict.fromkeys(texts))  # several partitions may have the same subject
     more = len(texts) - MAX_LOGGED_SUBJECTS
     return separator.join(texts[:MAX_LOGGED_SUBJECTS]) + (f"{separator}and {more} more" if more > 0 else "")

@@ -65,6 +65,10 @@ MIN_LISTENING_SECONDS = 10.0
 # After a change, this many rounds of the coordinator follow each other quickly, enough for an alignment.
 QUICK_ROUNDS = 6
 _CANNOT_WRITE = "its leader could not write"
+_ONLY_FOLLOWER = (
+    "NATS has delivered messages to a follower that the leader has not stored; they are older than that "
+    "period if a NATS server has hung"
+)
 _LOST_NATS = "its leader had lost the connection to NATS"
 
 logger = logging.getLogger("liftbridge.partition")
@@ -449,9 +453,7 @@ class NatsIntake:
 
     def committed(self) -> None:
         if self.standby is not None and (missed := self.standby.commit()) is not None:
-            self.coverage.report(
-                *missed, "NATS has delivered messages to a follower that the leader has not stored"
-            )
+            self.coverage.report(*missed, _ONLY_FOLLOWER)
 
     # -- rejecting ---------------------------------------------------------------------------------------
 
