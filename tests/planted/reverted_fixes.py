@@ -108,9 +108,9 @@ REVERTED_FIXES = (
         "broken-connection-stays-in-queue-group",
         [
             Edit(
-                "broker/partitions/streams.py",
-                "on_abandoned = self._leave_queue_groups",
-                "on_abandoned = None",
+                "broker/partitions/replica/intake.py",
+                "self._subscriptions.set_group(new_queue_group(self.replica))",
+                "pass",
             )
         ],
     ),

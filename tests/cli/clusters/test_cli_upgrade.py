@@ -266,7 +266,7 @@ def test_keyed_streams_of_0_5_work_during_the_upgrade_and_a_rollback_keeps_the_h
         assert (upgrade.held, upgrade.feature_level, upgrade.rollback_version) == (True, 6, "0.5.0")
         assert list(upgrade.disabled) == [
             "the agreed removal of tombstones and expired messages",
-            "producer numbers with PARTITION_BY_KEY",
+            "producer numbers with PARTITION_BY_KEY, listening for messages that another stream acks",
             "giving up lost messages on all replicas, erasing keys, ordered queues",
             "the agreed handover in consumer groups, the Consume call",
         ]

@@ -100,7 +100,7 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
             # Later messages could reach the old leader otherwise, which sends them on out of order.
             await until_async(lambda: new.state is ReplicaState.LEADING)
             # The time of the batch is over.
-            leading._committer.complete_batch()
+            leading.complete_batch()
             assert old.log.next_offset == before
             await until_async(lambda: acks.qsize() == 2)
             refused = [ack_of(acks.get().data) for _ in range(2)]

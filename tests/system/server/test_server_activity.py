@@ -24,7 +24,7 @@ ACTIVITY = "__activity"
 ENABLED = {"activity.stream.enabled": True}
 # Events have the index of their operation in the log of the metadata. It begins with the members and the
 # feature level of the cluster, and each start of a server adds some entries: that it leads, that it has
-# registered, and that it takes part.
+# registered, and that it takes part. Further ones record that its streams have missed NATS meanwhile.
 START = 3
 FIRST = 2 + START + 1
 
@@ -68,6 +68,17 @@ def all_events(api, last):
     call.cancel()
     found = [event_of(message) for message in read_all(api, ACTIVITY)]
     return [event for event, before in zip(found, [None, *found], strict=False) if event != before]
+
+
+def creations(api, last):
+    """The streams in all events, once the creation of `last` is there. Their ids must increase."""
+    call = subscribe(api, ACTIVITY, startPosition=api_pb2.EARLIEST)
+    index = next(event.id for event in map(event_of, call) if event.createStreamOp.stream == last)
+    call.cancel()
+    found = all_events(api, index)
+    assert all(one.id < other.id for one, other in itertools.pairwise(found))
+    assert found == [created(event.id, event.createStreamOp.stream) for event in found]
+    return [event.createStreamOp.stream for event in found]
 
 
 def created(index, stream, partitions=(0,)):
@@ -128,8 +139,8 @@ def test_activity_stream_is_off_by_default(server, api):
     server.stop()
     server.config.update(ENABLED)
     server.start()
-    later = FIRST + 1 + START
-    assert all_events(server.api(), later) == [created(FIRST, "orders"), created(later, ACTIVITY)]
+    assert creations(server.api(), ACTIVITY) == ["orders", ACTIVITY]
+    assert events(server.api(), 1) == [created(FIRST, "orders")]
 
 
 @pytest.mark.parametrize("policy", ["none", "leader", "all"])
@@ -145,17 +156,14 @@ def test_events_are_published_with_every_ack_policy(tmp_path, policy):
 @pytest.mark.parametrize("end", soak(["kill"], ["stop", "kill"]))
 def test_events_continue_after_a_restart_without_gaps_and_duplicates(server, end):
     """The server is stopped at any moment."""
-    indexes = itertools.count(FIRST + 1)
-    expected = [created(FIRST, ACTIVITY)]
+    expected = [ACTIVITY]
     for _ in range(soak(2, 6)):
         api = server.api()
-        expected += [created(next(indexes), create(api)) for _ in range(soak(5, 10))]
+        expected += [create(api) for _ in range(soak(5, 10))]
         getattr(server, end)()
         server.start()
-        for _ in range(START):
-            next(indexes)
-    expected.append(created(next(indexes), create(server.api())))
-    assert all_events(server.api(), expected[-1].id) == expected
+    expected.append(create(server.api()))
+    assert creations(server.api(), expected[-1]) == expected
 
 
 @pytest.mark.parametrize(
@@ -184,7 +192,9 @@ def test_empty_activity_stream_does_not_restart_its_ids(server, api):
     call = subscribe(api, ACTIVITY, startPosition=api_pb2.EARLIEST)
     (message,) = take(call, 1)
     call.cancel()
-    assert (message.offset, event_of(message)) == (following, created(FIRST + 2 + START, "later"))
+    event = event_of(message)
+    assert (message.offset, event) == (following, created(event.id, "later"))
+    assert event.id >= FIRST + 2 + START
 
 
 @pytest.mark.parametrize("settings", [{**ENABLED, "clustering.replication.max.bytes": 180}])
@@ -208,7 +218,7 @@ def test_invalid_position_file_is_logged_and_ignored(server, api, content):
     (server.data_dir / "metadata" / "activity").write_text(content)
     server.start()
     create(server.api(), "later")
-    assert all_events(server.api(), FIRST + 2 + START)[2:] == [created(FIRST + 2 + START, "later")]
+    assert creations(server.api(), "later") == [ACTIVITY, "orders", "later"]
     server.wait_log(", and is ignored")
 
 
