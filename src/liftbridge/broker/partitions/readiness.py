@@ -3,7 +3,8 @@
 A stream is created or resumed as soon as the operation is committed, but messages published
 before the leader has subscribed to NATS are lost. The client therefore gets its response only
 when the leaders have subscribed or failed. Each remote leader receives one request, and responds
-when it is ready. The caller sets the timeout.
+when it is ready. In a NATS cluster, the subscriptions then still have to reach the other NATS servers. The
+caller sets the timeout.
 
 Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_cluster.py.
 """
@@ -87,6 +88,8 @@ class LeaderReadinessWaiter:
             found = await requests.ask_leaders(stream.name, ids, READY, question, math.inf, retry=False)
             if partition_ids is None:
                 await self._streams.wait_ready(stream)
+            if found.answers:
+                await self._streams.standbys.wait_subscriptions_routed()
         for leader in {stream.partitions[number].leader for number in found.pending}:
             logger.info("%s does not confirm that it knows stream %s", leader, stream.name)
         return [line for answer in found.answers for line in answer.splitlines()]

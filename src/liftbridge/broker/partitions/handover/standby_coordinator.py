@@ -407,6 +407,15 @@ class StandbyCoordinator:
         """Wait until a server has received the messages that are on their way to it."""
         await self._requests.ask(broker, DRAIN, None, self._timeout)
 
+    async def wait_subscriptions_routed(self) -> None:
+        """Wait until the NATS servers of all servers know the subscriptions that have been confirmed.
+
+        A route keeps subscriptions and messages in one order, so they arrive before a later probe does.
+        """
+        if self._connection.cluster_name != self._connection.server_name:
+            brokers = [self._requests.own, *self._requests.linked()]
+            await self._requests.ask_all(brokers, DRAIN, None, self._timeout)
+
     async def restore(self, intake: NatsIntake) -> None:
         """Make one attempt to store what a leader holds, and to end its gap."""
         role, connection = intake.replica.role, self._connection
