@@ -6,6 +6,7 @@
 import itertools
 import math
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import trio
@@ -20,7 +21,9 @@ from virtual_cluster.steps import elect, until, wait_healthy, within
 from virtual_cluster.world import world
 
 from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.client import AckPolicy, LiftbridgeError
+from liftbridge.core.replication.intake import IntakeState
 
 LEADER = "s2"
 FOLLOWER = "s3"
@@ -136,6 +139,36 @@ async def test_servers_spread_and_return_after_a_rolling_restart_of_nats(cluster
         await wait_spread(cluster)
     await expect_no_loss(cluster, plain)
     assert await notices(cluster) == ""
+
+
+@scenario
+async def test_new_stream_is_known_on_every_nats_server_when_it_has_been_created(cluster):
+    await form(cluster)
+    for number in range(12):
+        async with cluster.client() as client:
+            await client.create_stream(name := f"new{number}", f"{name}.*")
+            await client.publish_to_subject(f"{name}.a", b"first", ack_policy=AckPolicy.ALL, timeout=2)
+
+
+@scenario
+async def test_new_leader_that_has_just_moved_reports_no_gap_if_its_listener_leaves(cluster):
+    def state_of_successor():
+        with cluster.inside(FOLLOWER) as services:
+            intakes = services[PartitionService].streams.standbys.intakes.watched
+            return [(each.state, each.standby.state.is_complete) for each in intakes]
+
+    plain = await flowing(cluster)
+    await servers.restart(cluster, FOLLOWER)
+    with within(20, "the restarted server listens on its first choice"):
+        await until(lambda: nats_in_use(cluster)[2] == cluster.nats_of(FOLLOWER))
+        await until(lambda: state_of_successor() == [(IntakeState.LISTENING, True)])
+    async with cluster.client() as client, trio.open_nursery() as tasks:
+        tasks.start_soon(partial(client.cluster.elect, PLAIN, leader=FOLLOWER))
+        with within(5, "it fetches from a listener"):
+            while state_of_successor() != [(IntakeState.RECOVERING, False)]:
+                await trio.sleep(0.002)
+        await servers.restart(cluster, "s1")
+    await expect_no_loss(cluster, plain)
 
 
 @scenario

@@ -83,10 +83,13 @@ class StandbyRecovery:
         intake, standby = self._intake, self._standby
         first = self._replica.log.next_offset
         try:
+            was_complete = standby.state.is_complete
             is_unordered = self._connection.has_migrated_within(UNORDERED_SECONDS)
-            if intake.gets_no_ack and (is_unordered or not standby.state.is_complete):
+            if intake.gets_no_ack and (is_unordered or not was_complete):
                 await self._fetch_from_any()
-            if not (is_complete := standby.state.is_complete):
+            # A standby that only needed the order from a listener lacks nothing if that listener fails.
+            is_complete = standby.state.is_complete or (was_complete and not standby.has_overflowed)
+            if not is_complete:
                 if intake.coverage.open is not None and self._may_be_deposed():
                     return  # a successor may have stored everything, so there may be no gap
                 self._report_gap()
