@@ -172,6 +172,21 @@ async def test_new_leader_that_has_just_moved_reports_no_gap_if_its_listener_lea
 
 
 @scenario
+async def test_leader_does_not_take_a_restarted_successor_for_a_listener(cluster):
+    plain = await create(cluster, partitions=3, key_from_subject=2)
+    plain.start(0.15)
+    for _ in range(2):
+        await recover(cluster)
+        async with cluster.client() as client:
+            for partition in range(3):
+                await client.cluster.elect(PLAIN, [partition], leader=FOLLOWER)
+        await plain.wait_listeners(6)
+        await trio.sleep(1)
+        await restart_in_turn(cluster, (LEADER, "s1", FOLLOWER))
+    await expect_no_loss(cluster, plain)
+
+
+@scenario
 async def test_lists_that_begin_differently_are_kept(cluster):
     await form(cluster)
     urls, names = cluster.nats_cluster.urls, cluster.nats_cluster.names

@@ -60,6 +60,8 @@ CHECKPOINT_INTERVAL = 0.5
 INVITATION_INTERVAL = 1.0
 # While a stream keeps getting no-ack messages, each of its leaders tells the other servers this often.
 ANNOUNCEMENT_INTERVAL = 2.0
+# Before a transfer, the successor has to repeat that it is complete, unless it has said so this recently.
+CONFIRMATION_SECONDS = 0.2
 POLL_INTERVAL = 0.01
 
 
@@ -270,6 +272,8 @@ class StandbyCoordinator:
         async for named in in_slices(invitation.partitions):
             if (partition := self._replica_for(named)) is not None:
                 partition.intake.activate(is_recent=False)
+                if partition.intake.complete_standby is not None:  # the leader waits for a confirmation
+                    self.intakes.poll_soon()
 
     async def _ask_checkpoints(self, leader: str, intakes: Sequence[NatsIntake]) -> None:
         asked = trio.current_time()
@@ -399,6 +403,14 @@ class StandbyCoordinator:
                 return broker not in intake.standby.complete_listeners
             return intake.state is IntakeState.RECOVERING
 
+        # A successor may have restarted or lost its NATS connection since it last asked for a checkpoint.
+        due = trio.current_time() - CONFIRMATION_SECONDS
+        for key, broker in successors:
+            standby = None if (partition := self._find(key)) is None else partition.intake.standby
+            if standby is not None and standby.listeners.get(broker, due) <= due:
+                standby.listeners.pop(broker, None)
+                standby.complete_listeners.discard(broker)
+                self.intakes.poll_soon()
         with trio.move_on_after(self._timeout * 1.5):
             while any(is_awaited(*each) for each in successors):  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
