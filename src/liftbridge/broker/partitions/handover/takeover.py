@@ -76,7 +76,8 @@ class Takeover:
                 with trio.CancelScope(shield=True):  # cancelling would lose the predecessor's messages
                     left = await self._handover.take(self._previous, self._key)
                 # A complete standby has all no-ack messages in their order, and the others are retried.
-                if left is not None and not (left.unordered and self._is_complete):
+                is_unreliable = left is not None and (left.unordered or left.interrupted)
+                if left is not None and not (is_unreliable and self._is_complete):
                     held += left.messages
                 self._check_handover(left, since, is_joined=plan.joins)
         finally:
