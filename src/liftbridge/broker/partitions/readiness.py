@@ -3,8 +3,8 @@
 A stream is created or resumed as soon as the operation is committed, but messages published
 before the leader has subscribed to NATS are lost. The client therefore gets its response only
 when the leaders have subscribed or failed. Each remote leader receives one request, and responds
-when it is ready. In a NATS cluster, the subscriptions then still have to reach the other NATS servers. The
-caller sets the timeout.
+when it is ready. In a NATS cluster, the response also waits until the subscriptions have reached the other
+NATS servers. The caller sets the timeout.
 
 Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_cluster.py.
 """

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import uuid
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -134,11 +134,11 @@ class StandbyCoordinator:
                 dependent.add(intake.replica.stream.name)
         if refused:
             reason = refused[min(refused)]
-            yield f"followers of {_streams(refused)} cannot listen for plain messages: {reason}"
+            yield f"followers of {_describe_streams(refused)} cannot listen for plain messages: {reason}"
         if dependent and len(self._connection.servers) > 1:
             yield (
-                f"all replicas of {_streams(dependent)} receive plain messages from the NATS server {own}, "
-                "and would lose some with it. List several working NATS servers in nats.servers"
+                f"all replicas of {_describe_streams(dependent)} receive plain messages from the NATS server "
+                f"{own}, and would lose some with it. List several working NATS servers in nats.servers"
             )
 
     def _replica_for(self, named: standby_pb2.Partition) -> PartitionReplica | None:
@@ -465,5 +465,5 @@ def _follows(partition: PartitionReplica, named: standby_pb2.Partition) -> bool:
     return is_current and isinstance(partition.replica_log.role, FollowerRole) and partition.matches_leader
 
 
-def _streams(names: set[str] | dict[str, str]) -> str:
+def _describe_streams(names: Collection[str]) -> str:
     return f"stream {min(names)!r}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")

@@ -68,9 +68,8 @@ class Takeover:
         try:
             await intake.start(role.committer, plan.start, group)
             if plan.takes and plan.start is IntakeEvent.START_MERGE:
-                await trio.sleep(
-                    0 if self._is_complete else USUAL_SKEW
-                )  # for NATS to learn of the subscriptions
+                # NATS needs time to learn of new subscriptions. A complete standby has had them for longer.
+                await trio.sleep(0 if self._is_complete else USUAL_SKEW)
                 await self._standbys.drain_at(self._previous)
             if plan.takes and not role.ended:
                 with trio.CancelScope(shield=True):  # cancelling would lose the predecessor's messages

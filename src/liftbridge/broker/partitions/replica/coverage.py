@@ -74,12 +74,13 @@ class Coverage:
         gap, record = self._until_now(self.open), self.record
         if not any(each is not None and each.contains(gap) for each in (record.reported, record.unreported)):
             gap = gap._replace(until_ns=gap.until_ns + RECORDED_AHEAD_NS)
-            self._add(
-                GapRecord(reported=gap) if is_reported else GapRecord(unreported=gap._replace(reason=""))
-            )
+            if is_reported:
+                self._add(GapRecord(reported=gap))
+            else:
+                self.add_unreported(gap)
 
     def why_unheard(self) -> str:
-        """Return why no listener could fill the open gap of a partition that has none."""
+        """Return why no listener could fill the open gap."""
         if self._replica.stream.group:
             cause = "NATS may not have given its share to other streams of the load-balance group"
             is_extended = self.open is not None and self.open.until_ns > self._replica.services.clock()
