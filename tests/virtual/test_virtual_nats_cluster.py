@@ -272,6 +272,20 @@ async def test_machine_of_the_leader_dies_with_its_nats_server(cluster):
     await expect_no_loss(cluster, plain)
 
 
+@pytest.mark.parametrize("paused", ["s1", FOLLOWER])
+@scenario
+async def test_leader_that_stops_without_nats_hands_over_nothing_out_of_order(cluster, paused):
+    plain = await flowing(cluster, pause=0.05)
+    FAULTS["pause"].begin(cluster, paused)
+    FAULTS["nats-server-frozen"].begin(cluster, LEADER)
+    await servers.stop(cluster, LEADER)
+    FAULTS["pause"].end(cluster, paused)
+    FAULTS["nats-server-frozen"].end(cluster, LEADER)
+    await servers.start(cluster, LEADER)
+    await recover(cluster)
+    assert await plain.finish(allow_gaps=True) == []
+
+
 @pytest.mark.parametrize("order", ["s1,s2,s3", "s3,s2,s1"])
 @scenario
 async def test_rolling_restarts_wait_only_for_readiness(cluster, order):

@@ -71,7 +71,7 @@ async def two_servers(tmp_path, nursery):
 
 
 def paths(router, connection, gaps):
-    return NatsRouteMonitor(router, connection, connection, "a-b.ack", gaps)
+    return NatsRouteMonitor(router, connection, connection, "a-b.ack", gaps, drain_timeout=1)
 
 
 async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, monkeypatch):

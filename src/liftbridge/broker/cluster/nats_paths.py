@@ -6,6 +6,8 @@ the others, over their direct connections, to publish a probe for it on NATS. If
 lost, the path is reported as a problem. When probes arrive again, the outage is recorded
 (`broker/connections/gaps.py`).
 
+A probe arrives after everything that its NATS server has forwarded before, so probes also drain the routes.
+
 Invariants:
 - A path is checked only while both servers are connected to a responsive NATS server. Other failures are
   reported elsewhere.
@@ -20,15 +22,19 @@ import math
 import secrets
 import time
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 
 from liftbridge.broker.connections.gaps import DeliveryGap, DeliveryGapTracker
-from liftbridge.broker.requests import BYTES, TEXT, NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.requests import BYTES, NOTHING, TEXT, NoResponse, PeerRequest, RequestRouter
+from liftbridge.core.metadata.nats_gaps import Gap
 from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection
 
 NATS_PATH = PeerRequest("nats.path", BYTES, TEXT)
+DRAIN = PeerRequest("standby.drain", NOTHING, NOTHING)
 PROBE_INTERVAL = 5.0
 PROBE_TIMEOUT = 3.0
 MAX_LOST_PROBES = 2  # consecutive lost probes until a path counts as broken
@@ -53,6 +59,10 @@ class NatsRouteMonitor:
         publishes, receives: the NATS connections for publishing and for the partitions' subscriptions.
         inboxes: the subject prefix of the probes.
         gaps: records the periods in which a path was broken.
+        drain_timeout: how long to wait for a server that drains its routes, in seconds.
+
+    Attributes:
+        drain: waits until this server has received the messages that are on their way to it.
     """
 
     def __init__(
@@ -62,6 +72,7 @@ class NatsRouteMonitor:
         receives: NatsConnection,
         inboxes: str,
         gaps: DeliveryGapTracker,
+        drain_timeout: float,
     ) -> None:
         self._requests = requests
         self._publishes = publishes
@@ -73,7 +84,10 @@ class NatsRouteMonitor:
         self._sink = MessageCollectingSink(self)
         self._numbers = itertools.count(1)
         self._waiting: dict[bytes, trio.Event] = {}
+        self._drain_timeout = drain_timeout
+        self.drain = CoalescedCall(partial(self._check_all, drain_timeout / 2))
         requests.serve(NATS_PATH, self.answer)
+        requests.serve(DRAIN, lambda _: self.drain.ask())
 
     @property
     def broken(self) -> dict[str, str]:
@@ -116,10 +130,22 @@ class NatsRouteMonitor:
             brokers = {self._requests.own, *self._requests.linked()}
             for gone in self._paths.keys() - brokers:
                 del self._paths[gone]
-            await self.drain(math.inf)
+            await self._check_all(math.inf)
 
-    async def drain(self, seconds: float) -> None:
-        """Probe all paths for up to `seconds`. Messages that are on their way arrive before the probes."""
+    async def drain_at(self, broker: str) -> None:
+        """Wait until a server has received the messages that are on their way to it."""
+        await self._requests.ask(broker, DRAIN, None, self._drain_timeout)
+
+    async def wait_subscriptions_routed(self) -> None:
+        """Wait until the NATS servers of all servers know the subscriptions that have been confirmed.
+
+        A route keeps subscriptions and messages in one order, so they arrive before a later probe does.
+        """
+        if self._receives.cluster_name != self._receives.server_name:
+            brokers = [self._requests.own, *self._requests.linked()]
+            await self._requests.ask_all(brokers, DRAIN, None, self._drain_timeout)
+
+    async def _check_all(self, seconds: float) -> None:
         with trio.move_on_after(seconds):
             async with trio.open_nursery() as nursery:
                 for broker in (self._requests.own, *self._requests.linked()):
@@ -151,7 +177,7 @@ class NatsRouteMonitor:
         path = self._paths.setdefault(broker, _NatsRouteStatus(now))
         if path.reason:
             logger.info("NATS delivers again: the route from the NATS server of %s has recovered", broker)
-            gap = DeliveryGap(path.arrived, now, path.reason)
+            gap = DeliveryGap(Gap(path.arrived, now, path.reason))
             gap.log()
             self._gaps.show(gap, is_new=True)
         path.arrived, path.server, path.misses, path.reason = now, server, 0, ""

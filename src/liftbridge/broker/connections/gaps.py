@@ -13,7 +13,7 @@ import time
 from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 
-from liftbridge.core.metadata.nats_gaps import SHOWN_NS
+from liftbridge.core.metadata.nats_gaps import SHOWN_NS, Gap
 
 # The number of partitions whose newest gap is kept.
 MAX_KEPT = 1000
@@ -23,21 +23,20 @@ logger = logging.getLogger("liftbridge.nats")
 
 @dataclass(frozen=True)
 class DeliveryGap:
-    """A period in which messages from NATS may have been lost. Times are in ns since the epoch.
+    """A period in which messages from NATS may have been lost.
 
     `partition` is a stream's name and a number, or None for all partitions that this server leads.
     """
 
-    begin: int
-    end: int
-    reason: str
+    period: Gap
     partition: tuple[str, int] | None = None
 
     def __str__(self) -> str:
         where = "" if self.partition is None else " from {}/{}".format(*self.partition)
+        since_ns, until_ns, reason = self.period
         return (
-            f"messages that programs published on NATS between {_clock(self.begin)} and {_clock(self.end)} "
-            f"UTC may be missing{where}: {self.reason}"
+            f"messages that programs published on NATS between {_clock(since_ns)} and {_clock(until_ns)} "
+            f"UTC may be missing{where}: {reason}"
         )
 
     def log(self) -> None:
@@ -55,10 +54,10 @@ class DeliveryGapTracker:
         """Show a gap. It is not new if it has only become longer, or another server has counted it."""
         self.count += is_new
         before = self._newest.pop(gap.partition, None)
-        if before is not None and before.begin <= gap.end + SHOWN_NS and gap.begin <= before.end + SHOWN_NS:
-            gap = replace(gap, begin=min(before.begin, gap.begin), end=max(before.end, gap.end))
-        elif before is not None and gap.end < before.begin:
-            gap = before
+        if before is not None:
+            period = before.period.followed_by(gap.period)
+            # An old gap may be reported late, and must not hide a recent one.
+            gap = before if period.until_ns < before.period.since_ns else replace(gap, period=period)
         self._newest[gap.partition] = gap
         if len(self._newest) > MAX_KEPT:
             del self._newest[next(iter(self._newest))]
@@ -70,7 +69,7 @@ class DeliveryGapTracker:
     def shown(self) -> list[DeliveryGap]:
         """The gaps that ended within SHOWN_NS, the newest first."""
         oldest = time.time_ns() - SHOWN_NS
-        return [gap for gap in reversed(self._newest.values()) if gap.end >= oldest]
+        return [gap for gap in reversed(self._newest.values()) if gap.period.until_ns >= oldest]
 
 
 def _clock(timestamp: int) -> str:

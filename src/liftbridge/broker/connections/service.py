@@ -248,8 +248,8 @@ class ConnectionService(BaseServerService):
         )
         for gap in self.gaps.shown:
             stream, partition = gap.partition or ("", "")
-            starts.add(gap.begin / 1e9, stream=stream, partition=str(partition))
-            ends.add(gap.end / 1e9, stream=stream, partition=str(partition))
+            starts.add(gap.period.since_ns / 1e9, stream=stream, partition=str(partition))
+            ends.add(gap.period.until_ns / 1e9, stream=stream, partition=str(partition))
         found.gauge("grpc_connections", "Connections of clients.", self.rpc.connections)
         text = "Connections that were refused because of a connection limit."
         found.counter("grpc_connections_refused_total", text, self.rpc.refused)

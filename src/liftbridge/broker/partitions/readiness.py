@@ -89,7 +89,7 @@ class LeaderReadinessWaiter:
             if partition_ids is None:
                 await self._streams.wait_ready(stream)
             if found.answers:
-                await self._streams.standbys.wait_subscriptions_routed()
+                await self._streams.standbys.nats_paths.wait_subscriptions_routed()
         for leader in {stream.partitions[number].leader for number in found.pending}:
             logger.info("%s does not confirm that it knows stream %s", leader, stream.name)
         return [line for answer in found.answers for line in answer.splitlines()]

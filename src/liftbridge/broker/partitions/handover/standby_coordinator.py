@@ -40,7 +40,6 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
-from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.features import STANDBY_LEVEL
@@ -54,7 +53,6 @@ from liftbridge.util.containment import contained, retrying, run_contained
 
 INVITE = PeerRequest("standby.invite", standby_pb2.Partitions, NOTHING)
 CHECKPOINT = PeerRequest("standby.checkpoint", standby_pb2.Partitions, standby_pb2.Partitions)
-DRAIN = PeerRequest("standby.drain", NOTHING, NOTHING)
 CHECKPOINT_INTERVAL = 0.5
 # A replica that has asked for no checkpoint for this many seconds is invited again.
 INVITATION_INTERVAL = 1.0
@@ -71,9 +69,6 @@ class StandbyCoordinator:
     Arguments:
         max_bytes: the memory for all standbys; 0 turns listening off.
         find: returns the local replica of a partition.
-
-    Attributes:
-        drain: waits until this server has received the messages that are on their way to it.
     """
 
     def __init__(
@@ -107,11 +102,10 @@ class StandbyCoordinator:
         self._unannounced: defaultdict[str, set[uuid.UUID]] = defaultdict(set)
         self._announced_at: dict[uuid.UUID, float] = {}  # within the last `ANNOUNCEMENT_INTERVAL`
         self._nats_servers: dict[str, str] = {}  # of the listening servers
-        self.drain = CoalescedCall(partial(cluster_service.nats_paths.drain, self._timeout / 2))
+        self.nats_paths = cluster_service.nats_paths
         requests.serve(INVITE, self._answer_invitation)
         requests.serve(CHECKPOINT, self._answer_checkpoint)
         requests.serve(FETCH, self._answer_fetch)
-        requests.serve(DRAIN, lambda _: self.drain.ask())
 
     @property
     def complete_count(self) -> int:
@@ -283,12 +277,12 @@ class StandbyCoordinator:
             question.partitions.append(describe(intake))
             question.partitions[-1].complete = intake.complete_standby is not None
         if any(each.has_first_checkpoint for each in states):
-            await self.drain_at(leader)
+            await self.nats_paths.drain_at(leader)
         answer = await self._requests.ask(leader, CHECKPOINT, question, self._timeout * 2)
         if isinstance(answer, NoResponse):
             return
         if answer.partitions and any(each.is_first_checkpoint(asked) for each in states):
-            await self.drain.ask()
+            await self.nats_paths.drain.ask()
         heard, same_nats = trio.current_time(), answer.nats_server == self._connection.server_name
         async for named in in_slices(answer.partitions):
             partition = self._replica_for(named)
@@ -415,19 +409,6 @@ class StandbyCoordinator:
             while any(is_awaited(*each) for each in successors):  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
 
-    async def drain_at(self, broker: str) -> None:
-        """Wait until a server has received the messages that are on their way to it."""
-        await self._requests.ask(broker, DRAIN, None, self._timeout)
-
-    async def wait_subscriptions_routed(self) -> None:
-        """Wait until the NATS servers of all servers know the subscriptions that have been confirmed.
-
-        A route keeps subscriptions and messages in one order, so they arrive before a later probe does.
-        """
-        if self._connection.cluster_name != self._connection.server_name:
-            brokers = [self._requests.own, *self._requests.linked()]
-            await self._requests.ask_all(brokers, DRAIN, None, self._timeout)
-
     async def restore(self, intake: NatsIntake) -> None:
         """Make one attempt to store what a leader holds, and to end its gap."""
         role, connection = intake.replica.role, self._connection
@@ -437,7 +418,7 @@ class StandbyCoordinator:
         is_possible = connection.is_intact and not connection.is_migrating
         if is_possible and intake.state is IntakeState.RECOVERING and intake.standby is not None:
             recovery = StandbyRecovery(
-                intake, intake.standby, self._requests, self.drain_at, self._timeout * 2
+                intake, intake.standby, self._requests, self.nats_paths.drain_at, self._timeout * 2
             )
             await self._run_once(intake, recovery.run)
         intake.end_gap_if_covered(role.write_problem)

@@ -70,7 +70,7 @@ class Takeover:
             if plan.takes and plan.start is IntakeEvent.START_MERGE:
                 # NATS needs time to learn of new subscriptions. A complete standby has had them for longer.
                 await trio.sleep(0 if self._is_complete else USUAL_SKEW)
-                await self._standbys.drain_at(self._previous)
+                await self._standbys.nats_paths.drain_at(self._previous)
             if plan.takes and not role.ended:
                 with trio.CancelScope(shield=True):  # cancelling would lose the predecessor's messages
                     left = await self._handover.take(self._previous, self._key)
@@ -115,7 +115,7 @@ class Takeover:
         if self._intake.complete_standby is None:
             return
         if self._previous:
-            await self._standbys.drain.ask()
+            await self._standbys.nats_paths.drain.ask()
         with suppress(NatsUnavailableError):
             await self._connection.flush()
             return
@@ -137,7 +137,7 @@ class Takeover:
         # If its log is longer, only a listener has the messages that belong before those which it holds.
         if not self._standbys.is_enabled() or (intake.has_listeners and offer.next_offset > log.next_offset):
             return Predecessor.GONE, ""
-        await self._standbys.drain.ask()
+        await self._standbys.nats_paths.drain.ask()
         return Predecessor.SEPARATE, ""
 
     def _begin_gap(self, since: int, predecessor: Predecessor) -> None:

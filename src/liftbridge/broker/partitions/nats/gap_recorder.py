@@ -102,4 +102,4 @@ class GapRecorder:
 
 
 def shown_gap(stream: StreamRecord, partition: PartitionRecord, gap: Gap) -> DeliveryGap:
-    return DeliveryGap(gap.since_ns, gap.until_ns, gap.reason, (stream.name, partition.id))
+    return DeliveryGap(gap, (stream.name, partition.id))
