@@ -19,11 +19,14 @@ FLAGS = ["-O3", "-g0", "-UNDEBUG", "-fno-strict-aliasing", "-Wall", "-Wno-unused
 if os.environ.get("LIFTBRIDGE_SANITIZE"):
     FLAGS = ["-O1", "-g", "-UNDEBUG", f"-fsanitize={os.environ['LIFTBRIDGE_SANITIZE']}"]
 
-NAMES = ["_log", "native._wire", "native._table", "bench._load"]
+NAMES = ["_log", "native._wire", "native._replication", "native._table", "bench._load"]
 # For tests that need a build of their own: "all" or one extension, without optimization.
 if only := os.environ.get("LIFTBRIDGE_QUICK_BUILD"):
     FLAGS[0] = "-O0"
     NAMES = NAMES if only == "all" else [only]
+
+# Code that mostly calls the interpreter's own functions gains nothing from the slower levels of optimization.
+LIGHT_FLAGS = ["-O1" if flag == "-O3" else flag for flag in FLAGS]
 
 SHARED = sorted(path for kind in ("*.pxd", "*.pxi", "*.h") for path in Path("src/liftbridge").rglob(kind))
 EXTENSIONS = [
@@ -31,7 +34,7 @@ EXTENSIONS = [
         f"liftbridge.{name}",
         [f"src/liftbridge/{name.replace('.', '/')}.pyx"],
         include_dirs=["src/liftbridge"],
-        extra_compile_args=FLAGS,
+        extra_compile_args=LIGHT_FLAGS if name == "native._replication" else FLAGS,
         # A fuzzing build gets its coverage hooks and sanitizers from a preloaded library instead.
         extra_link_args=FLAGS if "sanitize" in FLAGS[-1] and "fuzzer" not in FLAGS[-1] else [],
         depends=[str(path) for path in SHARED],

@@ -35,6 +35,7 @@ IN_SDIST = (
 IN_WHEEL = (
     r"liftbridge/_log\..*\.so",
     r"liftbridge/native/_wire\..*\.so",
+    r"liftbridge/native/_replication\..*\.so",
     r"liftbridge/native/_table\..*\.so",
     r"liftbridge/bench/_load\..*\.so",
     r"liftbridge/_log\.pyi",

@@ -17,6 +17,7 @@ from cpython.buffer cimport PyBUF_READ
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.errno cimport ENOMEM
+from libc.math cimport INFINITY
 from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, UINT32_MAX, UINT64_MAX
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
@@ -26,6 +27,7 @@ from posix.unistd cimport close
 import os
 import threading
 import time
+from bisect import bisect_left
 
 cdef extern from "native/shared/crc32c.h" nogil:
     const char* crc32c_chosen_name
@@ -1666,4 +1668,6 @@ include "native/log/digest.pxi"
 include "native/log/original.pxi"
 include "native/log/summary.pxi"
 include "native/log/sync.pxi"
+include "native/log/flusher.pxi"
+include "native/log/tail.pxi"
 include "native/log/watch.pxi"

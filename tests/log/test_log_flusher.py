@@ -8,9 +8,9 @@ import trio.testing
 from log_helpers import numbered, open_log
 from test_log_failures import descriptor_replaced
 
+from liftbridge._log import MAX_LOGS
 from liftbridge.log import GroupCommitFlusher, LogFailedError
 from liftbridge.log import flusher as flusher_module
-from liftbridge.log.flusher import MAX_LOGS
 from liftbridge.log.open_files import OpenLogFileLimiter
 from liftbridge.net.poller import POSSIBLE
 from liftbridge.net.sockets import ReadCycle

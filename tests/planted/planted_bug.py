@@ -25,6 +25,7 @@ PACKAGE = Path("src/liftbridge")
 EXTENSIONS = {
     "native/wire/": "native._wire",
     "native/_wire": "native._wire",
+    "native/replication/": "native._replication",
     "native/log/": "_log",
     "_log": "_log",
 }

@@ -21,8 +21,16 @@ REVERTED_FIXES = (
                 "not replicator.broker_epoch:\n            return\n        if (newest := ",
                 "not replicator.broker_epoch:\n            return\n        if False and (newest := ",
             ),
-            Edit("core/replication/follower.py", "if self._log.last_epoch > self.epoch:", "if False:"),
-            Edit("core/replication/leader.py", " or fetch.last_epoch > self.epoch:", ":"),
+            Edit(
+                "native/replication/follower.pxi",
+                "if self._log.last_epoch > self.epoch:",
+                "if self._log.last_epoch > self.epoch and not PLANTED:",
+            ),
+            Edit(
+                "native/replication/leader.pxi",
+                " or fetch.last_epoch > self.epoch:",
+                " or fetch.last_epoch > self.epoch and not PLANTED:",
+            ),
             # The epoch of the previous run lets a replica follow, but not lead.
             Edit(
                 "broker/replication/replicator.py",
@@ -109,7 +117,7 @@ REVERTED_FIXES = (
         [
             Edit(
                 "broker/partitions/replica/intake.py",
-                "self._subscriptions.set_group(new_queue_group(self.replica))",
+                "self.subscriptions.set_group(new_queue_group(self.replica))",
                 "pass",
             )
         ],

@@ -37,7 +37,7 @@ from liftbridge.core.replication import leader
 from liftbridge.core.replication.follower import FollowerStateMachine, sessions_of
 from liftbridge.core.replication.isr import IsrTracker, LeaderLogState
 from liftbridge.core.replication.leader import LeaderStateMachine
-from liftbridge.core.replication.progress import FollowerProgress
+from liftbridge.native import _replication
 
 
 @dataclass(frozen=True)
@@ -299,34 +299,46 @@ def read_before_first_commit():
 # -- Replication: the leader -------------------------------------------------------------------------------
 
 
+def breakable_progress() -> type:
+    """Make leaders use a subclass of the compiled `FollowerProgress`, whose methods can be replaced."""
+    leader.FollowerProgress = type("FollowerProgress", (_replication.FollowerProgress,), {})
+    return leader.FollowerProgress
+
+
 @cluster
 def commits_alone():
     """A leader commits messages that the other replicas lack."""
-    override(FollowerProgress, FollowerProgress.position, lambda self, durable: 1 << 60)
+    progress = breakable_progress()
+    override(progress, progress.position, lambda self, durable: 1 << 60)
 
 
 @cluster
 def commits_below_min_isr():
     """A leader commits with too few in-sync replicas (W-R18)."""
-    override(LeaderStateMachine, LeaderStateMachine.under_min_isr, property(lambda self: False))
+    override(LeaderStateMachine, LeaderStateMachine._count_isr, lambda self: None)
 
 
 @cluster
 def candidates_for_the_isr_ignored():
     """A replica that is about to join the ISR does not hold back commits (W-R09)."""
-    override(IsrTracker, IsrTracker.maximal, property(lambda self: frozenset(self.committed)))
+
+    @around(IsrTracker, "_update_members")
+    def update_members(original, self):
+        original(self)
+        self.maximal = frozenset(self.committed)
 
 
 @cluster
 def written_counts_as_synced():
     """With sync `always`, messages count that the followers have only written."""
-    override(FollowerProgress, FollowerProgress.position, lambda self, durable: self.next_offset)
+    progress = breakable_progress()
+    override(progress, progress.position, lambda self, durable: self.next_offset)
 
 
 @cluster
 def own_disk_ignored():
     """With sync `always`, messages count that the leader has only written."""
-    override(LeaderStateMachine, LeaderStateMachine._end, property(lambda self: self._log.next_offset))
+    override(LeaderStateMachine, LeaderStateMachine._end, lambda self: self._log.next_offset)
 
 
 @cluster
@@ -341,14 +353,15 @@ def logs_not_compared():
 @cluster
 def old_positions_count():
     """A position that a newer one has overtaken still counts."""
-    override(FollowerProgress, FollowerProgress.outdated, lambda self, fetch: False)
+    progress = breakable_progress()
+    override(progress, progress.outdated, lambda self, fetch: False)
 
 
 @cluster
 def lost_positions_count():
     """What a follower once had counts for ever (W-R04)."""
 
-    @around(FollowerProgress, "stated")
+    @around(breakable_progress(), "stated")
     def stated(original, self, fetch, end, durable, now):
         before = self.next_offset, self.synced_offset
         original(self, fetch, end, durable, now)
@@ -399,6 +412,7 @@ def unanswered_proposal_ignored():
     def resolve(original, self, change, outcome, now):
         original(self, change, outcome, now)
         self._possible.clear()
+        self._update_members()
 
 
 # -- Replication: followers --------------------------------------------------------------------------------

@@ -7,11 +7,14 @@ import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.peers import LinkToFollower, LinkToLeader, PeerLinkManager, ServerIdentity, handshake
 from liftbridge.broker.peers.call_pipe import HandshakeChannel, dial
 from liftbridge.broker.peers.model import LEVEL, PeerLinkKind
@@ -23,6 +26,7 @@ from liftbridge.core.replication.messages import (
     FetchPosition,
     ReplicationDataMessage,
 )
+from liftbridge.native._replication import LinkedPartition
 from liftbridge.net.rpc import RpcLimits, RpcServer
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.proto import api_grpc, api_pb2
@@ -232,28 +236,95 @@ def data(session: int, first: int, *sizes: int, high_watermark: int = -1) -> Rep
     return ReplicationDataMessage(4, session, batches, high_watermark, 0)
 
 
+class _Recording:
+    """One end of a data link, which keeps what it receives, and names partitions by their keys."""
+
+    def __init__(self, link: Any) -> None:
+        self.link = link
+        self.partitions: dict[Any, LinkedPartition] = {}
+        self.inbox: list[Any] = []
+        self.on_item: Callable[..., None] = lambda *item: None
+        self._changed = AutoResetEvent()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.link, name)
+
+    def _add(self, *item: Any) -> None:
+        self.inbox.append(item)
+        self._changed.set()
+        self.on_item(*item)
+
+    async def receive(self) -> list[Any]:
+        """Return what has arrived since the last call, at least one item."""
+        while not self.inbox:
+            await self._changed.wait()
+        items, self.inbox = self.inbox, []
+        return items
+
+
+class Following(_Recording):
+    """The follower's end. Its items are a key, a message and its batches."""
+
+    def send(self, key: Any, position: FetchPosition) -> None:
+        receiver = SimpleNamespace(receive=partial(self._add, key))
+        self.link.send(self.partitions.setdefault(key, LinkedPartition(key, receiver)), position)
+
+    def forget(self, key: Any) -> None:
+        self.link.forget(self.partitions.pop(key))
+
+
+class Leading(_Recording):
+    """The leader's end. Its items are a key and a fetch position, or None for a forgotten partition."""
+
+    def __init__(self, link: LinkToFollower) -> None:
+        super().__init__(link)
+        link.receiver = self
+
+    def on_fetch(self, partition: LinkedPartition, position: FetchPosition) -> None:
+        self.partitions[partition.key] = partition
+        self._add(partition.key, position)
+
+    def on_forgotten(self, partition: LinkedPartition) -> None:
+        self._add(partition.key, None)
+
+    def on_room(self) -> None:
+        self._changed.set()
+
+    async def wait_credit(self, least: int = 1) -> None:
+        while self.link.turns.credit < least:
+            await self._changed.wait()
+
+    def send(self, key: Any, answer: Any) -> None:
+        self.link.send(self.partitions[key], answer)
+
+    def send_data(self, key: Any, message: ReplicationDataMessage, payload: bytes) -> int:
+        size = self.link.send_data(self.partitions[key], message, payload)
+        self.link.turns.sent(self.partitions[key], size, more=False)
+        return size
+
+
 class Ends:
     """Both ends of a data link, one after the other as links come and go."""
 
     def __init__(self, follower: Node, leader: Node) -> None:
         self.follower, self.leader = follower, leader
-        self._to_follow, self._follows = trio.open_memory_channel[LinkToLeader](10)
-        self._to_lead, self._leads = trio.open_memory_channel[LinkToFollower](10)
+        self._to_follow, self._follows = trio.open_memory_channel[Following](10)
+        self._to_lead, self._leads = trio.open_memory_channel[Leading](10)
         leader.peers.lead(self._lead)
 
     async def _lead(self, link: LinkToFollower) -> None:
-        await self._to_lead.send(link)
+        await self._to_lead.send(Leading(link))
         await trio.sleep_forever()
 
     async def _follow(self, link: LinkToLeader) -> None:
-        await self._to_follow.send(link)
+        await self._to_follow.send(Following(link))
         await trio.sleep_forever()
 
     async def run(self) -> None:
         """Follow until cancelled."""
         await self.follower.peers.follow(self.leader.id, self._follow)
 
-    async def next(self) -> tuple[LinkToLeader, LinkToFollower]:
+    async def next(self) -> tuple[Following, Leading]:
         """The ends of the link that is open now."""
         return await self._follows.receive(), await self._leads.receive()
 
@@ -261,7 +332,7 @@ class Ends:
 @asynccontextmanager
 async def pair(
     levels: tuple[int, int] = (LEVEL, LEVEL), **options: Any
-) -> AsyncIterator[tuple[LinkToLeader, LinkToFollower, Ends, Net]]:
+) -> AsyncIterator[tuple[Following, Leading, Ends, Net]]:
     """A follower and a leader, of these levels, with a data link."""
     async with net() as made:
         follower = await made.add(Node(own(1), level=levels[0], **options), dials=False)
@@ -271,7 +342,7 @@ async def pair(
         yield (*await ends.next(), ends, made)
 
 
-async def declare(follow: LinkToLeader, lead: LinkToFollower, key: Any = KEY, session: int = 1) -> None:
+async def declare(follow: Following, lead: Leading, key: Any = KEY, session: int = 1) -> None:
     """Have the leader know a partition, and the follower its answer."""
     follow.send(key, fetch("s1", session))
     ((heard, stated),) = await lead.receive()

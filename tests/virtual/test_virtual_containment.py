@@ -165,7 +165,6 @@ class Bug(NamedTuple):
 
 
 MAINTENANCE = "partitions.maintenance"
-LEADER = "partitions.replica.leader_role.LeaderRole"
 TRACKER = "replication.followers.PartitionFollowerTracker"
 BUGS = {
     "queue-on-commit": Bug("queue", "queues.running.RunningQueue._on_commit", Features.work),
@@ -197,9 +196,9 @@ BUGS = {
     "replica": Bug("replica", "partitions.lifecycle.ReplicaLifecycle._take_over", Features.resume),
     "open": Bug("replica", "partitions.replica.replica_log.ReplicaLog.open_log", Features.resume),
     "append": Bug("append", f"{TRACKER}.appended", Features.publish, servers=3),
-    "sync": Bug("sync", f"{LEADER}.synced", Features.publish),
-    "leader": Bug("replication", f"{TRACKER}._data", Features.publish, servers=3),
-    "follower": Bug("replication", "replication.fetcher.ReplicaFetcher.receive", Features.publish, servers=3),
+    "sync": Bug("sync", "partitions.replica.replica_log.ReplicaLog._on_synced", Features.publish),
+    "leader": Bug("replication", f"{TRACKER}.send_batches", Features.publish, servers=3),
+    "follower": Bug("replication", "replication.fetcher.ReplicaFetcher._handle", Features.publish, servers=3),
     "standby": Bug(
         "standby",
         "partitions.handover.standby_coordinator.StandbyCoordinator._attend_leader",

@@ -19,7 +19,14 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, DeduplicationState, ErasedKeys, KeyTable
+from liftbridge._log import (
+    ATTRIBUTE_EXPIRY,
+    SEGMENT_HEADER_BYTES,
+    DeduplicationState,
+    ErasedKeys,
+    KeyTable,
+    LogOffsets,
+)
 from liftbridge.core.epochs import Epochs
 from liftbridge.core.offset_ranges import OffsetRanges
 from liftbridge.log.compaction_state import STATE_NAME, read_state
@@ -42,7 +49,7 @@ from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.writer import LogWriter
 
 
-class Log:
+class Log(LogOffsets):
     """The commit log of one partition, created by `Log.open`.
 
     `scanned_bytes` is how much recovery had to scan, and `truncated_bytes` how much of an incomplete last
@@ -52,20 +59,20 @@ class Log:
     __slots__ = (
         "__weakref__",
         "_holes",
-        "_state",
         "maintenance",
         "reader",
         "scanned_bytes",
         "truncated_bytes",
-        "writer",
     )
 
+    _state: LogState
+    writer: LogWriter
+
     def __init__(self, state: LogState, found: RecoveredLog) -> None:
-        self._state = state
+        super().__init__(state, LogWriter(state))
         self.scanned_bytes = found.scanned_bytes
         self.truncated_bytes = found.truncated_bytes
         self._holes = LogHoles(state, found)
-        self.writer = LogWriter(state)
         self.reader = LogReader(state, self.writer)
         kept = tuple(filter(is_set_aside, found.names))
         self.maintenance = LogMaintenance(state, self.writer, self.reader, self._holes, kept)
@@ -258,28 +265,9 @@ class Log:
         return self._state.segments
 
     @property
-    def start_offset(self) -> int:
-        """The offset of the oldest record, `next_offset` if there is none."""
-        return self._state.segments.start
-
-    @property
-    def next_offset(self) -> int:
-        return self._state.segments.active.next_offset
-
-    @property
-    def synced_offset(self) -> int:
-        """The offset below which everything is on disk."""
-        return self.writer.synced_offset
-
-    @property
     def last_timestamp(self) -> int:
         """The largest timestamp of all records ever appended (ns since the epoch), 0 for none."""
         return self._state.segments.active.last_timestamp
-
-    @property
-    def last_epoch(self) -> int:
-        """The leader epoch of the last batch ever appended, 0 for none."""
-        return self._state.segments.active.last_epoch
 
     @property
     def epochs(self) -> Epochs:

@@ -28,6 +28,7 @@ from typing import Any
 from liftbridge._log import (
     ATTRIBUTE_EXPIRY,
     CLOCK_TOLERANCE_NS,
+    ActiveSegmentReader,
     ClockSkewPeriodTable,
     CorruptBatchError,
     KeyTable,
@@ -61,18 +62,20 @@ Framing = bytes | int
 partition). With a number, they are in `RecordBatch`es of at most that size, or of a single record."""
 
 
-class LogReader:
-    """The read operations of one log.
+class LogReader(ActiveSegmentReader):
+    """The read operations of one log. The base class has `read_frames` and `read_batches`.
 
     The lock `opening` is held while a sealed segment is opened, and while compaction or repair replaces
     files, so that a reader never opens a replacement file in place of the one that it expects.
     """
 
-    __slots__ = ("_clock", "_open_segments", "_state", "_summaries", "_writer", "opening")
+    __slots__ = ("_clock", "_open_segments", "_summaries", "opening")
+
+    _state: LogState
+    _writer: LogWriter
 
     def __init__(self, state: LogState, writer: LogWriter) -> None:
-        self._state = state
-        self._writer = writer
+        super().__init__(state, writer)
         self._clock, self._open_segments = state.shared.clock, state.shared.open_segments
         self.opening = threading.Lock()
         self._summaries = ChunkSummaryStore(state, self.opening)
@@ -160,14 +163,14 @@ class LogReader:
             self._open_segments.keep(sealed, scanned)
             return read(scanned)
 
-    def read_frames(
+    def _read_frames(
         self,
         offset: int,
         limit: int,
         framing: Framing,
-        max_bytes: int = DEFAULT_READ_BYTES,
-        nowait: bool = False,
-        only: RecordFilter | None = None,
+        max_bytes: int,
+        nowait: bool,
+        only: RecordFilter | None,
     ) -> tuple[bytes, int]:
         """Return records as gRPC messages, and the offset at which to continue.
 
@@ -282,8 +285,8 @@ class LogReader:
                 return self._summaries.forecast(segment, wanted, only, reverse=reverse, nowait=nowait)
         return CandidateOffsetRanges()
 
-    def read_batches(
-        self, offset: int, epoch: int, max_bytes: int = DEFAULT_READ_BYTES, nowait: bool = False
+    def _read_batches(
+        self, offset: int, epoch: int, max_bytes: int, nowait: bool
     ) -> tuple[bytes, list[tuple[int, int, int, int]]]:
         """Return whole batches for another replica.
 
@@ -300,9 +303,6 @@ class LogReader:
         place = offset
         while True:
             segments = self._state.segments
-            active = segments.active
-            if not self._state.closed and offset >= active.next_offset and epoch >= active.last_epoch:
-                return b"", []  # the replica is up to date, so do not reopen an idle log's file
             place = max(place, segments.start)
             segment = self._open_segment_at(segments, place, nowait)
             if segment is None:

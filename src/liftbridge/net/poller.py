@@ -19,6 +19,7 @@ Invariants:
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -34,37 +35,34 @@ from liftbridge.util.containment import run_contained
 POSSIBLE = POLLER_POSSIBLE and not os.environ.get("LIFTBRIDGE_NO_POLLER")
 
 
-def _idle_seconds(runnable: int = 0) -> float:
-    """Return the time until Trio's next deadline, or 0 if other tasks or callbacks from threads
-    are ready to run."""
+class MonotonicClock(trio.abc.Clock):
+    """The clock of a server's event loop. Unlike Trio's default one, it is read without running bytecode."""
+
+    current_time = staticmethod(time.perf_counter)
+
+    def start_clock(self) -> None:
+        pass
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        return deadline - time.perf_counter()
+
+
+def _idle_seconds() -> float:
+    """Return the time until Trio's next deadline, or 0 if a task or a call from a thread is ready to run."""
     now = trio.lowlevel.current_statistics()
-    busy = now.tasks_runnable != runnable or now.run_sync_soon_queue_size
-    return 0.0 if busy else now.seconds_to_next_deadline
+    return 0.0 if now.tasks_runnable or now.run_sync_soon_queue_size else now.seconds_to_next_deadline
 
 
-class _SoleRunnableTaskDetector(trio.abc.Instrument):
-    """A Trio instrument that records whether the current run loop iteration runs only one task.
-
-    Trio's statistics do not count tasks that are already scheduled in the current iteration.
-    """
-
-    is_alone = False
-
-    def after_io_wait(self, timeout: float) -> None:
-        self.is_alone = timeout > 0 and _idle_seconds(runnable=1) > 0
-
-
-class SocketPoller(EpollLoop):
+class SocketPoller(EpollLoop, trio.abc.Instrument):
     """The epoll set that watches all sockets and pipes of one event loop."""
 
     async def serve(self) -> None:
         """Call readers and writers until cancelled."""
-        task = _SoleRunnableTaskDetector()
-        trio.lowlevel.add_instrument(task)
+        trio.lowlevel.add_instrument(self)
         try:
             while True:
                 await trio.lowlevel.wait_readable(self.fileno())
-                self.run(_idle_seconds if task.is_alone else None)
+                self.run(_idle_seconds)
         finally:
             self.close()
 
@@ -90,6 +88,12 @@ def allow_spinning() -> None:
     poller = current_poller()
     if poller is not None:
         poller.may_spin = usable_processors() >= 2
+
+
+def note_new_deadline() -> None:
+    """Make the poller respect a deadline that a read callback has set, if it must be met within 5 ms."""
+    if (poller := current_poller()) is not None:
+        poller.must_ask_trio = True
 
 
 async def read_ready(fd: int, on_readable: Callable[[], bool], read_cycle: ReadCycle) -> None:

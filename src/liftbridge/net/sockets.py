@@ -19,7 +19,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.native._wire import NonBlockingSocket, ReadCycle, SendBuffer
+from liftbridge.native._wire import NonBlockingSocket, ReadCycle, SendBuffer, SocketReader
 from liftbridge.net.poller import read_ready, when_writable
 
 __all__ = ["BROKEN", "SendBuffer", "SocketConnection", "ReadCycle", "wait_sent"]
@@ -75,23 +75,15 @@ class SocketConnection(NonBlockingSocket):
         The view may be empty, and is only valid during the call. Returns False at the end of the stream.
         Raises OSError, and any exception from `on_data`.
         """
-        wanted = True
-
-        def on_readable() -> bool:
-            nonlocal wanted
-            data = self.read_once()
-            if data is not None:
-                wanted = on_data(data)
-            return wanted and not self.at_eof
-
+        reader = SocketReader(self, on_data)
         if self.session is not None and self.tls_input.pending and not self.at_eof:
             with self.read_cycle:
-                on_readable()
-        if wanted and not self.at_eof:
-            await read_ready(self.fd, on_readable, self.read_cycle)
-        if wanted and self.error is not None:
+                reader()
+        if reader.wanted and not self.at_eof:
+            await read_ready(self.fd, reader, self.read_cycle)
+        if reader.wanted and self.error is not None:
             raise self.error
-        return not wanted
+        return not reader.wanted
 
     async def receive(self) -> bytes:
         """Return the next data of a handshake, or b"" at the end of the stream. Raises OSError."""

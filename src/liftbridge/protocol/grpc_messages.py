@@ -23,3 +23,15 @@ def message_frame(message: bytes) -> bytes:
 
 
 EMPTY_MESSAGE = message_frame(b"")
+
+
+def split_messages(batch: bytes) -> list[bytes]:
+    """Split length-prefixed messages."""
+    messages: list[bytes] = []
+    position, size = 0, len(batch)
+    while position < size:
+        _, length = PREFIX.unpack_from(batch, position)
+        position += PREFIX_SIZE
+        messages.append(batch[position : position + length])
+        position += length
+    return messages

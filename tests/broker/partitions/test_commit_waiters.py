@@ -3,7 +3,8 @@
 import trio
 import trio.testing
 
-from liftbridge.broker.partitions.replica.commit_waiters import MAX_CALLBACKS_PER_COMMIT, CommitWaiters
+from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
+from liftbridge.native._replication import MAX_CALLBACKS_PER_COMMIT
 
 
 class Reader:

@@ -7,7 +7,7 @@ import trio
 from peers_support import Node, greet, linked, net, own, stranger
 from waiting import spin_until
 
-from liftbridge.broker.peers.call_pipe import SERVICE
+from liftbridge.broker.peers.call_pipe import SERVICE, MessageChannel
 from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.client._connections.connection import open_connection
 from liftbridge.client.errors import ResourceExhaustedError, RpcError, StatusCode
@@ -59,10 +59,12 @@ async def test_client_policy_does_not_apply_to_links():
 async def test_link_gives_no_access_to_the_api():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, PeerLinkKind.CONTROL) as (messages, pipe):
-            connection = pipe._connection
-            assert await connection.unary("FetchMetadata", b"", 5) == b""
-            await greet(messages, PeerLinkKind.CONTROL, own(1), node)
+        connection = await open_connection("{}:{}".format(*node.address), None, Options())
+        made.nursery.start_soon(connection.run)
+        await connection.ready()
+        assert await connection.unary("FetchMetadata", b"", 5) == b""
+        with await connection.call(f"/{SERVICE}/{PeerLinkKind.CONTROL.value}") as link:
+            await greet(MessageChannel(link), PeerLinkKind.CONTROL, own(1), node)
             while not node.peers.linked:
                 await trio.sleep(0.01)
             with pytest.raises(RpcError, match="only for other servers of the cluster"):

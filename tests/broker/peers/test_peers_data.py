@@ -6,10 +6,12 @@ import uuid
 
 import pytest
 import trio
+from keyed_codecs import FollowerCodec
 from peers_support import (
     KEY,
     STREAM,
     Ends,
+    Leading,
     Node,
     data,
     declare,
@@ -26,8 +28,6 @@ from peers_support import (
 from liftbridge.broker.peers import LinkError, link_limits
 from liftbridge.broker.peers.data import LinkToLeader
 from liftbridge.broker.peers.model import PeerLinkKind
-from liftbridge.broker.timeouts import FailureDetectionTimeouts
-from liftbridge.core.replication.codec import FollowerCodec
 from liftbridge.core.replication.messages import (
     NEVER,
     FenceReason,
@@ -37,112 +37,51 @@ from liftbridge.core.replication.messages import (
 from liftbridge.protocol.grpc_messages import message_frame
 
 
-@pytest.mark.parametrize(
-    "size", [1, link_limits.INLINE_BYTES, link_limits.INLINE_BYTES + 1, 300_000, 9_000_000]
-)
+def record_frames(link):
+    """Return a list that gets each frame which one end of a link sends without waiting."""
+    frames = []
+
+    def send_at_once(frame):
+        frames.append(frame)
+        return link._pipe.send_at_once(frame)
+
+    link.output.__init__(send_at_once, link._wake_writer, link.read_cycle)
+    return frames
+
+
+@pytest.mark.parametrize("size", [1, 200_000, 262_144, 300_000, 9_000_000])
 async def test_batches_arrive_unchanged(size):
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
         payloads = [bytes((number,)) * size for number in range(3)]
-        async with trio.open_nursery() as nursery:
-
-            async def send():
-                for number, payload in enumerate(payloads):
-                    while lead.turns.credit <= 0:
-                        await lead.receive()
-                    lead.turns.offer(KEY)
-                    lead.turns.next()
-                    lead.turns.sent(KEY, size, more=False)
-                    await lead.send_data(KEY, data(1, number, size), memoryview(payload))
-
-            nursery.start_soon(send)
-            come = []
-            while len(come) < 3:
-                for item in await follow.receive():
-                    come.append(item)
-                    follow.dealt_with(len(item[2]))
+        for number, payload in enumerate(payloads):
+            await lead.wait_credit()
+            lead.send_data(KEY, data(1, number, size), payload)
+        come = []
+        while len(come) < 3:
+            come += await follow.receive()
         assert come == [(KEY, data(1, number, size), payloads[number]) for number in range(3)]
-        assert (lead.broker, follow.leader) == ("s1", "s2")
+        assert (lead.broker, follow.other.server_id) == ("s1", "s2")
 
 
-async def test_small_messages_are_handled_without_waking_the_task(nursery):
-    """Later messages are returned by `receive` in order."""
+async def test_one_read_cycle_sends_one_frame_for_all_partitions_and_gets_one_report(mock_clock):
+    mock_clock.rate = 1
+    keys = [(STREAM, number) for number in range(20)]
     async with pair() as (follow, lead, _, _):
-        await declare(follow, lead)
-        in_turn, received, stated = [], [], []
-
-        def on_received(items):
-            assert follow.read_cycle.is_open
-            in_turn.extend(payload for _, _, payload in items)
-            follow.dealt_with(sum(len(payload) for _, _, payload in items))
-            follow.send(KEY, fetch("s1", next_offset=len(in_turn)))
-
-        async def receive():
-            while True:
-                for _, _, payload in await follow.receive():
-                    received.append(payload)
-                    follow.dealt_with(len(payload))
-
-        def on_stated(fetches):
-            assert lead.read_cycle.is_open
-            stated.extend(each.next_offset for _, each in fetches)
-
-        follow.on_received, lead.on_received = on_received, on_stated
-        nursery.start_soon(receive)
-        nursery.start_soon(lead.receive)
+        for key in keys:
+            await declare(follow, lead, key)
+        mock_clock.rate = 0  # no heartbeats
         await wait_idle()
-        for number, size in enumerate([100, link_limits.MAX_INLINE_READ, 200]):
-            assert lead.takes(size) == (size <= link_limits.INLINE_BYTES)
-            await lead.send_data(KEY, data(1, number, size), bytes(size))
-            await wait_idle()
-        assert ([len(each) for each in in_turn], [len(each) for each in received]) == (
-            [100, 200],
-            [link_limits.MAX_INLINE_READ],
-        )
-        assert stated == [1, 2]
-        nursery.cancel_scope.cancel()
-
-
-@pytest.mark.contains_failures
-async def test_exception_while_reading_ends_only_its_link(caplog):
-    async with pair() as (follow, lead, ends, _):
-
-        def fail():
-            raise ZeroDivisionError
-
+        batches, reports = record_frames(lead), record_frames(follow)
+        follow.on_item = lambda key, *_: follow.send(key, fetch("s1", next_offset=1))
         with lead.read_cycle:
-            lead.read_cycle.before_end(lead.guarded(fail))
-        assert lead.lost == "this server has failed to send"
-        assert "the task 'link' of server s1 has failed" in caplog.text
-        again, _ = await ends.next()
-        assert again is not follow
+            for key in keys:
+                lead.send_data(key, data(1, 0, 100), bytes(100))
+        assert await lead.receive() == [(key, fetch("s1", next_offset=1)) for key in keys]
+        assert (len(batches), len(reports)) == (1, 1)
 
 
-async def test_newer_fetch_position_replaces_a_queued_one():
-    async with pair() as (follow, lead, _, _):
-        await declare(follow, lead)
-        for position in range(100):  # in one turn
-            follow.send(KEY, fetch("s1", next_offset=position))
-        assert await lead.receive() == [(KEY, fetch("s1", next_offset=99))]
-        await wait_idle()
-        assert not lead._has_updates
-
-
-async def test_newer_fetch_position_replaces_a_received_one():
-    async with pair() as (follow, lead, _, _):
-        await declare(follow, lead)
-        other = (STREAM, 1)
-        for position in range(5):
-            follow.send(KEY, fetch("s1", next_offset=position))
-            follow.send(other, fetch("s1", next_offset=position))
-            await wait_idle()
-        assert dict(await lead.receive()) == {
-            KEY: fetch("s1", next_offset=4),
-            other: fetch("s1", next_offset=4),
-        }
-
-
-async def test_thousands_of_partitions_get_answers():
+async def test_thousands_of_partitions_get_answers_in_slices(nursery):
     keys = [(uuid.UUID(int=number), number) for number in range(5000)]
     async with pair() as (follow, lead, _, _):
         for key in keys:
@@ -152,131 +91,66 @@ async def test_thousands_of_partitions_get_answers():
             stated.update(await lead.receive())
         for key in keys:
             lead.send(key, FetchAcceptedResponse(4, 1, 7))
-        come = []
-        while len(come) < len(keys):
-            come += await follow.receive()
-        assert [key for key, _, _ in come] == keys
+        slices = []
+        while sum(map(len, slices)) < len(keys):
+            slices.append(await follow.receive())
+        assert [key for each in slices for key, _, _ in each] == keys
+        assert max(map(len, slices)) < 1000
 
 
-async def test_newest_answer_is_sent_before_data():
+async def test_answers_and_data_keep_their_order():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
-        lead.send(KEY, FetchFencedResponse(4, 1, FenceReason.NOT_LEADING))
-        lead.send(KEY, FetchAcceptedResponse(4, 2, 5))
-        await lead.send_data(KEY, data(2, 0, 10), bytes(10))
+        answers = [FetchFencedResponse(4, 1, FenceReason.NOT_LEADING), FetchAcceptedResponse(4, 2, 5)]
+        for answer in answers:
+            lead.send(KEY, answer)
+        lead.send_data(KEY, data(2, 0, 10), bytes(10))
         come = []
-        while len(come) < 2:
+        while len(come) < 3:
             come += await follow.receive()
-        assert come == [(KEY, FetchAcceptedResponse(4, 2, 5), b""), (KEY, data(2, 0, 10), bytes(10))]
-
-
-async def test_newer_high_watermark_replaces_a_queued_one():
-    async with pair() as (follow, lead, _, _):
-        await declare(follow, lead)
-        for mark in range(50):
-            await lead.send_data(KEY, data(1, 0, high_watermark=mark), b"")
-        await wait_idle()
-        assert await follow.receive() == [(KEY, data(1, 0, high_watermark=49), b"")]
+        assert come == [*((KEY, answer, b"") for answer in answers), (KEY, data(2, 0, 10), bytes(10))]
 
 
 # Credit.
 
 
-async def test_handled_bytes_become_credit():
+async def test_handled_bytes_become_credit_with_the_next_heartbeat():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
         window = lead.turns.credit
-        lead.turns.offer(KEY)
-        await lead.send_data(KEY, data(1, 0, 1000), bytes(1000))
-        assert lead.turns.next() is not None
-        lead.turns.sent(KEY, 1000, more=False)
-        await follow.receive()
-        await wait_idle()
+        lead.send_data(KEY, data(1, 0, 1000), bytes(1000))
         assert lead.turns.credit == window - 1000
-        follow.dealt_with(1000)
-        assert await lead.receive() == []
+        await lead.wait_credit(window)
         assert lead.turns.credit == window
 
 
-async def _keep_sending(lead, size, count):
-    for number in range(count):
-        while (read_cycle := lead.turns.next()) is None:
-            await lead.receive()
-            lead.turns.offer(KEY)
-        await lead.send_data(read_cycle[0], data(1, number, size), bytes(size))
-        lead.turns.sent(KEY, size, more=True)
-
-
-async def test_slow_follower_holds_at_most_its_window_and_one_batch(monkeypatch):
-    window, size = link_limits.WINDOW, 1_000_000
-    async with pair() as (follow, lead, _, _), trio.open_nursery() as nursery:
+async def test_several_windows_flow_without_reports():
+    async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
-        lead.turns.offer(KEY)
-        nursery.start_soon(_keep_sending, lead, size, 50)
-        held, come = 0, 0
-        while come < 50:
-            await wait_idle()
-            items = await follow.receive()
-            held += sum(len(payload) for _, _, payload in items)
-            assert held <= window + size
-            come += len(items)
-            if held >= window or come == 50:
-                follow.dealt_with(held)
-                held = 0
+        for number in range(30):
+            await lead.wait_credit()
+            lead.send_data(KEY, data(1, number, 1_000_000), bytes(1_000_000))
+        while len(follow.inbox) < 30:
+            await trio.sleep(0.01)
         assert lead.lost is follow.lost is None
-
-
-@pytest.mark.slow
-async def test_link_stays_open_while_the_follower_is_busy(monkeypatch):
-    monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
-    async with (
-        pair(timeouts=FailureDetectionTimeouts(session=5)) as (follow, lead, _, _),
-        trio.open_nursery() as nursery,
-    ):
-        await declare(follow, lead)
-        lead.turns.offer(KEY)
-        nursery.start_soon(_keep_sending, lead, 1_000_000, 50)
-        await trio.sleep(5)  # twice the silence that would end it
-        assert lead.turns.credit <= 0
-        assert lead.lost is follow.lost is None
-        nursery.cancel_scope.cancel()
-
-
-async def test_leader_that_exceeds_its_credit_loses_the_link():
-    async with pair() as (follow, lead, ends, _):
-        await declare(follow, lead)
-        with pytest.raises(LinkError):
-            for number in range(100):
-                await lead.send_data(KEY, data(1, number, 1_000_000), bytes(1_000_000))
-                await wait_idle()
-        assert "beyond its credit" in follow.lost
-        assert sum(len(payload) for _, _, payload in follow._inbox) <= link_limits.WINDOW + 1_000_000
-        await ends.next()  # and there is another
 
 
 async def test_follower_that_returns_excess_credit_loses_the_link():
     async with pair() as (follow, lead, ends, _):
         await declare(follow, lead)
-        follow.dealt_with(1)
+        follow.output.add_message(FollowerCodec().grant(1))
         await ends.next()
         assert "was never sent" in lead.lost
 
 
-async def test_waiting_request_fails_when_its_link_is_lost():
+async def test_server_that_does_not_read_loses_the_link(monkeypatch):
+    monkeypatch.setattr(link_limits, "MAX_QUEUED_FRAMES", 10)
     async with pair() as (follow, lead, _, _):
-        async with trio.open_nursery() as nursery:
-
-            async def wait(link):
-                with pytest.raises(LinkError, match="is closed: the test"):
-                    await link.receive()
-
-            nursery.start_soon(wait, follow)
-            nursery.start_soon(wait, lead)
-            await wait_idle()
-            for link in (follow, lead):
-                link.lose("the test")
-        with pytest.raises(LinkError):
-            await lead.send_data(KEY, data(1, 0, 10), bytes(10))
+        await declare(follow, lead)
+        for number in range(10):
+            lead.send_data(KEY, data(1, number, 300_000), bytes(300_000))
+        assert lead.lost == "the other server does not read its messages"
+        assert not lead.output.queue
 
 
 # Partitions that are gone.
@@ -286,69 +160,26 @@ async def test_data_of_a_forgotten_partition_is_dropped_and_credited():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
         window = lead.turns.credit
-        await lead.send_data(KEY, data(1, 0, 1000), bytes(1000))
-        await wait_idle()
-        lead.turns.offer(KEY)
-        lead.turns.next()
-        lead.turns.sent(KEY, 1000, more=True)
         follow.forget(KEY)
-        await lead.send_data(KEY, data(1, 1, 500), bytes(500))  # it is on its way already
-        lead.turns.next()
-        lead.turns.sent(KEY, 500, more=True)
-        while lead.turns.credit < window:  # a little comes with the next heartbeat
-            assert await lead.receive() == []
-        assert lead.take_forgotten() == [KEY]
-        assert lead.take_forgotten() == []
-        assert follow._inbox == []
-        assert lead.turns.credit == window
+        assert lead.send_data(KEY, data(1, 0, 500), bytes(500)) == 500  # the leader does not know it yet
+        lead.turns.offer(lead.partitions[KEY])
+        assert await lead.receive() == [(KEY, None)]
+        await lead.wait_credit(window)
         assert lead.turns.next() is None
         lead.send(KEY, FetchAcceptedResponse(4, 1, 0))
-        await lead.send_data(KEY, data(1, 2, 300), bytes(300))
-        assert lead.turns.credit == window + 300  # what the caller then takes off again
+        assert lead.send_data(KEY, data(1, 1, 300), bytes(300)) == 0
+        await wait_idle()
+        assert (follow.inbox, lead.turns.credit, follow.lost) == ([], window, None)
 
 
 async def test_forgotten_partition_can_be_followed_again():
     async with pair() as (follow, lead, _, _):
         for session in (1, 2, 3):
             await declare(follow, lead, session=session)
-            await lead.send_data(KEY, data(session, 0, 10), bytes(10))
+            lead.send_data(KEY, data(session, 0, 10), bytes(10))
             assert await follow.receive() == [(KEY, data(session, 0, 10), bytes(10))]
-            follow.dealt_with(10)
             follow.forget(KEY)
-            while not lead.take_forgotten():
-                await lead.receive()
-
-
-async def test_forgetting_many_partitions_takes_linear_time(monkeypatch):
-    """With quadratic time, a start with thousands of partitions takes a minute longer."""
-    keys = [(KEY[0], number) for number in range(1000)]
-    async with pair() as (follow, lead, _, _):
-        for key in keys:
-            follow.send(key, fetch("s1"))
-        heard = 0
-        while heard < len(keys):
-            for key, _ in await lead.receive():
-                lead.send(key, FetchAcceptedResponse(4, 1, 0))
-                heard += 1
-        while len(follow._inbox) < len(keys):
-            await trio.sleep(0.01)
-        passes, drop = [], follow._drop_forgotten
-        monkeypatch.setattr(type(follow), "_drop_forgotten", lambda self: (passes.append(0), drop()))
-        for key in keys[1:]:
-            follow.forget(key)
-        assert len(passes) <= 10, "each pass leaves half of them"
-        assert [key for key, _, _ in await follow.receive()] == keys[:1]
-
-
-async def test_forgotten_partition_is_removed_from_the_send_queue():
-    async with pair() as (follow, lead, _, _):
-        await declare(follow, lead)
-        lead.turns.offer(KEY)
-        lead.send(KEY, FetchAcceptedResponse(4, 1, 9))
-        lead.forget(KEY)
-        assert lead.turns.next() is None
-        await wait_idle()
-        assert follow._inbox == []
+            assert await lead.receive() == [(KEY, None)]
 
 
 # Loss.
@@ -363,22 +194,28 @@ async def test_leader_gets_heartbeats_from_an_idle_follower():
         assert lead.followed_at <= trio.current_time()
 
 
-async def test_follower_reports_forgotten_partitions_before_its_clock():
+async def test_echo_counts_only_after_the_partitions_that_were_forgotten_before_it():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
-        follow.forget(KEY)
-        follow._clock = 1.0
-        *_, last = follow._records(idle=False)
-        assert last == follow._codec.return_clock(1.0)
+        before, seen = lead.followed_at, []
+        lead.on_item = lambda *_: seen.append(lead.followed_at)
+        lead.send_clock(trio.current_time())
+        codec = FollowerCodec()
+        codec.fetch(KEY, fetch("s1"))
+        lead.handle(codec.forget(KEY) + codec.clock(lead.sent_clock))
+        assert seen == [before]
+        assert lead.followed_at == lead.sent_clock > before
 
 
 async def test_clock_of_a_follower_cannot_run_ahead_of_the_leader():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
-        follow._clock = 1e300
-        follow._due.set()
         while lead.followed_at == NEVER:
             await trio.sleep(0.01)
+        with follow.read_cycle:
+            follow.output.add_record(FollowerCodec().clock(1e300))
+            follow.send(KEY, fetch("s1"))
+        await lead.receive()
         assert lead.followed_at <= trio.current_time()
 
 
@@ -460,13 +297,12 @@ async def test_lost_link_in_any_task_of_a_session_is_reopened(caplog):
         enough = trio.Event()
 
         async def accept(link):
-            links.append(link)
+            links.append(Leading(link))
             if len(links) == 3:
                 enough.set()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(trio.sleep_forever)
-                link.lose("it is over")
-                await link.receive()
+                raise LinkError("it is over")
 
         ends.leader.peers.lead(accept)
         lead.lose("make another")
@@ -484,18 +320,6 @@ async def test_newer_link_of_a_follower_replaces_the_older():
             assert lead.lost == "the other server has opened a new link"
             nursery.cancel_scope.cancel()
         assert newer
-
-
-async def test_send_cancelled_in_the_middle_closes_the_link():
-    async with pair() as (follow, lead, ends, _):
-        await declare(follow, lead)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(lead.send_data, KEY, data(1, 0, 20_000_000), bytes(20_000_000))
-            while not lead._in_flight:
-                await trio.lowlevel.checkpoint()
-            nursery.cancel_scope.cancel()
-        assert lead.lost == "sending was interrupted in the middle of a message"
-        await ends.next()
 
 
 async def test_server_that_leads_nothing_refuses_followers():
@@ -537,7 +361,7 @@ async def test_invalid_fetch_positions_end_only_the_link():
         ends = Ends(follower, leader)
         async with stranger(leader, PeerLinkKind.DATA) as (messages, pipe):
             await greet(messages, PeerLinkKind.DATA, own(3), leader)
-            await pipe.send(message_frame(FollowerCodec("s3").fetch(KEY, fetch("s3")) + b"\xff"))
+            await pipe.send(message_frame(FollowerCodec().fetch(KEY, fetch("s3")) + b"\xff"))
             with pytest.raises(LinkError, match="kind 255"):
                 while True:
                     await messages.receive_one()
@@ -550,7 +374,7 @@ async def test_invalid_fetch_positions_end_only_the_link():
 async def test_invalid_answers_end_only_the_link(junk):
     async with pair() as (follow, lead, ends, _):
         await declare(follow, lead)
-        await lead._pipe.send(message_frame(junk))
+        lead.output.add_message(junk)
         await declare(*await ends.next())
         assert follow.lost
 
@@ -558,9 +382,7 @@ async def test_invalid_answers_end_only_the_link(junk):
 async def test_batch_with_wrong_length_ends_the_link():
     async with pair() as (follow, lead, ends, _):
         await declare(follow, lead)
-        await lead._pipe.send(
-            message_frame(lead._codec.data(KEY, data(1, 0, 100))) + message_frame(bytes(99))
-        )
+        lead.send_data(KEY, data(1, 0, 100), bytes(99))
         await ends.next()
         assert "99 bytes of batches where 100" in follow.lost
 

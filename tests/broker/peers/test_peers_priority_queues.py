@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 
 from liftbridge.broker.peers import LinkError, link_limits
 from liftbridge.broker.peers.priority_queues import MessagePriority, MessageReassembler, PrioritySendQueues
-from liftbridge.net.rpc.peer_calls import split
+from liftbridge.protocol.grpc_messages import split_messages
 
 
 def taken(out):
-    return split(out.take())
+    return split_messages(out.take())
 
 
 @given(st.lists(st.tuples(st.sampled_from(MessagePriority), st.integers(0, 200_000)), max_size=12), st.data())

@@ -75,11 +75,11 @@ async def test_links_work_over_tls_with_certificates_or_a_secret(authority, mutu
         made.nursery.start_soon(ends.run)
         follow, lead = await ends.next()
         await declare(follow, lead)
-        await lead.send_data(KEY, data(1, 0, 3_000_000), bytes(3_000_000))
+        lead.send_data(KEY, data(1, 0, 3_000_000), bytes(3_000_000))
         assert await follow.receive() == [(KEY, data(1, 0, 3_000_000), bytes(3_000_000))]
 
 
-async def test_single_batches_and_reports_pass_tls_without_the_tasks_of_the_follower(authority, nursery):
+async def test_single_batches_and_reports_pass_tls_without_the_tasks_of_the_follower(authority):
     """Sizes around that of a TLS record come in one read or in several."""
     async with net() as made:
         one, other = await made.add(authority.node(1)), await made.add(authority.node(2))
@@ -95,18 +95,14 @@ async def test_single_batches_and_reports_pass_tls_without_the_tasks_of_the_foll
             payloads.append(payload)
             follow.send(key, fetch("s1", next_offset=described.batches[0].next_offset))
 
-        follow.on_received = lambda items: [on_batch(*item) for item in items]
-        nursery.start_soon(follow.receive)
+        follow.on_item = on_batch
         await wait_idle()
         sent = [bytes([size % 251]) * size for size in (1, 300, 16_300, 16_384, 20_000, 2)]
         for number, payload in enumerate(sent):
-            await lead.send_data(KEY, data(1, number, len(payload)), payload)
-            while not (stated := await lead.receive()):
-                pass  # only credit
-            assert stated == [(KEY, fetch("s1", next_offset=number + 1))]
+            lead.send_data(KEY, data(1, number, len(payload)), payload)
+            assert await lead.receive() == [(KEY, fetch("s1", next_offset=number + 1))]
         assert payloads == sent
         assert tasks == {"serve"} or not poller.POSSIBLE
-        nursery.cancel_scope.cancel()
 
 
 async def test_tls_without_client_certificates_and_secret_is_refused(authority):

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import math
+import threading
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from types import SimpleNamespace
 
 import trio
-from peers_support import KEY, STREAM, Net, Node, fetch, net, own, wait_idle
+from peers_support import KEY, STREAM, Following, Net, Node, fetch, net, own, wait_idle
 
 from liftbridge._log import BatchBuilder
-from liftbridge.broker.peers import LinkToFollower, LinkToLeader, link_limits
-from liftbridge.broker.replication import followers
+from liftbridge.broker.peers import LinkToLeader, link_limits
 from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
@@ -25,8 +24,10 @@ from liftbridge.core.replication.messages import (
     ReplicationDataMessage,
 )
 from liftbridge.log import Log, LogOptions
+from liftbridge.log.reader import LogReader
 
 EPOCH = 4
+OTHER = (STREAM, 1)
 
 
 class Led:
@@ -51,12 +52,12 @@ def one_record(value: bytes = b"1") -> BatchBuilder:
     return builder
 
 
-async def follow(made: Net, follower: Node, leader: Node) -> LinkToLeader:
+async def follow(made: Net, follower: Node, leader: Node) -> Following:
     """The follower's end of a link, which stays open."""
-    send, receive = trio.open_memory_channel[LinkToLeader](1)
+    send, receive = trio.open_memory_channel[Following](1)
 
     async def keep(link: LinkToLeader) -> None:
-        await send.send(link)
+        await send.send(Following(link))
         await trio.sleep_forever()
 
     made.nursery.start_soon(follower.peers.follow, leader.id, keep)
@@ -64,7 +65,7 @@ async def follow(made: Net, follower: Node, leader: Node) -> LinkToLeader:
 
 
 @asynccontextmanager
-async def replicating() -> AsyncIterator[tuple[PartitionReplicator, LinkToLeader]]:
+async def replicating() -> AsyncIterator[tuple[PartitionReplicator, Following]]:
     """The leader's replicator, and the follower's link to it."""
     async with net() as made:
         follower = await made.add(Node(own(1)), dials=False)
@@ -119,7 +120,7 @@ class Scheduled(trio.abc.Instrument):
         self.names.add(task.name.rpartition(".")[2])
 
 
-async def test_message_is_replicated_without_waking_link_tasks(tmp_path, nursery, mock_clock):
+async def test_message_is_replicated_without_waking_link_tasks(tmp_path, mock_clock):
     """Waking them costs more than the rest of the work."""
     mock_clock.rate = 1
     async with replicating() as (replicator, link):
@@ -128,16 +129,12 @@ async def test_message_is_replicated_without_waking_link_tasks(tmp_path, nursery
         link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH))
         await answered(link, KEY)
 
-        def on_received(items):
-            for _, message, payload in items:
-                link.dealt_with(len(payload))
-                if message.batches:
-                    end = message.batches[-1].next_offset
-                    stated = {"next_offset": end, "synced_offset": end, "last_epoch": EPOCH}
-                    link.send(KEY, fetch("s1", leader_epoch=EPOCH, **stated))
+        def report(_, message, payload):
+            if message.batches:
+                end = message.batches[-1].next_offset
+                link.send(KEY, fetch("s1", last_epoch=EPOCH, next_offset=end, synced_offset=end))
 
-        link.on_received = on_received
-        nursery.start_soon(link.receive)
+        link.on_item = report
         mock_clock.rate = 0  # a heartbeat would wake them
         await wait_idle()
         scheduled = Scheduled()
@@ -149,8 +146,7 @@ async def test_message_is_replicated_without_waking_link_tasks(tmp_path, nursery
             while leading.high_watermark < offset:
                 await trio.sleep(0)
         trio.lowlevel.remove_instrument(scheduled)
-        assert not scheduled.names & {"_send", "_guarded", "receive", "_accept", "_run_call"}
-        nursery.cancel_scope.cancel()
+        assert not scheduled.names & {"_guarded", "_run_call"}
 
 
 async def test_followers_get_the_high_watermark_when_a_replica_leaves_the_isr(tmp_path):
@@ -165,8 +161,7 @@ async def test_followers_get_the_high_watermark_when_a_replica_leaves_the_isr(tm
 
         leading.apply_metadata(led.metadata._replace(isr=("s2", "s1"), epoch=EPOCH + 1))
         while True:
-            for where, message, payload in await link.receive():
-                link.dealt_with(len(payload))
+            for where, message, _ in await link.receive():
                 if (
                     where == KEY
                     and isinstance(message, ReplicationDataMessage)
@@ -175,114 +170,113 @@ async def test_followers_get_the_high_watermark_when_a_replica_leaves_the_isr(tm
                     return
 
 
-async def test_high_watermark_goes_with_the_next_batch_and_the_last_one_alone(tmp_path, monkeypatch):
-    """A message of its own for each would double the work of both ends."""
-    monkeypatch.setattr(followers, "WATERMARK_DELAY", 3600.0)
+async def test_high_watermark_goes_with_the_next_batch_of_any_partition(tmp_path):
+    """A frame of its own for each would double the work of both ends."""
     async with replicating() as (replicator, link):
-        led = Led(tmp_path, 0, "s1")
-        leading = replicator.lead(led)
-        link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH))
-        await answered(link, KEY)
-        come: list[ReplicationDataMessage] = []
+        quiet, busy = Led(tmp_path, 0, "s1"), Led(tmp_path, 1, "s1")
+        quiet.log.writer.append(one_record(), EPOCH)
+        replicator.lead(quiet)
+        leading = replicator.lead(busy)
+        for key in (KEY, OTHER):
+            link.send(key, fetch("s1", last_epoch=EPOCH))
+            await answered(link, key)
+        await wait_idle()
+        link.inbox.clear()
 
-        async def replicate(offset: int) -> None:
-            with replicator._peers.read_cycle:
-                led.log.writer.append(one_record(), EPOCH)
-                leading.appended(100)
-            while not (come and come[-1].batches and come[-1].batches[0].first == offset):
-                come.extend(message for _, message, _ in await link.receive())
-            link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH, next_offset=offset + 1))
-            while leading.high_watermark < offset:
-                await trio.sleep(0)
+        def append():
+            busy.log.writer.append(one_record(), EPOCH)
+            leading.appended(100)
 
-        for offset in range(5):
-            await replicate(offset)
-        last_sent = [(len(data.batches), data.high_watermark) for data in come]
-        assert last_sent[-5:] == [(0, 0), (1, 0), (1, 1), (1, 2), (1, 3)], "only the first is told at once"
+        quiet.role.advanced = append
+        link.send(KEY, fetch("s1", last_epoch=EPOCH, next_offset=1))
+        come = [(key, len(data.batches), data.high_watermark) for key, data, _ in await link.receive()]
+        assert come == [(OTHER, 1, -1), (KEY, 0, 0)]
 
-        monkeypatch.undo()
-        monkeypatch.setattr(replicator._led, "_committed_sent", math.inf)  # none is told at once
-        await replicate(5)
-        assert [(data.batches, data.high_watermark) for _, data, _ in await link.receive()] == [((), 5)]
+        link.send(OTHER, fetch("s1", last_epoch=EPOCH, next_offset=1))
+        come = [(key, len(data.batches), data.high_watermark) for key, data, _ in await link.receive()]
+        assert come == [(OTHER, 0, 0)], "the last one is sent alone"
 
 
-async def test_high_watermark_that_moves_during_a_send_is_sent_too(tmp_path, monkeypatch):
-    """Otherwise readers of the follower lack the last messages until another one is published."""
-    monkeypatch.setattr(followers, "WATERMARK_DELAY", 1e-9)
-    monkeypatch.setattr(LinkToFollower, "takes", lambda *_: False)  # the link's task sends everything
+async def test_nothing_is_lost_or_reordered_while_the_task_reads_from_the_disk(tmp_path, monkeypatch):
+    """A high watermark that moves meanwhile must be sent too, or the follower's readers lack messages."""
+    reading, may_continue = threading.Event(), threading.Event()
+    read_batches = LogReader.read_batches
+
+    def read_slowly(reader, offset, epoch, size, nowait):
+        if offset == 1:
+            if nowait:
+                raise BlockingIOError
+            reading.set()
+            may_continue.wait(10)
+        return read_batches(reader, offset, epoch, 1, nowait)
+
+    monkeypatch.setattr(LogReader, "read_batches", read_slowly)
     async with replicating() as (replicator, link):
         led = Led(tmp_path, 0, "s1")
         for _ in range(2):
             led.log.writer.append(one_record(), EPOCH)
         leading = replicator.lead(led)
-        send_data = LinkToFollower.send_data
-
-        def report(offset):
-            link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH, next_offset=offset))
-
-        async def send_slowly(self, key, data, payload):
-            if data.high_watermark == 0:
-                report(2)
-                while leading.high_watermark < 1 or replicator._led.unsent_watermarks:
-                    await trio.sleep(0)
-            await send_data(self, key, data, payload)
-
-        monkeypatch.setattr(LinkToFollower, "send_data", send_slowly)
-        report(0)
-        high_watermark = -1
-        while high_watermark < 1:
-            for _, message, payload in await link.receive():
-                high_watermark = message.high_watermark
-                if payload:
-                    report(1)
+        link.send(KEY, fetch("s1", last_epoch=EPOCH))
+        await trio.to_thread.run_sync(reading.wait, 10)
+        with replicator._peers.read_cycle:
+            led.log.writer.append(one_record(), EPOCH)
+            leading.appended(100)
+        link.send(KEY, fetch("s1", last_epoch=EPOCH, next_offset=1))
+        while leading.high_watermark < 0:
+            await trio.sleep(0.01)
+        may_continue.set()
+        come = []
+        while len([batch for data in come for batch in data.batches]) < 3:
+            come += [each for _, each, _ in await link.receive() if isinstance(each, ReplicationDataMessage)]
+        assert [batch.first for data in come for batch in data.batches] == [0, 1, 2]
+        assert come[-1].high_watermark == 0
 
 
-async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path, nursery):
-    """Alone in a turn, several in a turn, outside of turns, and too large for a turn. Their size is above the
-    credit, and above the windows of HTTP/2."""
+async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path):
+    """Alone in a read cycle, several in one, outside of any, and too large for one frame. Their total size is
+    above the credit, and above the windows of HTTP/2."""
     async with replicating() as (replicator, link):
         led = Led(tmp_path, 0, "s1")
         leading = replicator.lead(led)
         link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH))
         await answered(link, KEY)
-        payloads, inline = [], []
-
-        def on_received(items):
-            for _, _, payload in items:
-                payloads.append(payload)
-                inline.append(len(payload))
-                link.dealt_with(len(payload))
-
-        async def receive():
-            while True:
-                for _, _, payload in await link.receive():
-                    payloads.append(payload)
-                    link.dealt_with(len(payload))
-
-        link.on_received = on_received
-        nursery.start_soon(receive)
+        payloads = []
+        link.on_item = lambda key, message, payload: payloads.append(payload)
         active = led.log.segments.active
         start = active.end
         for number in range(800):
             with nullcontext() if number % 50 == 7 else replicator._peers.read_cycle:
                 for _ in range(1 + (number % 50 == 9)):
-                    builder = one_record(bytes(40_000 if number % 50 == 11 else 14_000))
+                    builder = one_record(bytes(400_000 if number % 50 == 11 else 14_000))
                     led.log.writer.append(builder, EPOCH)
                     leading.appended(builder.size)
-            while number % 50 > 20 and sum(map(len, payloads)) < active.end - start:
+            while number % 400 > 370 and sum(map(len, payloads)) < active.end - start:
                 await trio.sleep(0)
         assert b"".join(payloads) == active.read(start, active.end - start)
-        assert sum(inline) > 4 * link_limits.MIB
-        assert active.end - start > link_limits.WINDOW
-        nursery.cancel_scope.cancel()
+        assert active.end - start > 2 * link_limits.WINDOW
 
 
-async def answered(link: LinkToLeader, key: tuple[uuid.UUID, int]) -> dict[tuple[uuid.UUID, int], object]:
+async def test_more_partitions_than_one_read_cycle_serves_get_their_batches(tmp_path, unsynced):
+    async with replicating() as (replicator, link):
+        leds = [Led(tmp_path, number, "s1") for number in range(600)]
+        trackers = [replicator.lead(led) for led in leds]
+        for each in trackers:
+            link.send(each.key, fetch("s1", last_epoch=EPOCH))
+        await answered(link, trackers[-1].key)
+        with replicator._peers.read_cycle:
+            for led, tracker in zip(leds, trackers, strict=True):
+                led.log.writer.append(one_record(), EPOCH)
+                tracker.appended(100)
+        missing = {each.key for each in trackers}
+        while missing:
+            missing -= {key for key, _, payload in await link.receive() if payload}
+
+
+async def answered(link: Following, key: tuple[uuid.UUID, int]) -> dict[tuple[uuid.UUID, int], object]:
     """The first answers until there is one for that partition."""
     answers: dict[tuple[uuid.UUID, int], object] = {}
     while key not in answers:
-        for where, message, payload in await link.receive():
-            link.dealt_with(len(payload))
+        for where, message, _ in await link.receive():
             if not isinstance(message, ReplicationDataMessage):
                 answers.setdefault(where, message)
     return answers

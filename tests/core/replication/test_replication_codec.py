@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from keyed_codecs import MAX_NUMBER, FollowerCodec, LeaderCodec
 from rounds import soak
 
-from liftbridge.core.replication.codec import MAX_NUMBER, CodecError, FollowerCodec, LeaderCodec
 from liftbridge.core.replication.messages import (
     BatchInfo,
     FenceReason,
@@ -22,6 +22,7 @@ from liftbridge.core.replication.messages import (
     LogStartAheadResponse,
     ReplicationDataMessage,
 )
+from liftbridge.native._replication import CodecError
 
 KEYS = [(uuid.UUID(int=stream), partition) for stream in (1, 2) for partition in (0, 3)]
 NUMBERS = st.one_of(st.integers(0, 5), st.integers(0, MAX_NUMBER))
@@ -68,7 +69,7 @@ class Link:
     """Both ends of a link, and the messages in flight."""
 
     def __init__(self):
-        self.follower, self.leader = FollowerCodec("f"), LeaderCodec("f")
+        self.follower, self.leader = FollowerCodec(), LeaderCodec("f")
         self.to_leader, self.to_follower = deque(), deque()
         self.dropped = 0
 
@@ -99,10 +100,10 @@ class Link:
         assert update.payload == size
         if update.messages:
             assert update.messages == [(key, value)]
-            assert update.payload_for == (0 if size else None)
+            assert update.has_receiver == (size > 0)
         else:
             self.dropped += 1
-            assert update.payload_for is None
+            assert not update.has_receiver
 
 
 @settings(max_examples=100, deadline=None)
@@ -118,10 +119,10 @@ def test_encoded_messages_are_decoded_unchanged(steps):
 
 
 def test_leader_clock_is_sent_and_returned():
-    follower, leader = FollowerCodec("f"), LeaderCodec("f")
+    follower, leader = FollowerCodec(), LeaderCodec("f")
     assert follower.decode(leader.clock(12.5)).clock == 12.5
     stated = follower.fetch(KEYS[0], _stated())
-    update = leader.decode(stated + follower.return_clock(12.5))
+    update = leader.decode(stated + follower.clock(12.5))
     assert (update.clock, list(update.fetches)) == (12.5, [KEYS[0]])
     assert leader.decode(follower.grant(1)).clock is None
 
@@ -141,29 +142,29 @@ def test_data_of_a_followed_partition_is_kept():
 
 
 def test_messages_in_a_session_contain_only_changes():
-    codec, other = FollowerCodec("f"), LeaderCodec("f")
+    codec, other = FollowerCodec(), LeaderCodec("f")
     first = FetchPosition("f", 1, 1, 1, 10, 1, 5, 0)
     assert len(codec.fetch(KEYS[0], first)) == 86
     assert len(codec.fetch(KEYS[0], replace(first, next_offset=11))) == 14
     assert len(codec.fetch(KEYS[0], replace(first, next_offset=11, synced_offset=11))) == 14
-    other.decode(FollowerCodec("f").fetch(KEYS[0], first))
+    other.decode(FollowerCodec().fetch(KEYS[0], first))
     other.data(KEYS[0], ReplicationDataMessage(1, 1, (BatchInfo(10, 20, 1, 100),), 5, 0))
     assert len(other.data(KEYS[0], ReplicationDataMessage(1, 1, (BatchInfo(20, 30, 1, 100),), 5, 0))) == 17
 
 
 def test_partition_alias_is_not_reused():
-    follower, leader = FollowerCodec("f"), LeaderCodec("f")
+    follower, leader = FollowerCodec(), LeaderCodec("f")
     stated = FetchPosition("f", 1, 1, 1, 0, 0, 0, 0)
     leader.decode(follower.fetch(KEYS[0], stated))
     late = leader.data(KEYS[0], ReplicationDataMessage(1, 1, (BatchInfo(0, 1, 1, 10),), -1, 0))
     follower.forget(KEYS[0])
     follower.fetch(KEYS[1], stated)
     update = follower.decode(late)
-    assert (update.messages, update.payload, update.payload_for) == ([], 10, None)
+    assert (update.messages, update.payload, update.has_receiver) == ([], 10, False)
 
 
 def test_fetch_position_has_the_authenticated_broker_id():
-    update = LeaderCodec("proved").decode(FollowerCodec("f").fetch(KEYS[0], _stated()))
+    update = LeaderCodec("proved").decode(FollowerCodec().fetch(KEYS[0], _stated()))
     assert update.fetches[KEYS[0]].broker == "proved"
 
 
@@ -173,12 +174,12 @@ def _stated(**changes):
 
 def _declared():
     leader = LeaderCodec("f")
-    leader.decode(FollowerCodec("f").fetch(KEYS[0], _stated()))
+    leader.decode(FollowerCodec().fetch(KEYS[0], _stated()))
     return leader
 
 
 def _follower():
-    follower = FollowerCodec("f")
+    follower = FollowerCodec()
     follower.fetch(KEYS[0], _stated())
     return follower
 
@@ -196,7 +197,7 @@ def _first_data():
         (b"\x01\x01\0\0\0" + KEYS[0][0].bytes + bytes(4), "out of sequence"),
         (b"\x02\x05\0\0\0" + bytes(56), "not declared"),
         (b"\x03\0\0\0\0\x10", "not begun"),
-        (b"\x03\x05\0\0\0\x00", "not begun"),
+        (b"\x03\x05\0\0\0\x00", "not declared"),
         (b"\x03\0\0\0\0\x01" + b"\xff" * 8, "larger"),
         (b"\x03\0\0\0\0\x08\x05" + bytes(7), "begins at 5 and ends at 0"),
         (b"\x04\x05\0\0\0", "not declared"),
@@ -246,7 +247,7 @@ def test_random_bytes_raise_only_codec_error(junk, inserted, position):
         except CodecError:
             continue
         assert all(key == KEYS[0] for key, _ in update.messages)
-    stated = FollowerCodec("f").fetch(KEYS[0], _stated())
+    stated = FollowerCodec().fetch(KEYS[0], _stated())
     for message in (junk, stated[:position] + inserted + stated[position:], stated + junk):
         try:
             update = LeaderCodec("f").decode(message)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from replication_cases import BROKER_EPOCHS, EPOCH, leader, log_of, partition, said
 
-from liftbridge.core.replication.acks import HighestAckableOffsets
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.core.replication.messages import (
     BatchInfo,
@@ -15,6 +14,7 @@ from liftbridge.core.replication.messages import (
     LogDivergedResponse,
     LogStartAheadResponse,
 )
+from liftbridge.native._replication import HighestAckableOffsets
 
 # -- comparing
 

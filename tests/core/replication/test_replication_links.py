@@ -7,9 +7,13 @@ from collections import Counter, deque
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.core.replication.acks import AckLimitTracker, HighestAckableOffsets
-from liftbridge.core.replication.credit import CreditScheduler, FlowCreditReturner
 from liftbridge.core.replication.lease import PartitionLeaderLease
+from liftbridge.native._replication import (
+    AckLimitTracker,
+    CreditScheduler,
+    FlowCreditReturner,
+    HighestAckableOffsets,
+)
 
 # -- lease
 
@@ -49,19 +53,19 @@ def test_in_sync_replicas_extend_lease_without_controller():
 
 
 def test_ack_limits_do_not_fall():
-    gate = AckLimitTracker(durable=False, unclean=False)
-    assert gate.limits(8, 5, 4, leased=True, confirmed=True) == HighestAckableOffsets(7, 4)
-    assert gate.limits(7, 5, 3, leased=True, confirmed=True) == HighestAckableOffsets(7, 4)
-    assert gate.limits(9, 5, 6, leased=False, confirmed=False) == HighestAckableOffsets(7, 6)
+    gate = AckLimitTracker(unclean=False)
+    assert gate.limits(8, 4, leased=True, confirmed=True) == HighestAckableOffsets(7, 4)
+    assert gate.limits(7, 3, leased=True, confirmed=True) == HighestAckableOffsets(7, 4)
+    assert gate.limits(9, 6, leased=False, confirmed=False) == HighestAckableOffsets(7, 6)
     gate.close()
-    assert gate.limits(9, 9, 8, leased=True, confirmed=True) == HighestAckableOffsets(-1, -1)
+    assert gate.limits(9, 8, leased=True, confirmed=True) == HighestAckableOffsets(-1, -1)
 
 
 # -- credit
 
 
 def test_bytes_in_flight_are_bounded_by_window():
-    link: CreditScheduler[str] = CreditScheduler(100, 60)
+    link = CreditScheduler(100, 60)
     link.offer("p")
     assert link.next() == ("p", 60)
     link.sent("p", 60, more=True)
@@ -73,7 +77,7 @@ def test_bytes_in_flight_are_bounded_by_window():
 
 
 def test_batch_larger_than_window_is_sent():
-    link: CreditScheduler[str] = CreditScheduler(100, 10)
+    link = CreditScheduler(100, 10)
     link.offer("p")
     assert link.next() == ("p", 10)
     link.sent("p", 5000, more=True)
@@ -84,7 +88,7 @@ def test_batch_larger_than_window_is_sent():
 
 
 def test_partition_that_sent_too_much_waits_for_others():
-    link: CreditScheduler[str] = CreditScheduler(1_000_000, 10)
+    link = CreditScheduler(1_000_000, 10)
     link.offer("big")
     link.offer("small")
     assert link.next() == ("big", 10)
@@ -98,7 +102,7 @@ def test_partition_that_sent_too_much_waits_for_others():
 
 
 def test_partition_without_data_is_not_chosen():
-    link: CreditScheduler[str] = CreditScheduler(100, 10)
+    link = CreditScheduler(100, 10)
     assert link.next() is None
     link.offer("p")
     link.offer("p")
@@ -116,7 +120,7 @@ def test_partition_without_data_is_not_chosen():
     st.integers(1, 100),
 )
 def test_partitions_send_everything_in_fair_shares(batches, window, quantum):
-    link: CreditScheduler[int] = CreditScheduler(window, quantum)
+    link = CreditScheduler(window, quantum)
     left = {key: deque(sizes) for key, sizes in batches.items()}
     largest = max(max(sizes) for sizes in batches.values())
     sent: Counter[int] = Counter()
@@ -144,7 +148,7 @@ def test_partitions_send_everything_in_fair_shares(batches, window, quantum):
 
 def test_partition_withdrawn_while_sending_uses_credit():
     """A follower may drop a partition while the leader reads a batch for it, and then fetch it again."""
-    link: CreditScheduler[str] = CreditScheduler(100, 60)
+    link = CreditScheduler(100, 60)
     for again in (False, True):
         link.offer("a")
         link.offer("b")
@@ -163,11 +167,7 @@ def test_partition_withdrawn_while_sending_uses_credit():
 
 def test_credit_is_given_back_in_few_pieces():
     receipts = FlowCreditReturner(100)
-    receipts.dealt_with(24)
-    assert receipts.grant() == 0
-    receipts.dealt_with(1)
+    assert [receipts.dealt_with(size) for size in (24, 1)] == [False, True]
     assert receipts.grant() == 25
-    receipts.dealt_with(3)
-    assert receipts.grant() == 0
-    assert receipts.grant(idle=True) == 3
-    assert receipts.grant(idle=True) == 0
+    assert not receipts.dealt_with(3)
+    assert (receipts.grant(), receipts.grant()) == (3, 0)

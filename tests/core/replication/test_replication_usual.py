@@ -6,10 +6,9 @@ import uuid
 from dataclasses import replace
 
 import pytest
+from keyed_codecs import MAX_NUMBER, FollowerCodec, LeaderCodec
 from replication_cases import EPOCH, leader, log_of, said
 
-from liftbridge.core.replication import credit
-from liftbridge.core.replication.codec import MAX_NUMBER, CodecError, FollowerCodec, LeaderCodec
 from liftbridge.core.replication.messages import (
     BatchInfo,
     FenceReason,
@@ -17,6 +16,7 @@ from liftbridge.core.replication.messages import (
     FetchPosition,
     ReplicationDataMessage,
 )
+from liftbridge.native._replication import CodecError
 
 KEY = uuid.UUID(int=1), 0
 BEGUN = FetchPosition("f", 1, 4, 7, 10, 4, 10, 3)
@@ -24,7 +24,7 @@ BEGUN = FetchPosition("f", 1, 4, 7, 10, 4, 10, 3)
 
 def codecs() -> tuple[FollowerCodec, LeaderCodec]:
     """Both ends in a session that has had a batch."""
-    follower, leading = FollowerCodec("f"), LeaderCodec("f")
+    follower, leading = FollowerCodec(), LeaderCodec("f")
     leading.decode(follower.fetch(KEY, BEGUN))
     follower.decode(leading.data(KEY, ReplicationDataMessage(4, 7, (BatchInfo(10, 11, 4, 90),), 9, 3)))
     return follower, leading
@@ -61,11 +61,8 @@ def test_batch_beyond_the_largest_offset_is_refused():
     follower.decode(
         leading.data(KEY, ReplicationDataMessage(4, 7, (BatchInfo(11, MAX_NUMBER, 4, 90),), 9, 3))
     )
-    message = leading.data(
-        KEY, ReplicationDataMessage(4, 7, (BatchInfo(MAX_NUMBER, MAX_NUMBER + 1, 4, 90),), 9, 3)
-    )
-    with pytest.raises(CodecError):
-        follower.decode(message)
+    with pytest.raises(CodecError, match="beyond the largest offset"):
+        follower.decode(bytes.fromhex("05 00000000 00 0100  00 64000000 01000000"))
 
 
 def test_retired_leader_accepts_no_usual_position():
@@ -73,12 +70,3 @@ def test_retired_leader_accepts_no_usual_position():
     machine.handle_fetch(said("b", 3), 0.0)
     machine.retire()
     assert machine.handle_fetch(said("b", 3), 2.0) == FetchFencedResponse(EPOCH, 1, FenceReason.NOT_LEADING)
-
-
-def test_credit_is_taken_without_a_turn_only_if_nobody_waits():
-    link = credit.CreditScheduler[str](100, 10)
-    link.offer("other")
-    assert not link.take(60)
-    link.remove("other")
-    assert [link.take(60) for _ in range(3)] == [True, True, False]
-    assert link.credit == -20

@@ -536,4 +536,8 @@ class World:
 
 
 def vars_of(progress: object) -> dict[str, object]:
-    return {name: getattr(progress, name) for name in progress.__slots__}  # type: ignore[attr-defined]
+    return {
+        name: getattr(progress, name)
+        for name in dir(progress)
+        if not (name[0] == "_" or callable(getattr(progress, name)))
+    }

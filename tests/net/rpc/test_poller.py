@@ -1,5 +1,7 @@
 """`liftbridge.net.poller`, the task that reads all sockets."""
 
+import itertools
+import math
 import os
 import socket
 from functools import partial
@@ -209,6 +211,7 @@ async def test_work_of_trio_waits_for_one_poll_iteration_at_most(pair, cause):
             trio.lowlevel.current_trio_token().run_sync_soon(woken.set)
         elif len(calls) == 5:
             scope.deadline = trio.current_time() + 1e-6
+            poller.note_new_deadline()
         return True
 
     async with trio.open_nursery() as busy:
@@ -217,6 +220,44 @@ async def test_work_of_trio_waits_for_one_poll_iteration_at_most(pair, cause):
             await woken.wait()
         assert len(calls) <= 9  # Trio may run the poller once more in each pass
         busy.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("cause", ["thread", "timer"])
+async def test_work_of_trio_that_the_poller_does_not_expect_runs_after_its_slice(pair, cause):
+    ours, theirs = pair
+    calls, woken, scope = itertools.count(), trio.Event(), trio.CancelScope()
+    theirs.send(b"x")
+
+    def on_readable():
+        if next(calls) == 50_000:  # several slices after the last task
+            trio.lowlevel.current_trio_token().run_sync_soon(woken.set if cause == "thread" else int)
+            scope.deadline = trio.current_time() + 1e-6 if cause == "timer" else math.inf
+        return True
+
+    async with trio.open_nursery() as busy:
+        busy.start_soon(read_ready, ours.fileno(), on_readable, ReadCycle())
+        with scope:
+            await woken.wait()
+        assert woken.is_set() == (cause == "thread")
+        busy.cancel_scope.cancel()
+
+
+async def test_postponed_call_runs_once_when_the_poller_returns_to_trio(pair):
+    ours, theirs = pair
+    read_cycle, calls = ReadCycle(), []
+    theirs.send(b"x")
+
+    def postponed():
+        calls.append("postponed")
+
+    def on_readable():
+        calls.append("read")
+        read_cycle.postpone(postponed)
+        read_cycle.postpone(postponed)
+        return False
+
+    await read_ready(ours.fileno(), on_readable, read_cycle)
+    assert calls == ["read", "postponed"]
 
 
 async def test_a_socket_of_trio_is_served_beside_a_busy_one(pair):

@@ -29,6 +29,7 @@ import trio
 from liftbridge.broker.datadir.reserve import fill, is_short
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.periodic import next_check
+from liftbridge.native._wire import StoredBytesCounter
 from liftbridge.util.durable_files import sync_file
 
 INTERVAL_SECONDS = 1.0
@@ -40,7 +41,7 @@ DEFAULT_FLOOR_BYTES = 1 << 30
 DEFAULT_FLOOR_PART = 20
 
 
-class DiskSpaceMonitor:
+class DiskSpaceMonitor(StoredBytesCounter):
     """Watches the file system of a directory.
 
     Arguments:
@@ -74,12 +75,6 @@ class DiskSpaceMonitor:
     def low(self) -> bool:
         """Whether messages must not be stored."""
         return self.problem is not None
-
-    def stored(self, size: int) -> None:
-        """Count `size` newly stored bytes. This triggers a free-space check at least every `STEP_BYTES`."""
-        self._stored += size
-        if self._stored >= self._step > 0:
-            self.look()
 
     def look(self) -> None:
         """Check the free space."""

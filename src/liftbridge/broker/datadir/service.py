@@ -11,12 +11,12 @@ from functools import partial
 
 import trio
 
+from liftbridge._log import LATENCY_BOUNDS
 from liftbridge.broker.datadir.boot_marker import BOOT_FILE, power_may_be_lost, remember_boot
 from liftbridge.broker.datadir.clock import ClockJumpDetector
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor, write_trial
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.log import GroupCommitFlusher, SharedLogResources
-from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.util.prometheus import MetricFamilies
 
 logger = logging.getLogger("liftbridge")

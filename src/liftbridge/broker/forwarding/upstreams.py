@@ -24,7 +24,7 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.callers import GET_KEY, forwarded_metadata
 from liftbridge.broker.peers import HandshakeError, LinkError, PeerLinkKind, link_limits
-from liftbridge.broker.peers.call_pipe import SERVICE, HandshakeChannel, OutgoingPeerCall
+from liftbridge.broker.peers.call_pipe import SERVICE, MessageChannel
 from liftbridge.broker.peers.handshake import LinkHandshake
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NoResponse
@@ -33,7 +33,6 @@ from liftbridge.client._connections.connection import (
     GrpcClientCall,
     GrpcClientConnection,
     open_connection,
-    split_address,
 )
 from liftbridge.client.errors import RpcError, UnavailableError
 from liftbridge.client.options import Options
@@ -195,7 +194,29 @@ class UpstreamConnectionPool:
     async def _verify(self, server: str, connection: GrpcClientConnection) -> None:
         await connection.ready()
         with await connection.call(f"/{SERVICE}/{PeerLinkKind.CLUSTER.value}") as call:
-            messages = HandshakeChannel(OutgoingPeerCall(split_address(connection.address), connection, call))
+            messages = MessageChannel(_ClientCallPipe(call))
             other = await LinkHandshake(messages, PeerLinkKind.CLUSTER, None, self._secret).connect(server, 0)
         if other is None or other.cluster_id != self._data.cluster_id:
             raise LinkError(f"the server at {connection.address} does not belong to this cluster")
+
+
+class _ClientCallPipe:
+    """Lets a handshake run on a connection that has the client's HTTP/2 code."""
+
+    def __init__(self, call: GrpcClientCall) -> None:
+        self._call = call
+
+    async def receive(self) -> list[bytes]:
+        try:
+            messages = await self._call.receive()
+        except RpcError as error:
+            raise LinkError(error.message) from error
+        if not messages:
+            raise LinkError("the gRPC call ended because the other server closed it")
+        return messages
+
+    async def send(self, data: bytes) -> None:
+        try:
+            await self._call.send(data)
+        except RpcError as error:
+            raise LinkError(error.message) from error

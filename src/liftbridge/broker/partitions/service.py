@@ -17,6 +17,7 @@ from operator import attrgetter
 
 import trio
 
+from liftbridge._log import LATENCY_BOUNDS
 from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
 from liftbridge.broker.cluster.health import ClusterHealthService
 from liftbridge.broker.cluster.service import ClusterService
@@ -47,7 +48,6 @@ from liftbridge.broker.services import BaseServerService, ServerProblem, Service
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.log import DiskBandwidthThrottle
-from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.util.containment import contained, retrying, run_contained
 from liftbridge.util.prometheus import Kind, MetricFamilies
 

@@ -7,75 +7,45 @@ reason, sending and receiving raise LinkError.
 from __future__ import annotations
 
 import ssl
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
-from typing import Protocol, TypeAlias
+from collections.abc import Awaitable, Callable
+from typing import Generic, Protocol, TypeVar
 
 import trio
 
-from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
-from liftbridge.client.errors import RpcError, StatusCode, TlsError
-from liftbridge.client.options import Options
-from liftbridge.net.rpc import RawGrpcCall, RpcFailedError
+from liftbridge.native._wire import MessageIntake
+from liftbridge.net.rpc import Http2MessageStream, RpcFailedError
 from liftbridge.net.sockets import ReadCycle
-from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.grpc_messages import message_frame, split_messages
 
 from . import link_limits
-from .link_connection import connect
-from .model import HandshakeError, LinkError, LinkRefusalReason, PeerLinkKind
+from .link_connection import LinkConnection
+from .model import HandshakeError, LinkError, PeerLinkKind
 
 SERVICE = "liftbridge.Peers"
 
-_REFUSALS = (
-    StatusCode.UNAUTHENTICATED,
-    StatusCode.FAILED_PRECONDITION,
-    StatusCode.ALREADY_EXISTS,
-    StatusCode.INVALID_ARGUMENT,
-    StatusCode.RESOURCE_EXHAUSTED,
-    StatusCode.UNIMPLEMENTED,
-)
+_MAX_MESSAGE = {
+    PeerLinkKind.CONTROL: link_limits.MAX_PIECE + 1,
+    PeerLinkKind.DATA: link_limits.MAX_PAYLOAD_BYTES,
+    PeerLinkKind.PUBLISH: link_limits.MAX_PAYLOAD_BYTES,
+    PeerLinkKind.CLUSTER: link_limits.MAX_HANDSHAKE_BYTES,
+}
 
 
-OnMessages: TypeAlias = Callable[[list[bytes]], bool]
+class MessagePipe(Protocol):
+    """What a handshake needs of a call. Both methods raise LinkError."""
+
+    async def receive(self) -> list[bytes]: ...
+
+    async def send(self, data: bytes) -> None: ...
 
 
-class PeerCallEndpoint(Protocol):
-    """Either end of a bidirectional gRPC call between two servers."""
-
-    @property
-    def last_received(self) -> float:
-        """When the last byte arrived, on Trio's clock."""
-
-    @property
-    def room(self) -> int:
-        """The number of bytes that `send_at_once` accepts now."""
-
-    def set_on_messages(self, take: OnMessages) -> None:
-        """Set a callback that handles messages as soon as they are read, without waking a task.
-
-        It is called only while `receive` is waiting. If it returns False, `receive` returns the messages.
-        """
-
-    async def receive(self) -> list[bytes]:
-        """Return the received messages, at least one. Raises LinkError."""
-
-    async def send(self, data: bytes | memoryview) -> None:
-        """Send complete messages, waiting for space if necessary. Raises LinkError.
-
-        Only one task may send at a time, and nothing may be sent after a send was cancelled.
-        """
-
-    @property
-    def send_at_once(self) -> Callable[[bytes], bool]:
-        """A function that sends the data if all of it fits, and otherwise returns False. No other
-        task may be sending."""
+Pipe = TypeVar("Pipe", bound=MessagePipe, covariant=True)
 
 
-class HandshakeChannel:
+class MessageChannel(Generic[Pipe]):
     """A wrapper that sends and receives one message at a time on a call, for the link handshake."""
 
-    def __init__(self, pipe: PeerCallEndpoint) -> None:
+    def __init__(self, pipe: Pipe) -> None:
         self._pipe = pipe
         self._inbox: list[bytes] = []
 
@@ -89,97 +59,75 @@ class HandshakeChannel:
         """Send a message. Raises LinkError."""
         await self._pipe.send(message_frame(message))
 
-    def end(self) -> tuple[PeerCallEndpoint, list[bytes]]:
+    def end(self) -> tuple[Pipe, list[bytes]]:
         """Return the underlying call, and any messages that arrived after the last handshake message."""
         return self._pipe, self._inbox
 
 
-class IncomingPeerCall:
-    """The accepting server's end of a call between servers."""
+class PeerCall:
+    """Either end of a bidirectional gRPC call between two servers.
 
-    def __init__(self, call: RawGrpcCall) -> None:
-        self._call = call
-        self.send_at_once = call.send_at_once
+    Attributes:
+        send_at_once: sends the data if all of it fits, and otherwise returns False. No task may be sending.
+    """
+
+    def __init__(self, stream: Http2MessageStream) -> None:
+        self._stream = stream
+        self.send_at_once: Callable[[bytes], bool] = stream.send_at_once
 
     @property
     def last_received(self) -> float:
-        return self._call.last_received
+        """When the last byte arrived, on Trio's clock."""
+        return self._stream.connection.last_received
 
-    @property
-    def room(self) -> int:
-        return self._call.room
+    def set_intake(self, intake: MessageIntake) -> None:
+        """Pass messages to `intake` as soon as they are read, while a task waits to receive the others."""
+        self._stream.intake = intake
 
-    def set_on_messages(self, take: OnMessages) -> None:
-        self._call.set_on_messages(take)
-
-    async def receive(self) -> list[bytes]:
+    async def receive_batch(self) -> bytes:
+        """Return the received messages with their prefixes, at least one. Raises LinkError."""
         try:
-            messages = await self._call.receive()
+            batch = await self._stream.receive_batch()
         except RpcFailedError as error:
-            raise LinkError(
+            raise self._error(
                 f"the gRPC call failed, so the other server sends no messages: {error}"
             ) from error
-        if not messages:
-            raise LinkError("the gRPC call ended because the other server closed it")
-        return messages
-
-    async def send(self, data: bytes | memoryview) -> None:
-        try:
-            await self._call.send(data)
-        except trio.ClosedResourceError as error:
-            raise LinkError("the gRPC call ended because the other server closed it") from error
-
-
-class OutgoingPeerCall:
-    """The connecting server's end of a call to the server at `address`."""
-
-    def __init__(
-        self, address: tuple[str, int], connection: GrpcClientConnection, call: GrpcClientCall
-    ) -> None:
-        self.address = address
-        self._connection = connection
-        self.send_at_once = call.send_at_once
-        self._call = call
-
-    @property
-    def last_received(self) -> float:
-        return self._connection.last_received
-
-    @property
-    def room(self) -> int:
-        return self._call.room
-
-    def set_on_messages(self, take: OnMessages) -> None:
-        self._call.on_messages = take
+        if batch is None:
+            raise self._error()
+        return batch
 
     async def receive(self) -> list[bytes]:
+        """Return the received messages, at least one. Raises LinkError."""
+        return split_messages(await self.receive_batch())
+
+    async def send(self, data: bytes) -> None:
+        """Send messages, waiting for space if necessary. Raises LinkError.
+
+        Only one task may send at a time, and nothing may be sent after a send was cancelled.
+        """
         try:
-            messages = await self._call.receive()
-        except RpcError as error:
-            raise LinkError(error.message, refused=error.code in _REFUSALS) from error
-        if not messages:
-            raise LinkError("the gRPC call ended because the other server closed it")
-        return messages
+            await self._stream.send_reserved(data, is_complete=True)
+        except trio.ClosedResourceError as error:
+            raise self._error() from error
 
-    async def send(self, data: bytes | memoryview) -> None:
-        try:
-            await self._call.send(data)
-        except RpcError as error:
-            raise LinkError(error.message) from error
+    def _error(self, text: str = "the gRPC call ended because the other server closed it") -> LinkError:
+        return LinkError(text)
 
 
-# The HTTP/2 keepalive is effectively disabled, because links send their own heartbeats.
-_options = partial(Options, connect_timeout=link_limits.CONNECT_SECONDS, keepalive_interval=3600)
-_OPTIONS = {
-    PeerLinkKind.CONTROL: _options(
-        max_message_bytes=link_limits.MAX_PIECE + 1, write_buffer=4 * link_limits.MAX_PIECE
-    ),
-    PeerLinkKind.DATA: _options(
-        max_message_bytes=link_limits.MAX_PAYLOAD_BYTES, stream_window=4 * link_limits.MIB
-    ),
-    PeerLinkKind.PUBLISH: _options(max_message_bytes=link_limits.MAX_PAYLOAD_BYTES),
-    PeerLinkKind.CLUSTER: _options(max_message_bytes=link_limits.MAX_HANDSHAKE_BYTES),
-}
+class OutgoingPeerCall(PeerCall):
+    """The connecting server's end of a call to the server at `address`."""
+
+    def __init__(self, address: tuple[str, int], connection: LinkConnection) -> None:
+        super().__init__(connection.stream)
+        self.address = address
+        self._connection = connection
+
+    def _error(self, text: str = "") -> LinkError:
+        cause = self._connection.error
+        return LinkError(str(cause or text), refused=isinstance(cause, LinkError) and cause.refused)
+
+
+HandshakeChannel = MessageChannel[PeerCall]
 
 
 async def dial(
@@ -193,33 +141,19 @@ async def dial(
 
     Raises LinkError and HandshakeError, including those from `work`.
     """
-    with _link_errors():
-        connection = await connect(*address, tls, _OPTIONS[purpose], read_cycle)
+    connection = await LinkConnection.connect(*address, tls, _MAX_MESSAGE[purpose], read_cycle)
     failed: Exception | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.run)
         try:
-            with trio.move_on_after(link_limits.HANDSHAKE_SECONDS) as scope, _link_errors():
-                await connection.ready()
-                call = await connection.call(f"/{SERVICE}/{purpose.value}")
+            with trio.move_on_after(link_limits.HANDSHAKE_SECONDS) as scope:
+                await connection.call(f"/{SERVICE}/{purpose.value}")
             if scope.cancelled_caught:
                 failed = LinkError(f"{connection.address} accepts connections but does not answer")
             else:
-                await work(OutgoingPeerCall(address, connection, call))
+                await work(OutgoingPeerCall(address, connection))
         except (LinkError, HandshakeError) as error:
             failed = error  # re-raised below, so that the nursery does not wrap it in an ExceptionGroup
         nursery.cancel_scope.cancel()
     if failed is not None:
         raise failed
-
-
-@contextmanager
-def _link_errors() -> Iterator[None]:
-    """Convert the client's connection errors to HandshakeError and LinkError."""
-    try:
-        yield
-    except TlsError as error:
-        remedy = "check tls.cert and clustering.tls.ca of both servers, and the hosts in their certificates"
-        raise HandshakeError(LinkRefusalReason.CERTIFICATE, f"{error.message}; {remedy}") from error
-    except RpcError as error:
-        raise LinkError(error.message) from error

@@ -35,7 +35,7 @@ from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.proto import internal_pb2
 
 from . import link_limits
-from .call_pipe import HandshakeChannel
+from .call_pipe import MessageChannel, MessagePipe
 from .model import LEVEL, HandshakeError, LinkRefusalReason, PeerLinkKind, ServerIdentity
 
 VERSION = 1
@@ -61,7 +61,7 @@ class LinkHandshake:
 
     def __init__(
         self,
-        messages: HandshakeChannel,
+        messages: MessageChannel[MessagePipe],
         purpose: PeerLinkKind,
         own: ServerIdentity | None,
         secret: bytes,

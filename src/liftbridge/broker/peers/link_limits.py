@@ -48,13 +48,8 @@ LINK_WAIT_TIMEOUT = 1.0
 
 MAX_PIECE = 64 * KIB
 """Control messages are split into pieces of this size, so that more urgent ones can be sent in between."""
-MAX_RECORDS = 8 * KIB
-"""The maximum size of a message that packs the replication records of many partitions. Such a message is
-processed without yielding to other tasks."""
-MAX_INLINE_READ = 32 * KIB
-"""The maximum total size of messages that are handled inline, within the read cycle."""
-MAX_POSITIONS_PER_SEND = 256
-"""The maximum number of fetch positions in one send."""
+MAX_INLINE_WORK = 1024
+"""How many batches or reports a data link handles before other tasks run."""
 MAX_RAFT_BYTES = 64 * MIB
 """The maximum size of a Raft message, as in `raft.codec`."""
 MAX_REQUEST_BYTES = 36 * MIB
@@ -71,14 +66,8 @@ MAX_WINDOW = 256 * MIB
 """The minimum, default and maximum flow-control window that a follower grants to a leader, in bytes."""
 QUANTUM = 256 * KIB
 """The bytes that one partition may send on a data link before it is the next partition's turn."""
-MAX_BYTES_WITHOUT_YIELD = 64 * KIB
-SEND_OVERHEAD_BYTES = 1 * KIB
-"""A leader yields to other tasks after sending MAX_BYTES_WITHOUT_YIELD bytes. Each send counts as this many
-extra bytes, so that many tiny sends also cause a yield."""
 MAX_PAYLOAD_BYTES = 160 * MIB
 """The maximum payload of one `ReplicationDataMessage` message. It must fit the largest batch, because batches
 are not split."""
-MAX_QUEUED_MESSAGES = 1 << 20
-"""The maximum number of messages from a leader that a follower queues."""
-INLINE_BYTES = 16 * KIB
-"""Batches up to this size are copied, so that they are sent with their header in one write."""
+MAX_QUEUED_FRAMES = 1 << 20
+"""How many frames may wait for a server that keeps sending, but does not read."""

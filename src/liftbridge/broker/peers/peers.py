@@ -33,7 +33,7 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
 
 from . import link_limits
-from .call_pipe import SERVICE, HandshakeChannel, IncomingPeerCall, OutgoingPeerCall, dial
+from .call_pipe import SERVICE, HandshakeChannel, OutgoingPeerCall, PeerCall, dial
 from .control import PeerControlLink, RequestHandler
 from .data import LinkToFollower, LinkToLeader
 from .handshake import LinkHandshake, check_certificate, check_identity
@@ -338,27 +338,23 @@ class PeerLinkManager:
         `session` runs for each link and is cancelled when the link is lost. When it returns, the link is
         closed and opened again. Its errors are passed on, except LinkError.
         """
-        create = partial(LinkToLeader, window=self._window, read_cycle=self.read_cycle)
+        create = partial(LinkToLeader, window=self._window)
         await self._keep_open(leader, PeerLinkKind.DATA, create, session)
 
     async def publish_to(self, leader: str, session: Callable[[PublishLink], Awaitable[None]]) -> None:
         """Like `follow`, for a publish link."""
-
-        def create(messages: HandshakeChannel, _: ServerIdentity, other: ServerIdentity) -> PublishLink:
-            return PublishLink(messages, other, self.read_cycle)
-
-        await self._keep_open(leader, PeerLinkKind.PUBLISH, create, session)
+        await self._keep_open(leader, PeerLinkKind.PUBLISH, PublishLink, session)
 
     async def _keep_open(
         self,
         server_id: str,
         kind: PeerLinkKind,
-        create: Callable[[HandshakeChannel, ServerIdentity, ServerIdentity], Link],
+        create: Callable[[HandshakeChannel, ServerIdentity, ReadCycle], Link],
         session: Callable[[Link], Awaitable[None]],
     ) -> None:
         async def run_link(own: ServerIdentity, server_id: str, pipe: OutgoingPeerCall) -> None:
             messages, other = await self._shake_hands(own, server_id, pipe, kind)
-            link = create(messages, own, other)
+            link = create(messages, other, self.read_cycle)
             link.dialed = pipe.address
             await self._run(link, partial(session, link), answered=False)
 
@@ -483,7 +479,7 @@ class PeerLinkManager:
             raise HandshakeError(LinkRefusalReason.NO_CLUSTER, "this server belongs to no cluster yet")
         if purpose in (PeerLinkKind.DATA, PeerLinkKind.PUBLISH) and purpose not in self._handlers:
             raise HandshakeError(LinkRefusalReason.NO_CLUSTER, "this server leads no partitions yet")
-        messages = HandshakeChannel(IncomingPeerCall(call))
+        messages = HandshakeChannel(PeerCall(call.stream))
         handshake = self._handshake(messages, purpose, own)
         with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
             other = await handshake.answer()
@@ -499,9 +495,7 @@ class PeerLinkManager:
                     raise HandshakeError(
                         LinkRefusalReason.MALFORMED, f"a window of {handshake.window} bytes is out of range"
                     )
-                link = LinkToFollower(
-                    messages, other, handshake.window, link_limits.QUANTUM, self.read_cycle, handshake.level
-                )
+                link = LinkToFollower(messages, other, self.read_cycle, handshake.window, handshake.level)
             elif purpose is PeerLinkKind.PUBLISH:
                 call.raise_max_message(link_limits.MAX_PAYLOAD_BYTES)
                 link = PublishLink(messages, other, self.read_cycle)

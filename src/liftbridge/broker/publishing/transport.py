@@ -90,8 +90,8 @@ class PartTransport:
     async def _use_link(self, link: PublishLink) -> None:
         server = link.other.server_id
         self._missed_since.pop(server, None)
-        link.on_frame = self._lanes.receive_results
-        writer = self.writers[server] = FrameWriter(link.send, self._peers.read_cycle)
+        link.handle = self._lanes.receive_results
+        writer = self.writers[server] = FrameWriter(link.output.add_message, self._peers.read_cycle)
         try:
             self._on_change()
             await trio.sleep_forever()
@@ -101,8 +101,8 @@ class PartTransport:
             self._on_change()
 
     async def _serve_link(self, link: PublishLink) -> None:
-        link.on_frame = partial(
-            self._receiver.receive, results=FrameWriter(link.send, self._peers.read_cycle)
+        link.handle = partial(
+            self._receiver.receive, results=FrameWriter(link.output.add_message, self._peers.read_cycle)
         )
         await trio.sleep_forever()
 

@@ -17,10 +17,16 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.peers import LinkToLeader
-from liftbridge.broker.replication.replica import KEPT_ASIDE, ReplicatedLog, isolated, key_of
+from liftbridge.broker.replication.replica import (
+    KEPT_ASIDE,
+    FollowerListener,
+    ReplicatedLog,
+    isolated,
+    key_of,
+)
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.follower import (
-    AppendBatchesAction,
+    Action,
     FailReplicaAction,
     FollowerStateMachine,
     ResetLogAction,
@@ -28,8 +34,9 @@ from liftbridge.core.replication.follower import (
     TruncateLogAction,
     WaitForMetadataAction,
 )
-from liftbridge.core.replication.messages import FetchAcceptedResponse, ReplicationDataMessage, ToFollower
-from liftbridge.log import LogError, ReceivedBatches
+from liftbridge.core.replication.messages import FetchAcceptedResponse, ToFollower
+from liftbridge.log import LogError
+from liftbridge.native._replication import BatchReceiver, LinkedPartition
 
 RETRY_DELAY = 0.5
 # How often a follower that has more committed messages than its leader checks whether that was repaired.
@@ -50,42 +57,34 @@ class FetcherOwnerInterface(Protocol):
     def forget(self, fetcher: ReplicaFetcher) -> None: ...
 
 
-class ReplicaFetcher:
-    """Fetches the messages of one partition, in one leader epoch."""
+class ReplicaFetcher(BatchReceiver):
+    """Fetches the messages of one partition, in one leader epoch.
 
-    __slots__ = (
-        "_answered_at",
-        "_broker_epoch",
-        "_idle",
-        "_rejected",
-        "_server",
-        "_stopped",
-        "asked",
-        "key",
-        "leader",
-        "link",
-        "machine",
-        "partition",
-    )
+    The base class (`native/replication/fetching.pxi`) receives the leader's messages, appends its batches and
+    reports the progress.
+    """
+
+    __slots__ = ("_answered_at", "_broker_epoch", "_idle", "_rejected", "asked", "key", "leader")
+
+    machine: FollowerStateMachine
+    partition: ReplicatedLog
+    _server: FetcherOwnerInterface
 
     def __init__(
         self,
         server: FetcherOwnerInterface,
         partition: ReplicatedLog,
+        listener: FollowerListener,
         machine: FollowerStateMachine,
         leader: str,
         broker_epoch: int,
     ) -> None:
-        self._server = server
+        super().__init__(server, partition, listener, machine)
         self._broker_epoch = broker_epoch
-        self.partition = partition
-        self.machine = machine
         self.leader = leader
         self.key = key_of(partition)
-        self.link: LinkToLeader | None = None
         self.asked = trio.current_time()  # when the last session was started
         self._answered_at = self.asked  # when `stalled_for` last found the leader responsive
-        self._stopped = False
         self._idle: trio.Event | None = None  # set when the running truncation ends; otherwise None
         self._rejected = False  # whether a rejection of the leader's data has been logged
 
@@ -106,14 +105,17 @@ class ReplicaFetcher:
 
     def connected(self, link: LinkToLeader | None) -> None:
         """Restart the fetch session on a new link to the leader. `link` is None if the link was lost."""
-        self.link = link
+        if self.link is not None:
+            self.link.forget(self._linked)
+        self.link = None if self._stopped else link
+        self._linked = LinkedPartition(self.key, self)
         self.begin()
 
     def begin(self) -> None:
         """Start a session with the leader, if possible."""
-        if self.link is not None and self._idle is None and not self._stopped:
+        if self.link is not None and self._idle is None:
             self.asked = trio.current_time()
-            self.link.send(self.key, self.machine.begin())
+            self.link.send(self._linked, self.machine.begin())
 
     @property
     def is_served(self) -> bool:
@@ -126,25 +128,15 @@ class ReplicaFetcher:
             self._answered_at = now
         return now - self._answered_at
 
-    def progressed(self) -> None:
-        """Report appended or synced messages to the leader."""
-        fetch = self.machine.changed_position()
-        if fetch is not None and self.link is not None and not self._stopped:
-            self.link.send(self.key, fetch)
-
     def send_position(self) -> None:
         """Report the position to the leader, even without progress."""
         fetch = self.machine.position()
-        if fetch is not None and self.link is not None and not self._stopped:
-            self.link.send(self.key, fetch)
+        if fetch is not None and self.link is not None:
+            self.link.send(self._linked, fetch)
 
-    def receive(self, message: ToFollower, payload: bytes) -> None:
-        """Handle a message of the leader."""
-        action = self.machine.receive(message)
-        if isinstance(action, AppendBatchesAction):
-            assert isinstance(message, ReplicationDataMessage), message
-            self._append(message, action.count, payload)
-        elif isinstance(action, TruncateLogAction | ResetLogAction):
+    def _act(self, action: Action, message: ToFollower) -> None:
+        """Carry out an action other than an append."""
+        if isinstance(action, TruncateLogAction | ResetLogAction):
             self._idle = trio.Event()
             self._spawn(partial(self._truncate, action))
         elif isinstance(action, RestartSessionAction):
@@ -159,30 +151,16 @@ class ReplicaFetcher:
             self._spawn(partial(self._begin_later, CONFLICT_RETRY_DELAY))
         elif isinstance(message, FetchAcceptedResponse):
             self.partition.role.conflicts(None)
-        self.partition.role.advanced()
 
-    def _append(self, message: ReplicationDataMessage, count: int, payload: bytes) -> None:
-        log = self.partition.log
-        try:
-            received = _received(message, payload)
-        except ValueError as error:
-            self.note_rejected(str(error))
-            self._spawn(self._begin_later)
-            return
-        try:
-            log.writer.append_batches(received, count)
-        except (OSError, LogError) as error:
-            if log.failed is not None:
-                self.partition.fail(f"the log failed: {error}")
-            else:
-                self.note_rejected(f"the batches cannot be stored: {error}")
-                self._spawn(self._begin_later)
-            return
-        finally:  # after an error, some of the batches may be in the log
-            self.partition.role.appended(received, count)
-        self._server.other_appends += 1
-        self.machine.on_appended()
-        self.partition.role.written()
+    def _reject(self, reason: str) -> None:
+        self.note_rejected(reason)
+        self._spawn(self._begin_later)
+
+    def _note_failed_append(self, error: Exception) -> None:
+        if self.partition.log.failed is not None:
+            self.partition.fail(f"the log failed: {error}")
+        else:
+            self._reject(f"the batches cannot be stored: {error}")
 
     def _spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a task. An error in it affects this partition only."""
@@ -239,16 +217,5 @@ class ReplicaFetcher:
     def end(self) -> None:
         """Stop following this leader in this epoch."""
         self._stopped = True
+        self.connected(None)
         self._server.forget(self)
-
-
-def _received(message: ReplicationDataMessage, payload: bytes) -> ReceivedBatches:
-    """Parse the batches in `payload`. Raises ValueError if they differ from those that `message` lists."""
-    batches = message.batches
-    received = ReceivedBatches(payload, batches[0].first)
-    if received.number != len(batches):
-        raise ValueError("the batches are not those that were announced in the message header")
-    for number, each in enumerate(batches):
-        if received[number] != (each.first, each.next_offset, each.epoch, each.size):
-            raise ValueError("the batches are not those that were announced in the message header")
-    return received

@@ -8,7 +8,6 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.partition_health import PartitionProblemCause
-from liftbridge.broker.peers import LinkError
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.log import KEPT_DAYS, Log, ReceivedBatches
 
@@ -23,23 +22,31 @@ class ReplicaRoleCallbacks(Protocol):
     def acks_wait(self) -> bool:
         """Whether any publisher's acks are pending, that is, not sent yet."""
 
-    def advanced(self) -> None:
-        """Called when the high watermark may have advanced, or pending acks may have become sendable."""
-
-    def appended(self, received: ReceivedBatches, count: int) -> None:
-        """Called on a follower after it has tried to append the last `count` of these batches."""
+    @property
+    def advanced(self) -> Callable[[], None]:
+        """Called on a leader when the high watermark may have advanced, or acks may have become sendable."""
 
     def truncated(self) -> None:
         """Called on a follower after it has truncated its log, even if the role has ended meanwhile."""
-
-    def written(self) -> None:
-        """Called on a follower after it has appended batches that it received from the leader."""
 
     def conflicts(self, offset: int | None) -> None:
         """Called on a follower whose leader lacks its committed messages from `offset` on; None if not."""
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start a task that is cancelled with the role."""
+
+
+class FollowerListener(Protocol):
+    """What a follower's fetcher tells of its progress, while that has a standby (`replica/intake.py`)."""
+
+    @property
+    def standby(self) -> object: ...
+
+    def appended(self, received: ReceivedBatches, count: int) -> None:
+        """Called after an attempt to append the last `count` of these batches."""
+
+    def committed(self) -> None:
+        """Called when the high watermark may have advanced."""
 
 
 class ReplicatedLog(Protocol):
@@ -135,10 +142,7 @@ def key_of(partition: ReplicatedLog | RepairableReplica) -> PartitionKey:
 
 
 class isolated:  # noqa: N801 (used like a function; a generator takes four times as long)
-    """A context manager that takes one partition offline on an unexpected exception, not the whole server.
-
-    A LinkError is not the partition's fault, and propagates.
-    """
+    """A context manager that takes one partition offline on an unexpected exception, not the whole server."""
 
     __slots__ = ("_partition", "_task")
 
@@ -150,7 +154,7 @@ class isolated:  # noqa: N801 (used like a function; a generator takes four time
         pass
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> bool:
-        if not isinstance(error, Exception) or isinstance(error, LinkError):
+        if not isinstance(error, Exception):
             return False
         self._partition.contain(self._task, error)
         return True

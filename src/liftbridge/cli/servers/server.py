@@ -32,6 +32,7 @@ from liftbridge.broker.obs import logs, notify
 from liftbridge.broker.obs.endpoint import MonitoringEndpoint
 from liftbridge.broker.services import ServerStartError, ServiceRegistry, background
 from liftbridge.net.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
+from liftbridge.net.poller import MonotonicClock
 from liftbridge.util.cgroups import memory_limit
 from liftbridge.util.exception_groups import leaves
 from liftbridge.util.launcher import ServerReadyNotification
@@ -112,7 +113,7 @@ def run_server(
                     notifying.start_soon(notifier.run)
                 await run_until_signal(server, up)
 
-        trio.run(serve)
+        trio.run(serve, clock=MonotonicClock())
 
     return status_of(run)
 

@@ -2,7 +2,8 @@
 
 The state machines do no I/O and read no clock. The broker passes them the messages that it receives and
 carries out the actions that they return. Each serves one partition in one role and one leader epoch. A new
-epoch gets a new state machine, which inherits nothing from the previous one.
+epoch gets a new state machine, which inherits nothing from the previous one. Their base classes in
+`native/replication` have the rules that run for each batch.
 
 On the follower:
 
@@ -10,12 +11,12 @@ On the follower:
    `begin()` when the link to the leader opens, after a `RestartSessionAction`, and after a truncation. It
    starts a fetch session and reports the end offset and last epoch of the log.
 2. If the leader responds with `FetchAcceptedResponse`, it then sends data as long as the link has
-   flow-control credit (`credit.CreditScheduler`). Otherwise it responds with `LogDivergedResponse`,
+   flow-control credit (`CreditScheduler`). Otherwise it responds with `LogDivergedResponse`,
    `LogStartAheadResponse` or `FetchFencedResponse`.
 3. `receive()` returns what to do with a received message. After an append, call `on_appended()`.
-4. When the log has grown or was synced, `changed_position()` returns a fetch position in the same session, or
-None if
-   there is nothing new. `position()` returns one even if nothing has changed, for the link's heartbeats.
+4. When the log has grown or was synced, `changed_position()` returns a fetch position in the same session,
+   or None if there is nothing new. `position()` returns one even if nothing has changed, for the link's
+   heartbeats.
 
 On the leader: write the start of the epoch to the log, then create a `LeaderStateMachine`. After each local
 append or sync, call `commit()`; `acks()` returns which acks may be sent. Call `propose()` periodically and

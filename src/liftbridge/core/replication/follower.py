@@ -30,7 +30,6 @@ from typing import TypeAlias
 from liftbridge.core.epochs import end_of_epoch
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.messages import (
-    NEVER,
     NO_EPOCH,
     BatchInfo,
     FenceReason,
@@ -40,18 +39,9 @@ from liftbridge.core.replication.messages import (
     LogDivergedResponse,
     LogStartAheadResponse,
     LogView,
-    ReplicationDataMessage,
-    ToFollower,
 )
 from liftbridge.core.replication.verdict import is_abandoned, may_truncate
-
-
-@dataclass(frozen=True, slots=True)
-class AppendBatchesAction:
-    """Action: append the last `count` received batches unchanged, then call
-    `FollowerStateMachine.on_appended`."""
-
-    count: int
+from liftbridge.native._replication import NOTHING, AppendBatchesAction, FollowerSteadyState, NoAction
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,11 +97,6 @@ class FailReplicaAction:
     high_watermark: int
 
 
-@dataclass(frozen=True, slots=True)
-class NoAction:
-    """The message requires no action from the follower."""
-
-
 Action: TypeAlias = (
     AppendBatchesAction
     | TruncateLogAction
@@ -121,8 +106,6 @@ Action: TypeAlias = (
     | FailReplicaAction
     | NoAction
 )
-NOTHING = NoAction()
-APPEND_ONE = AppendBatchesAction(1)
 
 
 def sessions_of(broker_epoch: int) -> Iterator[int]:
@@ -133,14 +116,22 @@ def sessions_of(broker_epoch: int) -> Iterator[int]:
     return count(broker_epoch << 24)
 
 
-class FollowerStateMachine:
+class FollowerStateMachine(FollowerSteadyState):
     """The replication state machine of a partition's follower.
+
+    The base class (`native/replication/follower.pxi`) has the methods that run for each batch: `receive`,
+    `on_appended`, `position` and `changed_position`.
 
     Arguments:
         partition: the partition in the metadata, which another broker leads.
         high_watermark: the last known high watermark.
         sessions: the result of `sessions_of`, shared by all followers on this broker.
+
+    Attributes:
+        leader_start: the start of the leader's log, as last received.
     """
+
+    _log: LogView
 
     def __init__(
         self,
@@ -161,13 +152,7 @@ class FollowerStateMachine:
         self._high_watermark = min(high_watermark, log.next_offset - 1)
         self._leader_committed = self._high_watermark
         self._sessions = sessions
-        self._session: int | None = None
-        self._reported: tuple[int, int, int] | None = None
         self._accepted = False
-        self._answered = False
-        self._leader_time = NEVER
-        self.leader_start = 0  # start of the leader's log, as last received
-        self.damaged = False
 
     @property
     def high_watermark(self) -> int:
@@ -222,83 +207,27 @@ class FollowerStateMachine:
         self.damaged = False
         self._session = next(self._sessions)
         self._answered = False
-        fetch = self._fetch_position(self._session, None)
-        assert fetch is not None
-        return fetch
-
-    def changed_position(self) -> FetchPosition | None:
-        """Return a fetch position if the log has grown or was synced since the last one; otherwise None."""
-        return None if self._session is None else self._fetch_position(self._session, self._reported)
-
-    def position(self) -> FetchPosition | None:
-        """Return the current fetch position even if it is unchanged, or None if no fetch session is open."""
-        return None if self._session is None else self._fetch_position(self._session, None)
-
-    def _fetch_position(self, session: int, unless: tuple[int, int, int] | None) -> FetchPosition | None:
-        """Return the current fetch position, or None if it has not changed from `unless`.
-
-        `unless` is a previously reported (next offset, last epoch, synced offset).
-        """
-        log = self._log
-        next_offset, last_epoch, synced_offset = self._reported = (
-            log.next_offset,
-            log.last_epoch,
-            log.synced_offset,
-        )
-        if self._reported == unless:
-            return None
-        return FetchPosition(
-            self._broker,
-            self._broker_epoch,
-            self.epoch,
-            session,
-            next_offset,
-            last_epoch,
-            min(next_offset, synced_offset),
-            log.start_offset,
-            self._leader_time,
-        )
+        return self._report()
 
     # -- messages from the leader
 
-    def receive(self, message: ToFollower) -> Action:
-        if self.damaged:
-            return NOTHING
-        if isinstance(message, FetchFencedResponse):
-            return self._handle_fenced(message)
-        if message.leader_epoch != self.epoch or message.session != self._session:
-            return NOTHING  # the session has ended
-        if self._log.last_epoch > self.epoch:
-            self._session = None
-            return WaitForMetadataAction(FenceReason.OLD_LEADER_EPOCH, retry=False)
-        self._answered = True
-        if isinstance(message, ReplicationDataMessage):
-            if message.sent > self._leader_time:
-                self._leader_time = message.sent
-            return self._handle_data(message)
+    def _handle_deposed_leader(self) -> Action:
+        self._session = None
+        return WaitForMetadataAction(FenceReason.OLD_LEADER_EPOCH, retry=False)
+
+    def _handle_answer(
+        self, message: FetchAcceptedResponse | LogStartAheadResponse | LogDivergedResponse
+    ) -> Action:
         if isinstance(message, FetchAcceptedResponse):
             self._accepted = True
-            self._advance_high_watermark(message.high_watermark)
+            self._leader_committed = max(self._leader_committed, message.high_watermark)
+            self.advance_high_watermark()
             return NOTHING
         if isinstance(message, LogStartAheadResponse):
             if self._log.next_offset >= message.log_start:
                 return self._restart_session()  # data that was in flight has extended the log in the meantime
             return self._reset_log(message.log_start)
         return self._handle_divergence(message)
-
-    def on_appended(self) -> int:
-        """Advance the high watermark after the caller has carried out an `AppendBatchesAction`, and return
-        it."""
-        self._advance_high_watermark(self._leader_committed)
-        return self._high_watermark
-
-    def _advance_high_watermark(self, high_watermark: int) -> None:
-        if high_watermark > self._leader_committed:
-            self._leader_committed = high_watermark
-        if self._leader_committed > self._high_watermark:
-            last = self._log.next_offset - 1
-            if last > self._high_watermark:
-                self._high_watermark = min(last, self._leader_committed)
 
     def _handle_fenced(self, message: FetchFencedResponse) -> Action:
         if message.session != self._session and message.reason is not FenceReason.OLD_SESSION:
@@ -316,28 +245,13 @@ class FollowerStateMachine:
         self._session = None
         return RestartSessionAction(reason)
 
-    def _handle_data(self, data: ReplicationDataMessage) -> Action:
-        self.leader_start = data.log_start
-        end, epoch = self._log.next_offset, self._log.last_epoch
-        new_batches = 0
-        for batch in data.batches:
-            # Skip the checks in the common case: a nonempty batch of this epoch that continues the log.
-            if not (batch.first == end < batch.next_offset and epoch <= batch.epoch == self.epoch):
-                if not new_batches and self._is_duplicate(batch, end, epoch):
-                    if self._epoch_at(batch) != batch.epoch:
-                        return self._restart_session(BatchRejectReason.CONFLICT)
-                    continue
-                reason = self._reject_reason(batch, end, epoch)
-                if reason is not None:
-                    return self._restart_session(reason)
-            end, epoch = batch.next_offset, batch.epoch
-            new_batches += 1
-        if data.high_watermark > self._leader_committed:
-            self._leader_committed = data.high_watermark
-        if new_batches:
-            return APPEND_ONE if new_batches == 1 else AppendBatchesAction(new_batches)
-        self._advance_high_watermark(data.high_watermark)
-        return NOTHING
+    def _check_batch(self, batch: BatchInfo, end: int, epoch: int, *, may_repeat: bool) -> Action | None:
+        """Return None if a batch may follow a log that ends at `end` in `epoch`, and NOTHING to skip it."""
+        if may_repeat and self._is_duplicate(batch, end, epoch):
+            is_same = self._epoch_at(batch) == batch.epoch
+            return NOTHING if is_same else self._restart_session(BatchRejectReason.CONFLICT)
+        reason = self._reject_reason(batch, end, epoch)
+        return None if reason is None else self._restart_session(reason)
 
     def _reject_reason(self, batch: BatchInfo, end: int, epoch: int) -> BatchRejectReason | None:
         if batch.epoch > self.epoch:

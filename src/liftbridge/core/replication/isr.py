@@ -33,7 +33,7 @@ from enum import Enum
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.replica_operations import IsrChange
 from liftbridge.core.metadata.replicas import PartitionChangeResult
-from liftbridge.core.replication.progress import FollowerProgress
+from liftbridge.native._replication import FollowerProgress
 
 
 class UnknownProposalOutcome(Enum):
@@ -66,6 +66,10 @@ class IsrTracker:
         partition: the partition in the metadata.
         broker_epochs: the epochs of all active brokers.
         max_lag: how long a member may lag, in the same unit as `now`.
+
+    Attributes, read only:
+        committed: the ISR in the metadata.
+        maximal: that ISR, plus the replicas that unresolved proposals may have added.
     """
 
     def __init__(
@@ -83,13 +87,13 @@ class IsrTracker:
         self._max_lag = max_lag
         self._pending: IsrChange | None = None
         self._possible: set[str] = set()
-        self._maximal: frozenset[str] | None = None  # cached, because every commit needs it
         self._not_before = float("-inf")
+        self._update_members()
 
-    @property
-    def committed(self) -> tuple[str, ...]:
-        """The ISR in the metadata."""
-        return self._partition.isr
+    def _update_members(self) -> None:
+        proposed = {broker for broker, _ in self._pending.isr} if self._pending is not None else set()
+        self.committed = self._partition.isr
+        self.maximal = frozenset({*self.committed, *proposed, *self._possible})
 
     def required(self, guarantees: DurabilitySettings) -> int:
         """Return how many members the ISR in the metadata must have to commit messages."""
@@ -104,14 +108,6 @@ class IsrTracker:
     def pending(self) -> IsrChange | None:
         """The proposal whose outcome has not arrived yet."""
         return self._pending
-
-    @property
-    def maximal(self) -> frozenset[str]:
-        """The maximal ISR: the committed ISR, plus the replicas that unresolved proposals may have added."""
-        if self._maximal is None:
-            proposed = {broker for broker, _ in self._pending.isr} if self._pending is not None else set()
-            self._maximal = frozenset({*self._partition.isr, *proposed, *self._possible})
-        return self._maximal
 
     @property
     def successors(self) -> frozenset[str]:
@@ -129,8 +125,9 @@ class IsrTracker:
         if partition.epoch > self._partition.epoch:
             # An earlier proposal names the previous partition epoch, so it can no longer have an effect.
             self._partition = partition
-            self._pending = self._maximal = None
+            self._pending = None
             self._possible.clear()
+            self._update_members()
 
     def propose(
         self, followers: Mapping[str, FollowerProgress], basis: LeaderLogState, now: float
@@ -164,7 +161,6 @@ class IsrTracker:
         if len(staying) == len(self._partition.isr) and not coming and not lost and not lingering:
             return None
         members = tuple((broker, self._broker_epoch(broker, followers)) for broker in (*staying, *coming))
-        self._maximal = None
         self._pending = IsrChange(
             self._stream_id,
             self._partition.id,
@@ -174,6 +170,7 @@ class IsrTracker:
             members,
             lost,
         )
+        self._update_members()
         return self._pending
 
     def resolve(
@@ -189,7 +186,8 @@ class IsrTracker:
             self._possible.update(broker for broker, _ in change.isr)
         elif outcome.refusal is None:
             return
-        self._pending = self._maximal = None
+        self._pending = None
+        self._update_members()
         # Back off: the same proposal would be refused again until the local metadata has caught up.
         self._not_before = now + self._max_lag / 4
 

@@ -34,23 +34,16 @@ from liftbridge.core.epochs import end_of_epoch
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.replica_operations import IsrChange
 from liftbridge.core.metadata.replicas import PartitionChangeResult
-from liftbridge.core.replication.acks import AckLimitTracker, HighestAckableOffsets
 from liftbridge.core.replication.isr import IsrTracker, LeaderLogState, UnknownProposalOutcome
-from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.core.replication.messages import (
     NEVER,
-    BatchInfo,
-    FenceReason,
-    FetchAcceptedResponse,
-    FetchFencedResponse,
     FetchPosition,
     FetchResponse,
     LogDivergedResponse,
     LogStartAheadResponse,
     LogView,
-    ReplicationDataMessage,
 )
-from liftbridge.core.replication.progress import FollowerProgress
+from liftbridge.native._replication import AckLimitTracker, FollowerProgress, LeaderSteadyState
 
 
 @dataclass(slots=True, unsafe_hash=True)
@@ -67,8 +60,11 @@ class SendPosition:
     last_epoch: int
 
 
-class LeaderStateMachine:
+class LeaderStateMachine(LeaderSteadyState):
     """The replication state machine of a partition's leader.
+
+    The base class (`native/replication/leader.pxi`) has the methods that run for each batch: `handle_fetch`,
+    `has_more`, `data`, `commit`, `acks` and `has_lease`.
 
     Arguments:
         partition: the partition in the metadata; its leader is `broker`.
@@ -82,7 +78,13 @@ class LeaderStateMachine:
         retired: whether it has stepped down.
         isr: the in-sync replicas.
         followers: the known state of the followers, by broker.
+        broker_epochs: the known epochs of the active brokers.
+        under_min_isr: whether the ISR is too small to commit, so that messages with ack policy ALL may be
+            refused.
     """
+
+    isr: IsrTracker
+    _log: LogView
 
     def __init__(
         self,
@@ -102,14 +104,13 @@ class LeaderStateMachine:
         self.broker = broker
         self.epoch = partition.leader_epoch
         self.epoch_start = log.next_offset
-        self._guarantees = guarantees
+        self._guarantees, self._durable = guarantees, guarantees.synced
         self._log = log
         self._replicas = partition.replicas
         self.high_watermark = min(high_watermark, log.next_offset - 1)
         self.isr = IsrTracker(broker, stream_id, partition, broker_epochs, max_lag)
-        self._broker_epochs = broker_epochs
-        self._acks = AckLimitTracker(guarantees.synced, guarantees.unclean_election)
-        self.retired = False
+        self.broker_epochs = broker_epochs
+        self._acks = AckLimitTracker(guarantees.unclean_election)
         self._count_isr()
         # Give each in-sync replica the full maximum lag to report its first position.
         self.followers = {
@@ -122,56 +123,17 @@ class LeaderStateMachine:
         watermark at least as high as any that clients have seen (KIP-207)."""
         return self.high_watermark + 1 >= self.epoch_start
 
-    @property
-    def broker_epochs(self) -> Mapping[str, int]:
-        """The known epochs of the active brokers."""
-        return self._broker_epochs
-
-    @property
-    def under_min_isr(self) -> bool:
-        """Whether the ISR is too small to commit, so that messages with ack policy ALL may be refused."""
-        return self._under_min_isr
-
     def _count_isr(self) -> None:
-        self._under_min_isr = len(self.isr.committed) < self.isr.required(self._guarantees)
+        self.under_min_isr = len(self.isr.committed) < self.isr.required(self._guarantees)
 
     # -- fetch positions
 
-    def handle_fetch(self, fetch: FetchPosition, now: float) -> FetchResponse:
-        """Handle a fetch position and return the answer. May move the high watermark.
+    def _add_follower(self, broker: str) -> FollowerProgress:
+        return self.followers.setdefault(broker, FollowerProgress())
 
-        Within a session, only answers other than `FetchAcceptedResponse` have to be sent.
-        """
-        fence = self._fence(fetch)
-        if fence is not None:
-            return FetchFencedResponse(self.epoch, fetch.session, fence)
-        progress = self.followers.get(fetch.broker)
-        if progress is None:
-            progress = self.followers[fetch.broker] = FollowerProgress()
-        if progress.outdated(fetch):
-            return FetchFencedResponse(self.epoch, fetch.session, FenceReason.OLD_SESSION)
+    def _refusal(self, fetch: FetchPosition, progress: FollowerProgress) -> FetchResponse | None:
         refused = self._compare(fetch)
-        if refused is not None and not self._removed_by_retention(fetch, refused, progress):
-            progress.record_divergence(fetch, now)
-            return refused
-        progress.stated(fetch, self._end, self._guarantees.synced, now)
-        self.commit()
-        return FetchAcceptedResponse(self.epoch, fetch.session, self.high_watermark)
-
-    def _fence(self, fetch: FetchPosition) -> FenceReason | None:
-        if fetch.leader_epoch > self.epoch or fetch.last_epoch > self.epoch:
-            # Checked before `retired`, because this broker may have been re-elected without knowing it yet.
-            # Followers up to version 0.4.0 would remove the batches of a newer epoch if they were told to.
-            return FenceReason.UNKNOWN_LEADER_EPOCH
-        if self.retired:
-            return FenceReason.NOT_LEADING
-        if fetch.leader_epoch < self.epoch:
-            return FenceReason.OLD_LEADER_EPOCH
-        if fetch.broker == self.broker or fetch.broker not in self._replicas:
-            return FenceReason.NOT_A_REPLICA
-        if fetch.broker_epoch < self._broker_epochs.get(fetch.broker, 0):
-            return FenceReason.OLD_BROKER_EPOCH
-        return None
+        return None if refused is None or self._removed_by_retention(fetch, refused, progress) else refused
 
     def _compare(self, fetch: FetchPosition) -> FetchResponse | None:
         """Return the refusal of a fetch position; None if the follower's log is a prefix of the leader's."""
@@ -179,8 +141,6 @@ class LeaderStateMachine:
         start = log.start_offset
         if end < start:
             return LogStartAheadResponse(self.epoch, fetch.session, start)
-        if fetch.last_epoch == self.epoch and self.epoch_start <= end <= log.next_offset:
-            return None  # the common case
         epochs = log.epochs
         epoch, epoch_end = end_of_epoch(epochs, fetch.last_epoch, log.next_offset)
         if epoch < 0 and fetch.log_start == end:
@@ -218,82 +178,11 @@ class LeaderStateMachine:
 
     def send_from(self, broker: str) -> SendPosition | None:
         """Return the position from which to send to a follower, or None until its log has been verified."""
-        progress = self.followers.get(broker)
-        if progress is None or not progress.verified or self.retired:
+        if (progress := self._verified(broker)) is None:
             return None
         return SendPosition(progress.session, progress.sent_offset, progress.sent_epoch)
 
-    def has_more(self, broker: str) -> bool:
-        """Whether the log has records that `send_from` would send to a follower."""
-        progress = self.followers.get(broker)
-        if progress is None or not progress.verified or self.retired:
-            return False
-        return progress.sent_offset < self._log.next_offset
-
-    def data(
-        self, broker: str, session: int, batches: Iterable[BatchInfo] = (), now: float = NEVER
-    ) -> ReplicationDataMessage | None:
-        """Build the data message for a follower's next batches, and record them as sent.
-
-        The batches must start at the position returned by `send_from`. Without batches, the message is a
-        heartbeat. `now` is a timestamp that the follower echoes, which extends the leader's lease. Returns
-        None if the fetch session has ended.
-        """
-        progress = self.followers.get(broker)
-        if progress is None or not progress.verified or progress.session != session or self.retired:
-            return None
-        sent = tuple(batches)
-        if sent:
-            assert sent[0].first == progress.sent_offset, (sent[0], progress)
-            progress.sent_offset, progress.sent_epoch = sent[-1].next_offset, sent[-1].epoch
-        return ReplicationDataMessage(
-            self.epoch, session, sent, self.high_watermark, self._log.start_offset, now
-        )
-
-    # -- committing
-
-    @property
-    def _end(self) -> int:
-        log = self._log
-        return log.synced_offset if self._guarantees.synced else log.next_offset
-
-    def commit(self) -> int:
-        """Advance the high watermark as far as possible and return it. Call after each append or sync."""
-        if self.retired or self.under_min_isr:
-            return self.high_watermark
-        least, durable = self._end, self._guarantees.synced
-        if least <= self.high_watermark + 1:
-            return self.high_watermark
-        for broker in self.isr.maximal:
-            if broker == self.broker:
-                continue
-            progress = self.followers.get(broker)
-            if progress is None or not progress.verified:
-                return self.high_watermark
-            position = progress.position(durable)
-            if position <= self.high_watermark + 1:
-                return self.high_watermark
-            if position < least:
-                least = position
-        self.high_watermark = least - 1
-        return self.high_watermark
-
-    def acks(self, lease: PartitionLeaderLease, now: float) -> HighestAckableOffsets:
-        """Return the offsets up to which acks may be sent."""
-        log = self._log
-        return self._acks.limits(
-            log.next_offset,
-            log.synced_offset,
-            self.high_watermark,
-            leased=self.has_lease(lease, now),
-            confirmed=now < lease.until,
-        )
-
-    def has_lease(self, lease: PartitionLeaderLease, now: float) -> bool:
-        """Whether the lease is valid, so that the leader may send acks without consulting other brokers."""
-        if self.retired:
-            return False
-        return now < lease.until or lease.is_valid(now, self.followed_at(self.isr.successors))
+    # -- the lease
 
     def record_followed(self, broker: str, session: int, since: float) -> None:
         """Record that a follower still followed this leader in `session` at the time `since`.
@@ -303,7 +192,7 @@ class LeaderStateMachine:
         """
         progress = self.followers.get(broker)
         if progress is not None and progress.verified and progress.session == session:
-            progress.followed(since, self._end, self._guarantees.synced)
+            progress.followed(since, self._end(), self._durable)
 
     def followed_at(self, brokers: Iterable[str]) -> list[float]:
         """Return the latest time at which each broker is known to have followed this leader."""
@@ -315,7 +204,7 @@ class LeaderStateMachine:
         """Return the change of the ISR that should be proposed, if any; see `IsrTracker.propose`."""
         if self.retired:
             return None
-        basis = LeaderLogState(self.high_watermark, self.epoch_start, self._guarantees.synced)
+        basis = LeaderLogState(self.high_watermark, self.epoch_start, self._durable)
         return self.isr.propose(self.followers, basis, now)
 
     def resolve(
@@ -327,14 +216,13 @@ class LeaderStateMachine:
         if partition is not None and partition.epoch > self.isr.epoch:
             # Even a refusal may carry newer partition metadata, for example if a duplicate of this proposal
             # was applied. Adopt it, so that nothing is committed based on the previous ISR.
-            self.apply_metadata(partition, self._broker_epochs, now)
+            self.apply_metadata(partition, self.broker_epochs, now)
         self.commit()
 
     def apply_guarantees(self, guarantees: DurabilitySettings) -> None:
         """Apply a change of the stream's durability settings. Call `commit` afterwards."""
-        self._guarantees = guarantees
+        self._guarantees, self._durable = guarantees, guarantees.synced
         self._count_isr()
-        self._acks.require(durable=guarantees.synced)
 
     def apply_metadata(
         self, partition: PartitionRecord | None, broker_epochs: Mapping[str, int], now: float
@@ -348,7 +236,7 @@ class LeaderStateMachine:
             if partition is None or partition.leader_epoch > self.epoch:
                 self.retire()
             return not self.retired
-        self._broker_epochs = broker_epochs
+        self.broker_epochs = broker_epochs
         in_sync = self.isr.committed
         self.isr.apply_metadata(partition, broker_epochs)
         for broker in in_sync:

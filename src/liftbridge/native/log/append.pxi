@@ -15,6 +15,7 @@ cdef class LogAppendState:
     cdef public KeyTable keys
     cdef object _segments
     cdef LogSegment active           # `segments.active`
+    cdef int64_t start_offset        # `segments.start`
     cdef object _options
     cdef uint64_t segment_bytes   # this and the next three attributes are derived from `options`
     cdef uint64_t limited_bytes
@@ -30,10 +31,11 @@ cdef class LogAppendState:
 
     @segments.setter
     def segments(self, segments):
-        # Freeing the old segments can run Python code and switch threads. Keep them alive until both fields are
-        # updated, so that no thread sees only one of the changes.
-        before = self._segments
+        # Freeing the old segments can run Python code and switch threads. Keep them alive until all fields are
+        # updated, so that no thread sees only some of the changes.
+        before, start_offset = self._segments, segments.start
         self.active = segments.active
+        self.start_offset = start_offset
         self._segments = segments
         del before
 
@@ -120,6 +122,45 @@ cdef class LogAppender:
         finally:
             state.lock.release()
 
+    def append_batches(self, ReceivedBatches received not None, size_t count) -> None:
+        """Append the last `count` batches that were received from the leader, at their offsets in its log.
+
+        Missing offsets before and between them are stored as gaps. Raises the errors of `append`. After an OSError, the
+        batches before the failed write remain.
+        """
+        cdef LogAppendState state = <LogAppendState> self._state
+        cdef LogSegment active
+        cdef size_t at, stop
+        cdef uint64_t before
+        assert count <= received.number, (count, received.number)
+        at, known = received.number - count, self._state.deduplication
+        if state.active.fd < 0:
+            self._make_room()
+        with state.lock:
+            active = state.active if state.is_usable() and state.read_only is None else self._appendable()
+            self.used = True
+            # If this replica was the leader before, it may have recorded ids of messages that it never appended.
+            known.truncate(active.next_offset)
+            if self._opener is None:
+                self._opener = self._state.codecs.plain()
+            while at < received.number:
+                if active.count and state.is_full(received.infos[at].length, received.infos[at].base_timestamp):
+                    active = self._roll_full(time.time_ns())  # local time, not the leader's timestamp
+                before = active.end
+                try:
+                    if received.infos[at].base_offset > active.next_offset:
+                        active.append_gap(received.infos[at].base_offset)
+                        known.note_removed(active.next_offset, time.time_ns())
+                    stop = end_of_write(state, received, at)
+                    active.append_received(received, at, stop, self._opener)
+                except OSError as error:
+                    self._note_failed_write(active, error)
+                    raise
+                finally:
+                    self._written_bytes += active.end - before
+                received.learn(known, state.keys, at, stop, self._opener)
+                at = stop
+
     def begin_sync(self):
         """Begin a sync for which one fdatasync of the active segment is enough. Does not block.
 
@@ -159,3 +200,14 @@ cdef class LogAppender:
         self.synced_offset = (<LogAppendState> self._state).active.synced_offset = offset
         self._synced_bytes = written_bytes
         return 0
+
+
+cdef size_t end_of_write(LogAppendState state, ReceivedBatches received, size_t at) noexcept:
+    """Return the end index of the run of batches, starting at `at`, that one write can append."""
+    cdef size_t end = at + 1, size = received.infos[at].length
+    while end < received.number and received.infos[end].base_offset == batch_next(&received.infos[end - 1]):
+        size += received.infos[end].length
+        if state.is_full(size, received.infos[end].base_timestamp):
+            break
+        end += 1
+    return end

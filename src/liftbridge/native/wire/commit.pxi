@@ -24,9 +24,10 @@ cdef class BatchCommitter:
     Arguments:
         role: the `LeaderRole`.
         replica: its `ReplicaLog`, with an open log.
+        intake: its `NatsIntake`.
     """
 
-    cdef object role
+    cdef object role, intake
     cdef ReplicaProgress replica
     cdef LogAppender log
     cdef readonly PartitionSink sink
@@ -35,7 +36,8 @@ cdef class BatchCommitter:
     cdef int64_t blocked_ack_bytes  # its part of `IngestConnection.blocked_ack_bytes`
     cdef public uint64_t refused_batches  # how many batches in a row could not be written
     cdef BatchGatherer gatherer
-    cdef bint batch_waits  # whether the role's timer will call `append`
+    cdef bint batch_waits  # whether the role's timer or the next commit will call `append`
+    cdef bint has_timer  # whether that is the timer
     cdef object space, ingest, acks, clock
     # The metadata objects that were last read, and the values derived from them.
     cdef object metadata, stream
@@ -47,10 +49,10 @@ cdef class BatchCommitter:
     cdef double timed_since
     cdef bint timed_commit  # whether the timed batch has acks that wait for the commit
 
-    def __init__(self, role, ReplicaProgress replica not None):
+    def __init__(self, role, ReplicaProgress replica not None, intake):
         data = <object> replica
         services = data.services
-        self.role = role
+        self.role, self.intake = role, intake
         self.replica = replica
         self.log = data.log.writer
         self.space, self.ingest, self.acks, self.clock = data.space, services.ingest, services.acks, services.clock
@@ -77,8 +79,12 @@ cdef class BatchCommitter:
         self.count_blocked_acks()
 
     def admits(self) -> bool:
-        """Return whether publish calls may add messages to the sink directly."""
-        return not (self.ended or self.sink.keeping) and self.role.admits()
+        """Return whether publish calls may add messages to the sink directly. They must not pass held messages."""
+        if self.ended or self.sink.keeping or not self.intake.is_storing:
+            return False
+        subscriptions = self.intake.subscriptions
+        is_subscribed = subscriptions is not None and subscriptions.active
+        return is_subscribed and self.ingest.connection.connected and not self.ingest.paused_by
 
     def on_messages(self) -> None:
         """Append the messages in the sink, unless the batch waits for more. This is called after each read."""
@@ -86,15 +92,32 @@ cdef class BatchCommitter:
         self.replica.active_at = time.monotonic()
         try:
             delay = self.replica.batch_seconds or self.gatherer.delay(self.sink.builder.count, self.replica.active_at)
-            if not delay or self.sink.is_full():
+            if self.sink.is_full():
                 self.append()
-            elif not self.batch_waits:
+            elif not self.replica.batch_seconds and self.may_wait_for_commit():
                 self.batch_waits = True
+            elif not delay:
+                self.append()
+            elif not self.has_timer:
+                self.batch_waits = self.has_timer = True
                 self.role.delay_batch(delay)
             self.send_refusals()
         except Exception as error:  # the caller reads for many partitions
             (<object> self.replica).contain("append", error)
         bytes_clear(&self.sink.headers)
+
+    cdef bint may_wait_for_commit(self) except -1:
+        """Return whether the batch should grow until the previous one is committed (gathering.pxi).
+
+        This wait has no deadline. It is therefore only for messages that cannot be acked before that commit anyway, and
+        that their lanes send again if this leader fails.
+        """
+        cdef PartitionSink sink = self.sink
+        return (
+            self.gatherer.is_one_of_many() and self.replica.high_watermark + 1 < self.log.next_offset()
+            and self.enough_in_sync and sink.builder.count and not sink.batch_has_no_ack
+            and 0 < sink.parts.waiting == sink.count_acks() and not sink.parts.awaiting_sync
+        )
 
     def complete_batch(self) -> None:
         """Append the batch that waits for more messages, if there is one."""
@@ -114,8 +137,9 @@ cdef class BatchCommitter:
         cdef int64_t count = sink.builder.count, size = sink.builder.length, end
         if self.ended:
             return 0
-        if self.batch_waits:
-            self.batch_waits = False
+        self.batch_waits = False
+        if self.has_timer:
+            self.has_timer = False
             self.role.cancel_delay()
         if not count:
             if sink.count_acks():  # for duplicates of stored messages, or conflicts with them
@@ -183,9 +207,15 @@ cdef class BatchCommitter:
         return 0
 
     def synced(self, int64_t offset) -> None:
-        """Commit the messages below `offset` after a sync, if the sync policy makes acks wait for syncs."""
+        """Commit the messages that were waiting for a sync up to `offset`, and resume reading from NATS."""
         if self.replica.acks_need_sync:
             self.commit(offset)
+        if self.ingest.paused_by:
+            self.ingest.resume_reads(self.role)
+
+    def advanced(self) -> None:
+        """Commit the messages that the followers have now replicated."""
+        self.commit(self.log.next_offset())
 
     cpdef int commit(self, int64_t offset) except -1:
         """Advance the high watermark as far as the ISR allows, and release acks. This replica has stored everything
@@ -203,7 +233,6 @@ cdef class BatchCommitter:
         """Advance the high watermark, and send the LEADER acks below `leader` and the ALL acks below `committed`."""
         cdef bytes released
         cdef size_t publishers = self.sink.count_acks()
-        cdef double now, delay
         cdef bint timed
         self.replica.commit_times.note(high_watermark + 1, wall_clock())
         self.replica.advance(high_watermark)
@@ -216,14 +245,19 @@ cdef class BatchCommitter:
         timed = 0 < self.timed_end <= (committed if self.timed_commit else leader)
         if timed:
             self.timed_end = 0
-        if self.sink.count_acks() >= publishers:
-            return 0
-        now = time.monotonic()
-        if timed:
+        if self.sink.count_acks() < publishers:
+            self.note_acked(publishers, timed)
+        if self.batch_waits and not self.has_timer and high_watermark + 1 >= self.log.next_offset():
+            self.complete_batch()
+        return 0
+
+    cdef int note_acked(self, size_t publishers, bint is_timed) except -1:
+        cdef double delay, now = time.monotonic()
+        if is_timed:
             self.ack_latency.note(now - self.timed_since)
             self.gatherer.measured(now - self.timed_since)
         self.gatherer.acked(publishers, now)
-        if self.batch_waits and not self.replica.batch_seconds:
+        if self.has_timer and not self.replica.batch_seconds:
             delay = self.gatherer.delay(self.sink.builder.count, now)
             if delay:
                 self.role.delay_batch(delay)

@@ -13,6 +13,7 @@ cdef class BatchGatherer:
     cpdef void record_batch_number(self, uint64_t number) noexcept
     cpdef void appended(self, size_t count, size_t unacked, double now) noexcept
     cpdef void acked(self, size_t publishers, double now) noexcept
+    cpdef bint is_one_of_many(self) noexcept
     cpdef double delay(self, size_t count, double now) noexcept
 
     # Internal to this part:

@@ -8,10 +8,11 @@
 # The second wait would only delay other publishers, such as one with a steady rate. Their messages either come too late
 # or continue to arrive during the commit, and the leader then skips that wait more and more often.
 #
-# A partition that gets only a small share of the server's batches does not wait at all. Its syncs run together with
-# those of the others, and publishers that use many partitions send their next message elsewhere.
+# A partition that gets only a small share of the server's batches does not wait for publishers, because those that use
+# many partitions send their next message elsewhere. It has one batch in flight instead, while the other partitions keep
+# the disks and the network busy. Its batches thus grow with the load, although keys spread each request over all.
 #
-# Invariant: each wait has a deadline, so a commit that is stuck delays a later batch by milliseconds at most.
+# Invariant: each wait of `delay` has a deadline, so a stuck commit delays a later batch by milliseconds at most.
 #
 # Uses: nothing
 
@@ -19,6 +20,7 @@ cdef enum:
     MAX_PUBLISHERS = 64  # with more messages in flight, batches are large anyway, and commits should overlap
     MAX_SKIPPED_COMMITS = 255
     MAX_INTERVAL = 8  # a partition waits only if it gets at least one in this many of the server's batches
+    MANY_INTERVAL = 2  # with a smaller share than this, other partitions have batches in flight
 
 cdef double PUBLISHER_SECONDS = 50e-6  # about the time that a client needs to handle an ack and send again
 cdef double MAX_COMMIT_SECONDS = 0.01
@@ -56,6 +58,9 @@ cdef class BatchGatherer:
         self.expected = publishers if publishers <= MAX_PUBLISHERS and not self.skipped else 0
         self.deadline = now + self.commit_seconds + publishers * PUBLISHER_SECONDS
         self.skipped = max(self.skipped - 1, 0)
+
+    cpdef bint is_one_of_many(self) noexcept:
+        return self.interval > MANY_INTERVAL
 
     cpdef double delay(self, size_t count, double now) noexcept:
         """Return for how long a batch of `count` messages should still wait, or 0 if it should be appended now."""

@@ -6,6 +6,10 @@
 # IDLE_NS without an event, and after SLICE_NS in any case. If waits time out, it backs off and leaves the waiting to
 # Trio.
 #
+# Asking Trio for its state costs as much as a message, too. The loop is therefore a Trio instrument, which is told of
+# the next deadline and of each task that becomes ready. It asks only while a worker thread is likely to finish, and
+# after `must_ask_trio` was set. Any other new deadline or call from a thread waits for the end of the slice.
+#
 # Waking a CPU takes about as long as storing a message. While a publisher sends each message right after the
 # previous ack, the poller therefore spins, yielding to other processes, before it blocks. If a spin finds no
 # event, the poller skips spinning for twice as many waits as the last time, so little CPU is wasted on slower
@@ -54,10 +58,15 @@ cdef struct WaitBackoff:
 cdef class EpollLoop:
     """An event loop that calls the reader of each readable socket and the writer of each writable socket."""
 
-    cdef int set
+    cdef int epoll_set
     cdef dict readers  # by descriptor: (on_readable, read cycle, on_end)
     cdef dict writers  # by descriptor
     cdef dict resting  # the read cycles that have `when_idle` callbacks
+    cdef set cycles  # the read cycles that have `postpone` callbacks
+    cdef long long trio_due  # Trio's next deadline, on the clock of `poll_now`
+    cdef uint64_t ready_tasks  # how many tasks have become ready since Trio began to wait
+    cdef uint64_t other_tasks  # how many tasks have become ready since the last `run`, counting the poller's own
+    cdef public bint must_ask_trio  # set by a callback that has changed a deadline, or by a thread that has called Trio
     cdef public bint syncing  # whether an fsync is in progress, which takes longer than a response from NATS
     cdef public bint may_spin  # whether the loop may busy-wait
     cdef readonly uint64_t spins  # how many times the loop has busy-waited
@@ -68,21 +77,22 @@ cdef class EpollLoop:
         self.readers = {}
         self.writers = {}
         self.resting = {}
-        self.set = poll_create()
-        if self.set < 0:
+        self.cycles = set()
+        self.epoll_set = poll_create()
+        if self.epoll_set < 0:
             raise OSError(errno, os.strerror(errno))
 
     def __dealloc__(self):
         self.close()
 
     def close(self) -> None:
-        if self.set >= 0:
-            close_file(self.set)
-            self.set = -1
+        if self.epoll_set >= 0:
+            close_file(self.epoll_set)
+            self.epoll_set = -1
 
     def fileno(self) -> int:
         """Return a descriptor that is readable when the loop has events."""
-        return self.set
+        return self.epoll_set
 
     def add(self, int fd, on_readable, ReadCycle read_cycle not None, on_end) -> None:
         """Call `on_readable` whenever the descriptor is readable, until it returns False or raises.
@@ -90,43 +100,64 @@ cdef class EpollLoop:
         Each call runs in a read cycle. After the descriptor is removed, `on_end` is called with the exception or None.
         """
         assert fd not in self.readers, "a descriptor has one reader"
-        if poll_change(self.set, fd, self.interest(fd), self.interest(fd) | POLL_READ) < 0:
+        if poll_change(self.epoll_set, fd, self.interest(fd), self.interest(fd) | POLL_READ) < 0:
             raise OSError(errno, os.strerror(errno))
         self.readers[fd] = (on_readable, read_cycle, on_end)
 
     def remove(self, int fd) -> None:
-        poll_change(self.set, fd, self.interest(fd), self.interest(fd) & ~POLL_READ)
+        poll_change(self.epoll_set, fd, self.interest(fd), self.interest(fd) & ~POLL_READ)
         del self.readers[fd]
 
     def set_writer(self, int fd, on_writable) -> None:
         """Call `on_writable` once when the descriptor is writable. None removes the writer, if there is one."""
         cdef int before = self.interest(fd)
         if on_writable is not None:
-            if poll_change(self.set, fd, before, before | POLL_WRITE) < 0:
+            if poll_change(self.epoll_set, fd, before, before | POLL_WRITE) < 0:
                 raise OSError(errno, os.strerror(errno))
             self.writers[fd] = on_writable
         elif self.writers.pop(fd, None) is not None:
-            poll_change(self.set, fd, before, before & ~POLL_WRITE)
+            poll_change(self.epoll_set, fd, before, before & ~POLL_WRITE)
 
     cdef int interest(self, fd) except -1:
         return (POLL_READ if fd in self.readers else 0) | (POLL_WRITE if fd in self.writers else 0)
 
+    def before_io_wait(self, double timeout) -> None:
+        self.trio_due = poll_now() + <long long> (min(timeout, 60) * 1e9)
+        self.ready_tasks = 0
+
+    def task_scheduled(self, task) -> None:
+        self.ready_tasks += 1
+        self.other_tasks += 1
+
     def run(self, idle_seconds) -> None:
         """Handle the pending events, and keep polling while Trio has nothing to do.
 
-        `idle_seconds` returns how long Trio will stay idle. If it is None, only the pending events are handled.
+        `idle_seconds` asks Trio for how long it will stay idle.
         """
         cdef PollEvent[64] events
-        cdef long long until = poll_now() + SLICE_NS
-        cdef int count = poll_wait(self.set, events, 0)
-        cdef double idle
+        cdef ReadCycle read_cycle
+        cdef long long now, until = poll_now() + SLICE_NS
+        cdef int count = poll_wait(self.epoll_set, events, 0)
+        cdef bint may_have_threads = self.other_tasks > 1  # a task that has just run may have started one
+        self.other_tasks = 0
         while count or self.resting:
             self.dispatch(events, count)
             if self.syncing or not count:
                 self.rest()  # run the idle callbacks while the disk syncs, so that they do not delay the acks
-            if idle_seconds is None or poll_now() >= until or (idle := idle_seconds()) <= 0:
+            if self.ready_tasks > 1 or (now := poll_now()) >= min(until, self.trio_due):
                 break
-            count = self.wait(events, <long> min(idle * 1e9, IDLE_NS), len(self.resting) > 0)
+            if may_have_threads or self.must_ask_trio:
+                self.must_ask_trio = False
+                self.trio_due = now + <long long> (min(<double> idle_seconds(), 60) * 1e9)
+                if self.trio_due <= now:
+                    break
+            count = self.wait(events, <long> min(self.trio_due - now, <long long> IDLE_NS), len(self.resting) > 0)
+        for read_cycle in self.cycles:
+            if read_cycle.postponed:
+                read_cycle.resting.update(read_cycle.postponed)
+                read_cycle.postponed.clear()
+                self.resting[read_cycle] = None
+        self.cycles.clear()
         self.rest()
 
     cdef int wait(self, PollEvent* events, long ns, bint briefly) noexcept:
@@ -136,15 +167,15 @@ cdef class EpollLoop:
             if self.may_spin and self.direct:
                 count = self.spin_if_useful(events)
             if not count:
-                count = poll_wait(self.set, events, min(ns, QUIET_NS)) if briefly else self.sleep(events, ns)
+                count = poll_wait(self.epoll_set, events, min(ns, QUIET_NS)) if briefly else self.sleep(events, ns)
         return count
 
     cdef int sleep(self, PollEvent* events, long ns) noexcept nogil:
         cdef int count
         if self.for_sleeps.left:
             self.for_sleeps.left -= 1
-            return poll_wait(self.set, events, 0)
-        count = poll_wait(self.set, events, ns)
+            return poll_wait(self.epoll_set, events, 0)
+        count = poll_wait(self.epoll_set, events, ns)
         if count:
             self.for_sleeps.waits = self.for_sleeps.waits * 7 // 8
         elif ns == IDLE_NS:  # back off only from the second timeout on, as every burst of events ends with one
@@ -167,7 +198,7 @@ cdef class EpollLoop:
             return 0
         until = poll_now() + ns
         while True:
-            count = poll_wait(self.set, events, 0)
+            count = poll_wait(self.epoll_set, events, 0)
             late = poll_now() - until
             if count or late >= 0:
                 break
@@ -228,4 +259,6 @@ cdef class EpollLoop:
                 read_cycle.end()
                 if read_cycle.resting:
                     self.resting[read_cycle] = None
+                if read_cycle.postponed:
+                    self.cycles.add(read_cycle)
         return 0

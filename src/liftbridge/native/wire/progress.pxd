@@ -45,6 +45,12 @@ cdef class DurationHistogram:
     cpdef int note(self, double seconds) except -1
 
 
+cdef class StoredBytesCounter:
+    cdef public int64_t _stored, _step
+
+    cpdef stored(self, int64_t size)
+
+
 cdef class ReplicaProgress:
     cdef public object stream
     cdef public object metadata
@@ -58,7 +64,7 @@ cdef class ReplicaProgress:
     cdef dict waiting  # `waiters.waiting`
     cdef object flusher
     cdef object _settings
-    cdef bint acks_need_sync  # this and the next three attributes are derived from `settings`
+    cdef readonly bint acks_need_sync  # this and the next three attributes are derived from `settings`
     cdef bint delays_syncs
     cdef double batch_seconds
     cdef uint64_t sync_bytes

@@ -132,6 +132,16 @@ cdef class DurationHistogram:
         return 0
 
 
+cdef class StoredBytesCounter:
+    """The base of `DiskSpaceMonitor` (broker/datadir/free_space.py), whose `look` resets the count."""
+
+    cpdef stored(self, int64_t size):
+        """Count `size` newly stored bytes, and check the free space after every `_step` bytes."""
+        self._stored += size
+        if self._stored >= self._step > 0:
+            (<object> self).look()
+
+
 cdef class ReplicaProgress:
     """The high watermark, statistics and sync scheduling of a replica.
 

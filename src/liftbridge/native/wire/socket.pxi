@@ -188,3 +188,20 @@ cdef class NonBlockingSocket:
         self.output.count(-<int64_t> (self.unsent.length - self.start))
         self.start = 0
         bytes_free(&self.unsent)
+
+
+@cython.final
+cdef class SocketReader:
+    """The poller's callback for a connection. It passes each read to `on_data`, until that returns False."""
+
+    cdef NonBlockingSocket connection
+    cdef object on_data
+    cdef readonly bint wanted  # the last result of `on_data`
+
+    def __init__(self, NonBlockingSocket connection not None, on_data):
+        self.connection, self.on_data, self.wanted = connection, on_data, True
+
+    def __call__(self) -> bool:
+        if (data := self.connection.read_once()) is not None:
+            self.wanted = self.on_data(data)
+        return self.wanted and not self.connection.at_eof

@@ -28,8 +28,50 @@ cdef class InlineRequestHandler:
         return 0
 
 
+@cython.final
+cdef class MessageIntake(InlineRequestHandler):
+    """Passes each message of a call between servers to `handle`, which may return how much work it was.
+
+    Arguments:
+        on_invalid: is called with a ValueError of `handle`. Later messages are dropped then.
+        max_work: the work after which the remaining messages have to wait for other tasks.
+    """
+
+    cdef object handle, on_invalid
+    cdef double max_work
+
+    def __init__(self, handle, on_invalid, double max_work):
+        self.handle, self.on_invalid, self.max_work = handle, on_invalid, max_work
+
+    cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1:
+        cdef size_t used = 0, length
+        cdef double work = 0
+        while used < size and work < self.max_work and self.handle is not None:
+            length = message_length(data + used)
+            used += GRPC_PREFIX + length
+            try:
+                work += self.handle(PyBytes_FromStringAndSize(<char*> data + used - length, length)) or 0
+            except ValueError as error:
+                self.close()
+                self.on_invalid(error)
+        return size if self.handle is None else used
+
+    def take(self, bytes messages not None, size_t start) -> int:
+        """Handle some of the complete `messages` from the position `start` on, and return the next position."""
+        cdef MessageScan found
+        cdef const uint8_t* data = <const uint8_t*> PyBytes_AS_STRING(messages) + start
+        assert start <= <size_t> len(messages), start
+        find_whole(data, len(messages) - start, len(messages), &found)
+        assert start + found.end == <size_t> len(messages), "the last message is incomplete"
+        return start + self.take_in(data, found.end)
+
+    cpdef close(self):
+        """Drop all further messages."""
+        self.handle = None
+
+
 cdef class GrpcCallStream(InboundHttp2Stream):
-    """The server side of an HTTP/2 stream, limited to the operations that do not wait.
+    """One end of an HTTP/2 stream, limited to the operations that do not wait.
 
     Subclasses define `wake`, which wakes the waiting handler; `refuse_held` and `refuse_partial`, which end a call
     whose buffered requests exceed a memory limit; and `response_headers`, which returns the frame that precedes the

@@ -174,6 +174,7 @@ class NatsConnection:
         self.writer = SendBuffer(self._read_cycle)
         self.writer.limit = MAX_PENDING
         self.writer.max_message = DEFAULT_MAX_PAYLOAD
+        self.connected = False  # whether there is a `_link`
         self._parser = NatsParser()  # belongs to `_link`, or to the next link while disconnected
         self._link: NatsLink | None = None
         self._links: list[NatsLink] = []  # `_link` and, during a migration, the other link
@@ -203,10 +204,6 @@ class NatsConnection:
         self.refused_publishes = 0
 
     # -- state -----------------------------------------------------------------------------------------
-
-    @property
-    def connected(self) -> bool:
-        return self._link is not None
 
     @property
     def ready(self) -> bool:
@@ -598,7 +595,7 @@ class NatsConnection:
 
     def _adopt(self, link: NatsLink) -> None:
         """Make `link` the current link."""
-        self._link, self._parser = link, link.parser
+        self._link, self._parser, self.connected = link, link.parser, True
         self.on_info(link)
         if link.is_outdated and self.warns_if_outdated and link.info["version"] != self._outdated_version:
             self._outdated_version = link.info["version"]
@@ -662,7 +659,7 @@ class NatsConnection:
             self._received += link.parser.messages
         is_current = link is self._link
         if is_current:
-            self._link = None
+            self._link, self.connected = None, False
             self.last_error = link.error
             self._is_restoring = True
         if not link.is_drained:

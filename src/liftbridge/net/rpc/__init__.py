@@ -13,6 +13,7 @@ from .errors import ErrorStatus, RpcFailedError, Status, StatusCode, rpc_error
 from .health import HealthServicer
 from .inline_calls import InlineUnaryCall
 from .limits import RpcLimits
+from .message_stream import Http2MessageStream
 from .messages import EncodedGrpcMessages
 from .peer_calls import RawGrpcCall, RawGrpcService, RawHandler
 from .request import NonblockingResponseSender, RpcRequest
@@ -36,6 +37,7 @@ __all__ = [
     "raw_requests",
     "inline",
     "InlineUnaryCall",
+    "Http2MessageStream",
     "RawGrpcCall",
     "RawHandler",
     "RawGrpcService",

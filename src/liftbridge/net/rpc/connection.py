@@ -260,7 +260,11 @@ class GrpcServerConnection:
         finally:
             if self._inline_candidates:
                 self._start_incomplete_calls()
-        if self._frames.pending or self._timeouts.waits_for_rest or self._header_block is not None:
+        if (
+            self._frames.pending
+            or self._timeouts.incomplete_since is not None
+            or self._header_block is not None
+        ):
             self._timeouts.note_incomplete(
                 pending=self._frames.pending,
                 in_block=self._header_block is not None,

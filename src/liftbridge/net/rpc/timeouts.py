@@ -24,19 +24,14 @@ class TimeoutKind(enum.Enum):
 class ConnectionTimeouts:
     """The timeouts of one connection, on Trio's clock."""
 
-    __slots__ = ("_incomplete_since", "_limits", "has_settings", "idle_since", "last_received")
+    __slots__ = ("_limits", "has_settings", "idle_since", "incomplete_since", "last_received")
 
     def __init__(self, limits: RpcLimits) -> None:
         self._limits = limits
         self.has_settings = False  # the client's SETTINGS have arrived
         self.last_received = trio.current_time()  # when the client last sent something
         self.idle_since: float | None = self.last_received  # the end of the last call; None during calls
-        self._incomplete_since: float | None = None  # start of an incomplete frame or header block
-
-    @property
-    def waits_for_rest(self) -> bool:
-        """Whether the rest of a frame or header block is missing."""
-        return self._incomplete_since is not None
+        self.incomplete_since: float | None = None  # start of an incomplete frame or header block
 
     def note_incomplete(self, *, pending: bool, in_block: bool, progress: bool) -> None:
         """Record whether a frame (`pending`) or a header block is incomplete.
@@ -44,9 +39,9 @@ class ConnectionTimeouts:
         `progress` means that the last read completed a frame, which restarts the timeout.
         """
         if not in_block and not pending:
-            self._incomplete_since = None
-        elif self._incomplete_since is None or (progress and not in_block):
-            self._incomplete_since = self.last_received
+            self.incomplete_since = None
+        elif self.incomplete_since is None or (progress and not in_block):
+            self.incomplete_since = self.last_received
 
     async def wait_expired(self, ping: Callable[[], None]) -> TimeoutKind:
         """Wait until a timeout expires, and return its kind. `ping` sends a keepalive PING to the client."""
@@ -58,7 +53,7 @@ class ConnectionTimeouts:
             now = trio.current_time()
             ping_due = self.last_received + limits.keepalive_interval
             idle = math.inf if self.idle_since is None else self.idle_since + limits.idle_timeout
-            begun = self._incomplete_since
+            begun = self.incomplete_since
             late = math.inf if begun is None else begun + limits.request_timeout
             if now >= late:
                 return TimeoutKind.INCOMPLETE_FRAME

@@ -21,7 +21,6 @@ from liftbridge.core.metadata.model import DurabilitySettings, PartitionKey, Par
 from liftbridge.core.metadata.replica_operations import AlterIsrOperation
 from liftbridge.core.metadata.replicas import ClusterOperationResult, PartitionChangeResult
 from liftbridge.core.replication.follower import (
-    AppendBatchesAction,
     FailReplicaAction,
     FollowerStateMachine,
     ResetLogAction,
@@ -38,6 +37,7 @@ from liftbridge.core.replication.messages import (
     ReplicationDataMessage,
     ToFollower,
 )
+from liftbridge.native._replication import AppendBatchesAction
 from liftbridge.sim.cluster.checks import follower_state
 from liftbridge.sim.cluster.context import BrokerContext
 from liftbridge.sim.cluster.messages import (

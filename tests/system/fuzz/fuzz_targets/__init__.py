@@ -19,6 +19,7 @@ NAMES = (
     "roundtrip",
     "acks",
     "parts",
+    "replication",
     "http2",
     "headers",
     "config",

@@ -15,8 +15,8 @@ from collections.abc import Awaitable
 
 import trio
 
+from liftbridge._log import LATENCY_BOUNDS
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
-from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.native._wire import DurationHistogram
 from liftbridge.net.nats.connection import MAX_PENDING, NatsConnection
 
@@ -31,6 +31,7 @@ class IngestConnection:
     A partition with too many pending acks calls `pause_reads`, and later `resume_reads`.
 
     Attributes:
+        paused_by: the partitions that have paused the reads.
         acks_awaited: whether a message in the last read needs an ack, in which case the next read
             is not delayed.
         batch_count: how many batches with messages that need an ack all partitions have appended.
@@ -42,7 +43,7 @@ class IngestConnection:
         self.connection = connection
         connection.pace = self._pace
         self._acks = acks
-        self._paused_by: set[object] = set()
+        self.paused_by: set[object] = set()
         self._released = trio.Event()
         self.acks_awaited = False
         self.batch_count = 0
@@ -63,19 +64,14 @@ class IngestConnection:
             )
         return self._down
 
-    @property
-    def is_reading(self) -> bool:
-        """Whether NATS is connected, and no partition has paused the reads."""
-        return self.connection.connected and not self._paused_by
-
     def pause_reads(self, partition: object) -> None:
         """Stop reading until the partition calls `resume_reads`."""
-        self._paused_by.add(partition)
+        self.paused_by.add(partition)
 
     def resume_reads(self, partition: object) -> None:
         """End the pause that a partition has requested, if any."""
-        if partition in self._paused_by:
-            self._paused_by.remove(partition)
+        if partition in self.paused_by:
+            self.paused_by.remove(partition)
             self._released.set()
 
     def _pace(self) -> Awaitable[None] | None:
@@ -84,14 +80,14 @@ class IngestConnection:
         messages = self.connection.messages
         flood = messages - self._messages >= FLOOD_MESSAGES and not self.acks_awaited
         self._messages, self.acks_awaited = messages, False
-        if not flood and not self._paused_by and self._acks.writer.queued < MAX_PENDING:
+        if not flood and not self.paused_by and self._acks.writer.queued < MAX_PENDING:
             return None
         return self._pause(flood=flood)
 
     async def _pause(self, *, flood: bool) -> None:
         if flood:
             await trio.sleep(FLOOD_PAUSE_SECONDS)
-        while self._paused_by:
+        while self.paused_by:
             self._released = trio.Event()
             await self._released.wait()
         await self._acks.wait_room()

@@ -47,6 +47,7 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.deletions import may_have_missed
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.log.reader import Framing
+from liftbridge.native._replication import TailSender
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     NonblockingResponseSender,
@@ -59,9 +60,6 @@ from liftbridge.protocol.reader_state import ReaderState
 from liftbridge.protocol.reasons import Reason
 
 READ_BYTES = 262144
-# The maximum number of bytes that a commit callback sends to one subscriber. Larger amounts are left to the
-# subscription's task, so that commits stay short.
-MAX_SERVED_BYTES = 65536
 
 
 @dataclass(slots=True)
@@ -261,21 +259,21 @@ def _first_read(frames: bytes, next_offset: int, scan: FilteredScan | None) -> i
     return first_offset(frames) if frames else next_offset
 
 
-class _LiveMessageSender:
+class _LiveMessageSender(TailSender):
     """The sender for a subscription that has caught up. It sends on each commit while the task sleeps.
 
-    Attributes:
-        offset: the next offset to read.
+    The base class has `serve`, and the attribute `offset`, which is the next one to read.
     """
 
-    __slots__ = ("_delivery", "_partition", "_replica", "_scan", "offset")
+    __slots__ = ("_cache",)
+
+    _partition: PartitionReplica
+    _outlet: NonblockingResponseSender
+    _scan: FilteredScan | None
 
     def __init__(self, partition: PartitionReplica, wanted: SubscriptionRange, delivery: Delivery) -> None:
-        self._partition = partition
-        self._replica = wanted.replica
-        self._scan = wanted.scan
-        self._delivery = delivery
-        self.offset = 0
+        super().__init__(partition, delivery.outlet, delivery.framing, wanted.scan, replica=wanted.replica)
+        self._cache = delivery.cache
 
     async def follow(self, offset: int) -> int:
         """Send messages from `offset` on each commit until the task is woken. Return the next offset."""
@@ -283,49 +281,20 @@ class _LiveMessageSender:
         await self._partition.waiters.wait(self.serve)
         return self.offset
 
-    def serve(self) -> bool:
-        """Send the committed messages, or return False to leave that to the task."""
-        partition, offset = self._partition, self.offset
-        limit = partition.replica_log.high_watermark + 1
-        # In these cases the subscription ends, and its task has to send the reason.
-        if not may_be_read(partition, replica=self._replica) or partition.is_final:
-            return False
-        if offset < _begin(partition):
-            return False  # messages were removed, and the task reports the gap
-        if offset >= limit:
-            return True
-        most = min(self._delivery.outlet.room, MAX_SERVED_BYTES)
-        if most <= 0:
-            return False
-        try:
-            read = partial(
-                partition.log.reader.read_frames,
-                offset,
-                limit,
-                self._delivery.framing,
-                most,
-                nowait=True,
-            )
-            if self._scan is not None:
-                return self._serve_filtered(self._scan, read, limit)
-            if _shareable(partition, offset):
-                content = partition.replica_log.log_version, self._delivery.framing
-                data, next_offset = self._delivery.cache.read_at_once(content, offset, limit, read)
-            else:
-                data, next_offset = read()
-        except (OSError, LogError):  # the subscription's task repeats the read and handles the error
-            return False
-        if data:
-            if not self._delivery.outlet.send_at_once(data):
-                return False
-            partition.replica_log.sent.add(next_offset - offset, len(data), time.monotonic())
-        self.offset = next_offset
-        return next_offset >= limit
+    def _read_shared(self, limit: int, most: int) -> Read:
+        partition = self._partition
+        read = partial(partition.log.reader.read_frames, self.offset, limit, self._framing, most, nowait=True)
+        if not _shareable(partition, self.offset):
+            return read()
+        content = partition.replica_log.log_version, self._framing
+        return self._cache.read_at_once(content, self.offset, limit, read)
 
-    def _serve_filtered(self, scan: FilteredScan, read: Callable[..., Read], limit: int) -> bool:
+    def _serve_filtered(self, limit: int, most: int) -> bool:
+        scan, reader = self._scan, self._partition.log.reader
+        assert scan is not None
         scan.only.reset()
-        data, next_offset = read(only=scan.only)
-        if data and not self._delivery.outlet.send_at_once(data):
+        data, next_offset = reader.read_frames(self.offset, limit, self._framing, most, True, scan.only)
+        if data and not self._outlet.send_at_once(data):
             return False
         deadline = scan.deadline
         scan.note(self.offset, next_offset, len(data), self._partition.replica_log.sent)

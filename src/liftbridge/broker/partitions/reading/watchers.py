@@ -28,9 +28,9 @@ from liftbridge._log import FilterIndex
 from liftbridge.broker.partitions.reading.frame_cache import Read
 from liftbridge.broker.partitions.reading.read_limits import read_soon
 from liftbridge.broker.partitions.reading.scans import REPORT_SECONDS, FilteredScan
-from liftbridge.broker.partitions.replica.commit_waiters import MAX_CALLBACKS_PER_COMMIT
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.log import LogError
+from liftbridge.native._replication import MAX_CALLBACKS_PER_COMMIT
 from liftbridge.net.rpc import NonblockingResponseSender
 from liftbridge.util.containment import retrying, run_contained
 

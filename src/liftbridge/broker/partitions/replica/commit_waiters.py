@@ -21,7 +21,7 @@ from typing import Any
 import outcome
 import trio
 
-MAX_CALLBACKS_PER_COMMIT = 16
+from liftbridge.native._replication import CommitCallbacks
 
 OnCommit = Callable[[], bool]
 """A callback that sends newly committed messages, or returns False to leave that to the waiting task. It must
@@ -29,14 +29,14 @@ not wake or cancel any task that waits for the partition. Its exceptions are rai
 they affect neither the commit nor the other readers."""
 
 
-class CommitWaiters:
-    """The tasks that wait for commits on one partition. `waiting` is never rebound, because C code keeps a
-    reference to that dict."""
+class CommitWaiters(CommitCallbacks):
+    """The tasks that wait for commits on one partition. A commit calls `committed` of the base class."""
 
-    __slots__ = ("on_change", "waiting")
+    __slots__ = ("on_change",)
+
+    waiting: dict[trio.lowlevel.Task, OnCommit | None]
 
     def __init__(self) -> None:
-        self.waiting: dict[trio.lowlevel.Task, OnCommit | None] = {}
         self.on_change: Callable[[], None] | None = None  # wakes the partition's watchers (`watchers.py`)
 
     async def wait(self, on_commit: OnCommit | None = None) -> None:
@@ -50,17 +50,9 @@ class CommitWaiters:
 
         await trio.lowlevel.wait_task_rescheduled(abort)
 
-    def committed(self) -> None:
-        """Notify the waiting tasks that the high watermark has moved."""
-        for number, (task, on_commit) in enumerate(list(self.waiting.items())):
-            try:
-                if number < MAX_CALLBACKS_PER_COMMIT and on_commit is not None and on_commit():
-                    continue
-                result: outcome.Outcome[None] = outcome.Value(None)
-            except Exception as error:
-                result = outcome.Error(error)
-            del self.waiting[task]
-            trio.lowlevel.reschedule(task, result)
+    def _wake_task(self, task: trio.lowlevel.Task, result: outcome.Outcome[None]) -> None:
+        del self.waiting[task]
+        trio.lowlevel.reschedule(task, result)
 
     def wake(self) -> None:
         """Wake all waiting tasks after a change other than a commit."""

@@ -22,7 +22,6 @@ from liftbridge.broker.partitions.replica.intake import NatsIntake
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
-from liftbridge.log import ReceivedBatches
 
 logger = logging.getLogger("liftbridge.partition")
 
@@ -71,7 +70,8 @@ class FollowerRole(ReplicaRole):
         if self._replica.may_have_missed_deletions:
             self._replica.replace_log("its log ends before deletions that compaction has removed since")
             return
-        self.fetcher = replicator.follow(self._replica)
+        self.fetcher = replicator.follow(self._replica, self._intake)
+        self.synced = self.fetcher.synced
         self._replica.services.role_changes.info("%s follows %s", self._replica, metadata.leader)
 
     async def _follow_later(self, fetcher: ReplicaFetcher) -> None:
@@ -106,30 +106,5 @@ class FollowerRole(ReplicaRole):
                 replicator.withdraw(replica, lost=False)
         replica.problems.set(PartitionProblemCategory.CONFLICT, problem)
 
-    def synced(self, offset: int) -> None:
-        """Report the synced offset to the leader."""
-        if self.fetcher is not None:
-            self.fetcher.progressed()
-
-    def appended(self, received: ReceivedBatches, count: int) -> None:
-        if self._intake.standby is not None:
-            self._intake.appended(received, count)
-
     def truncated(self) -> None:
         self._intake.truncated()
-
-    def written(self) -> None:
-        """Request a sync of newly appended batches, and report them to the leader now unless the sync
-        policy is `always`."""
-        replica = self._replica
-        assert self.fetcher is not None, f"{replica} was sent batches and does not follow"
-        if replica.settings.sync_policy != "always":
-            self.fetcher.progressed()
-        replica.request_sync(replica.log)
-
-    def advanced(self) -> None:
-        """Let subscribers read what the leader has committed."""
-        if self.fetcher is not None:
-            self._replica.advance(self.fetcher.machine.high_watermark)
-            if self._intake.standby is not None:
-                self._intake.committed()

@@ -113,24 +113,26 @@ class NatsIntake:
         "_registry",
         "_rules",
         "_sink",
-        "_subscriptions",
         "coverage",
         "is_first",
+        "is_storing",
         "recovery_generation",
         "replica",
         "standby",
         "state",
+        "subscriptions",
     )
 
     def __init__(self, replica: ReplicaLog, registry: IntakeRegistry, *, is_first: bool) -> None:
         self.replica = replica
         self.state = IntakeState.IDLE
+        self.is_storing = False  # whether that is STORING; an attribute, because each batch needs it
         self.coverage = Coverage(replica, registry.gaps)
         self.standby: Standby | None = None
         self.is_first = is_first
         self.recovery_generation = 0
         self._registry = registry
-        self._subscriptions: NatsSubscriptions | None = None
+        self.subscriptions: NatsSubscriptions | None = None
         self._sink: PartitionSink | None = None
         self._committer: BatchCommitter | None = None  # of a leader
         self._rules: tuple[object, ...] = ()  # under which it began to listen
@@ -176,14 +178,12 @@ class NatsIntake:
 
     @property
     def is_subscribed(self) -> bool:
-        return self._subscriptions is not None and self._subscriptions.active
+        return self.subscriptions is not None and self.subscriptions.active
 
     @property
     def refusal(self) -> str:
         """Why NATS refuses some of the subjects; empty if it does not."""
-        return (
-            "" if self._subscriptions is None else max(describe_refusals(self.replica, self._subscriptions))
-        )
+        return "" if self.subscriptions is None else max(describe_refusals(self.replica, self.subscriptions))
 
     @property
     def complete_standby(self) -> Standby | None:
@@ -198,6 +198,7 @@ class NatsIntake:
         before, sink, stored_until = self.state, self._sink, self._stored_until()
         for event in events:
             self.state = after(self.state, event)
+            self.is_storing = self.state is IntakeState.STORING
         if self.state in QUEUEING and before not in QUEUEING and sink is not None:
             self._refused_at_hold = sink.counts.messages_refused
         if self.state in HOLDING and before not in HOLDING and self.standby is not None:
@@ -231,7 +232,7 @@ class NatsIntake:
 
         `group` is the queue group of another server, to join.
         """
-        replica, subscriptions = self.replica, self._subscriptions
+        replica, subscriptions = self.replica, self.subscriptions
         if subscriptions is not None and (not subscriptions.active or (group and not subscriptions.can_join)):
             subscriptions.end()
             subscriptions = None
@@ -247,7 +248,7 @@ class NatsIntake:
         subscriptions.set_group(group or subscriptions.group)
         subscriptions.set_optional(is_optional=False)
         self._release_sink()
-        self._subscriptions, self._sink = subscriptions, sink
+        self.subscriptions, self._sink = subscriptions, sink
         adjust(replica, subscriptions)
         return subscriptions
 
@@ -259,10 +260,10 @@ class NatsIntake:
 
     def unsubscribe(self) -> None:
         """Stop receiving immediately, and forget all held messages."""
-        if self._subscriptions is not None:
-            self._subscriptions.end()
+        if self.subscriptions is not None:
+            self.subscriptions.end()
         self._release_sink()
-        self._subscriptions = self._committer = None
+        self.subscriptions = self._committer = None
         self._transition(IntakeEvent.UNSUBSCRIBE)
         if self.standby is not None:
             self.standby.reset()
@@ -292,8 +293,8 @@ class NatsIntake:
         if self.state is IntakeState.LISTENING and self._rules != listening_rules(self.replica):
             self.unsubscribe()
             self.listen()
-        elif self._subscriptions is not None:
-            adjust(self.replica, self._subscriptions)
+        elif self.subscriptions is not None:
+            adjust(self.replica, self.subscriptions)
             self._report_refusals()
 
     def interrupt(self, since_ns: int, *, was_silent: bool) -> None:
@@ -303,15 +304,15 @@ class NatsIntake:
             return
         if self.state is not IntakeState.STARTING:  # only that group keeps it from receiving messages twice
             self.leave_queue_group()
-        if self.state in LEADING and self._subscriptions is not None:
+        if self.state in LEADING and self.subscriptions is not None:
             is_shared = was_silent and bool(self.replica.stream.group)
             self.begin_gap(since_ns, _LOST_NATS, lasts_ns=DEAD_MEMBER_NS if is_shared else 0)
             self.fall_behind()
 
     def leave_queue_group(self) -> None:
         """Move to a new queue group, because NATS may count a dead connection as a member of this one."""
-        if self._subscriptions is not None:
-            self._subscriptions.set_group(new_queue_group(self.replica))
+        if self.subscriptions is not None:
+            self.subscriptions.set_group(new_queue_group(self.replica))
 
     def on_messages(self) -> None:
         """Send the negative acks of a sink that belongs to no leader. The NATS connection calls this."""
@@ -320,7 +321,7 @@ class NatsIntake:
 
     def _report_refusals(self) -> None:
         """Report the subjects that NATS refuses to a leader. The connection keeps retrying them."""
-        subscriptions = self._subscriptions if self.state in LEADING else None
+        subscriptions = self.subscriptions if self.state in LEADING else None
         if subscriptions is not None and set_refusal_problems(self.replica, subscriptions):
             self.begin_gap(self._stored_until(), "NATS refused a subscription of its leader")
 
@@ -524,8 +525,8 @@ class NatsIntake:
 
     async def wait_subscribed(self) -> None:
         """Wait until NATS has processed a leader's subscriptions to the partition's current subjects."""
-        if self.state in LEADING and self._subscriptions is not None:
-            await self._subscriptions.wait_changed()
+        if self.state in LEADING and self.subscriptions is not None:
+            await self.subscriptions.wait_changed()
 
     def fall_behind(self) -> None:
         """Hold new messages until those of a listener are stored, if this replica leads and has listeners."""
@@ -633,11 +634,11 @@ class NatsIntake:
 
     def hand_over(self) -> EndedLeadership:
         """Give up the subscriptions, whose sink goes on queueing messages for the next leader."""
-        subscriptions, replica = self._subscriptions, self.replica
+        subscriptions, replica = self.subscriptions, self.replica
         assert subscriptions is not None, f"{self} receives no messages"
         self.end_gap()
         self._transition(IntakeEvent.TRANSFER)
-        self._subscriptions, since = None, replica.log.last_timestamp
+        self.subscriptions, since = None, replica.log.last_timestamp
         leadership = EndedLeadership(
             name=str(self),
             sink=subscriptions.sink,
@@ -658,13 +659,13 @@ class NatsIntake:
 
     async def finish(self) -> None:
         """Unsubscribe, and wait until the messages in flight have arrived."""
-        if self._subscriptions is not None:
-            await self._subscriptions.finish()
+        if self.subscriptions is not None:
+            await self.subscriptions.finish()
 
     def close(self) -> None:
         """Store what has arrived and unsubscribe, before the log is closed."""
-        if self._subscriptions is not None:
-            self._subscriptions.end()
+        if self.subscriptions is not None:
+            self.subscriptions.end()
         if self.state is IntakeState.STARTING:
             self._transition(IntakeEvent.STARTED)
         self.resume()

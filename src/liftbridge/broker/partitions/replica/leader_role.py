@@ -44,6 +44,7 @@ from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.intake import LEADING, IntakeState
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter
+from liftbridge.net.poller import note_new_deadline
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import Reason
 
@@ -94,7 +95,8 @@ class LeaderRole(ReplicaRole):
         services = replica.services
         self._replica, self._log = replica, replica.log
         self._ingest, self._clock = services.ingest, services.clock
-        self.committer = BatchCommitter(self, replica)
+        self.committer = BatchCommitter(self, replica, intake)
+        self.synced, self.advanced = self.committer.synced, self.committer.advanced
         self._timer: trio.CancelScope | None = None  # its deadline completes the batch
         self._counted = -1  # the message count at the last call of `shrink_buffers`
         self._ids_dropped = self._log.deduplication.dropped
@@ -254,14 +256,6 @@ class LeaderRole(ReplicaRole):
 
     # -- callbacks of the committer
 
-    def admits(self) -> bool:
-        """Return whether the parts of lanes may be stored now, which must not pass held messages."""
-        return (
-            self._intake.state is IntakeState.STORING
-            and self._intake.is_subscribed
-            and self._ingest.is_reading
-        )
-
     def delay_batch(self, seconds: float) -> None:
         """Append the current batch after `seconds`, so that more messages can join it."""
         if self._timer is None:
@@ -271,6 +265,7 @@ class LeaderRole(ReplicaRole):
             self._timer = trio.CancelScope()
             self.spawn(partial(self._complete_batch_later, self._timer))
         self._timer.deadline = trio.current_time() + seconds
+        note_new_deadline()
 
     def cancel_delay(self) -> None:
         """Postpone the timer of `delay_batch`, because the batch was appended early."""
@@ -438,18 +433,7 @@ class LeaderRole(ReplicaRole):
         if refusals := sink.refusals():
             self._replica.services.acks.enqueue(refusals)
 
-    # -- callbacks of the log ----------------------------------------------------------------------------
-
     @property
     def acks_wait(self) -> bool:
         """Whether any received messages have not been acked yet."""
         return self._sink.acks_wait
-
-    def synced(self, offset: int) -> None:
-        """Commit the messages that were waiting for this sync, and resume reading from NATS."""
-        self.committer.synced(offset)
-        self._ingest.resume_reads(self)
-
-    def advanced(self) -> None:
-        """Commit the messages that the followers have now replicated."""
-        self.committer.commit(self._log.next_offset)

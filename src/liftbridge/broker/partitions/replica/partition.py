@@ -80,6 +80,8 @@ class PartitionReplica:
         is_named_leader: whether the metadata names this replica as the leader. The role changes later.
         is_new: whether the partition was just created or resumed, so that no leader has come before.
         replicates_only: whether the partition is paused, and its log is open only for replication.
+        serves_as_leader: whether it leads with an open log, even if the partition is paused.
+        is_final: whether the log will not grow any more. A mirror is read-only for publishers, but grows.
         space: the disk space monitor. Messages are refused while space is low. None disables the check.
         changed: called when `worst_problem` changes or `ready` is set.
         counts: counters of received messages. They carry over when a paused partition is resumed.
@@ -107,6 +109,7 @@ class PartitionReplica:
         "closing",
         "cut_off",
         "intake",
+        "is_final",
         "is_named_leader",
         "metadata",
         "predecessor",
@@ -114,6 +117,7 @@ class PartitionReplica:
         "ready",
         "replica_log",
         "replicates_only",
+        "serves_as_leader",
         "stream",
         "subscribers",
         "waiters",
@@ -158,6 +162,8 @@ class PartitionReplica:
         self.prefix = message_prefix(stream.name.encode(), metadata.id)
         self.replicates_only = replicates_only
         self._state = ReplicaState.PAUSED if metadata.paused and not replicates_only else ReplicaState.OPENING
+        self.serves_as_leader = False
+        self.is_final = self._has_final_log()
         self.subscribers = 0
         self.ready = _READY if metadata.paused else trio.Event()
         # A paused replica has no task and no log.
@@ -277,11 +283,6 @@ class PartitionReplica:
         return self._fetcher is not None and self._fetcher.machine.readable
 
     @property
-    def serves_as_leader(self) -> bool:
-        """Whether this replica leads with an open log. That includes a paused partition whose log is open."""
-        return self._state is ReplicaState.LEADING
-
-    @property
     def is_opening(self) -> bool:
         """Whether the log is being opened. `state` does not show that for a paused partition."""
         return self._state is ReplicaState.OPENING
@@ -352,11 +353,6 @@ class PartitionReplica:
         """Why messages are refused. Empty if they are not."""
         problem = self.worst_problem
         return "" if problem is None or problem.stores else str(problem)
-
-    @property
-    def is_final(self) -> bool:
-        """Whether the log will not grow any more. A mirror is read-only for publishers, but still grows."""
-        return self.replicates_only or (self.metadata.readonly and self.stream.mirror is None)
 
     @property
     def subscribes_to_nats(self) -> bool:
@@ -460,6 +456,7 @@ class PartitionReplica:
     def transition(self, event: ReplicaEvent, role: ReplicaRole | None = None) -> None:
         """Change the state according to `state.py`. A new role replaces the current one, which ends."""
         before, self._state = self._state, after(self._state, event)
+        self.serves_as_leader = self._state is ReplicaState.LEADING
         if before is not self._state and self._state is ReplicaState.OPENING:
             self.clear_ready()
         self._wake_task()
@@ -589,11 +586,15 @@ class PartitionReplica:
     def _set_metadata(self, stream: StreamRecord, metadata: PartitionRecord) -> None:
         self.stream = self.replica_log.stream = stream
         before, self.metadata, self.replica_log.metadata = self.metadata, metadata, metadata
+        self.is_final = self._has_final_log()
         if (metadata.erasures, metadata.purged) != (before.erasures, before.purged):
             self.intake.prepare_removal()
             self.replica_log.hide_removed()
         if metadata is not before:
             self._services.repairer.retry(self)
+
+    def _has_final_log(self) -> bool:
+        return self.replicates_only or (self.metadata.readonly and self.stream.mirror is None)
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         """Apply the stream's changed settings or subjects. Call this after `apply_metadata`."""

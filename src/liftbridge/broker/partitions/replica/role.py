@@ -26,7 +26,9 @@ from collections.abc import Awaitable, Callable, Set
 
 import trio
 
-from liftbridge.log import ReceivedBatches
+
+def _ignore(*_: object) -> None:
+    pass
 
 
 class ReplicaRole:
@@ -34,12 +36,18 @@ class ReplicaRole:
 
     Attributes:
         nursery: the nursery for the tasks of a leader or follower. None once it has been cancelled.
+        synced: handles a completed sync of all offsets below its argument.
+        advanced: handles progress of the followers, which may advance the high watermark.
+
+    The last two run for each batch, so roles set them to methods of the extensions.
     """
 
-    __slots__ = ("nursery",)
+    __slots__ = ("advanced", "nursery", "synced")
 
     def __init__(self) -> None:
         self.nursery: trio.Nursery | None = None
+        self.synced: Callable[[int], None] = _ignore
+        self.advanced: Callable[[], None] = _ignore
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start a task that is cancelled when the role ends. Do nothing if the role is already cancelled."""
@@ -64,23 +72,11 @@ class ReplicaRole:
     def acks_wait(self) -> bool:
         return False
 
-    def synced(self, offset: int) -> None:
-        """Handle a completed sync of all offsets below `offset`."""
-
     def conflicts(self, offset: int | None) -> None:
         """Handle that the leader lacks the committed messages from `offset` on, or no longer does (None)."""
 
-    def appended(self, received: ReceivedBatches, count: int) -> None:
-        """Handle an attempt to append the last `count` of the leader's batches."""
-
     def truncated(self) -> None:
         """Handle a truncation of the log."""
-
-    def written(self) -> None:
-        """Handle newly appended batches from the leader."""
-
-    def advanced(self) -> None:
-        """Handle progress of replication, which may advance the high watermark."""
 
     def shrink_buffers(self) -> None:
         """Release the memory of buffers that were not used since the last call."""

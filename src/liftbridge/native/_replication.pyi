@@ -1,0 +1,247 @@
+"""Types of the C core of replication. The files in `replication/` document the functions."""
+
+import uuid
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any, Final, Protocol, TypeAlias
+
+NEVER: Final[float]
+MAX_CALLBACKS_PER_COMMIT: Final[int]
+
+@dataclass
+class FetchPosition:
+    broker: str
+    broker_epoch: int
+    leader_epoch: int
+    session: int
+    next_offset: int
+    last_epoch: int
+    synced_offset: int
+    log_start: int
+    leader_time: float = ...
+
+@dataclass
+class FetchAcceptedResponse:
+    leader_epoch: int
+    session: int
+    high_watermark: int
+
+@dataclass(frozen=True)
+class LogDivergedResponse:
+    leader_epoch: int
+    session: int
+    epoch: int
+    end_offset: int
+
+@dataclass(frozen=True)
+class LogStartAheadResponse:
+    leader_epoch: int
+    session: int
+    log_start: int
+
+class FenceReason(Enum):
+    OLD_LEADER_EPOCH = ...
+    UNKNOWN_LEADER_EPOCH = ...
+    NOT_A_REPLICA = ...
+    OLD_BROKER_EPOCH = ...
+    OLD_SESSION = ...
+    NOT_LEADING = ...
+
+@dataclass(frozen=True)
+class FetchFencedResponse:
+    leader_epoch: int
+    session: int
+    reason: FenceReason
+
+@dataclass
+class BatchInfo:
+    first: int
+    next_offset: int
+    epoch: int
+    size: int
+
+@dataclass
+class ReplicationDataMessage:
+    leader_epoch: int
+    session: int
+    batches: tuple[BatchInfo, ...]
+    high_watermark: int
+    log_start: int
+    sent: float = ...
+
+_Answer: TypeAlias = FetchAcceptedResponse | LogDivergedResponse | LogStartAheadResponse | FetchFencedResponse
+_Turn: TypeAlias = tuple[Any, int]
+
+class LinkedPartition:
+    key: Final[tuple[uuid.UUID, int]]
+    receiver: Any
+    is_declared: Final[bool]
+    def __init__(self, key: tuple[uuid.UUID, int], receiver: object = None) -> None: ...
+
+class CreditScheduler:
+    credit: Final[int]
+    def offer(self, key: Hashable) -> int: ...
+    def remove(self, key: Hashable) -> int: ...
+    def sent(self, key: Hashable, size: int, more: bool) -> int: ...
+
+class FollowerProgress:
+    broker_epoch: int
+    session: int
+    next_offset: int
+    synced_offset: int
+    log_start: int
+    sent_offset: int
+    sent_epoch: int
+    verified: bool
+    last_fetch: float
+    followed_at: float
+    last_caught_up: float
+    left_isr_at: float
+    def __init__(self, last_caught_up: float = ...) -> None: ...
+    def position(self, durable: bool) -> int: ...
+    def renewed(self, fetch: FetchPosition) -> bool: ...
+    def followed(self, since: float, end: int, durable: bool) -> None: ...
+
+@dataclass
+class HighestAckableOffsets:
+    leader: int = -1
+    all: int = -1
+
+class AckLimitTracker:
+    def __init__(self, unclean: bool) -> None: ...
+    def close(self) -> None: ...
+
+class LeaderSteadyState:
+    broker: str
+    epoch: int
+    epoch_start: int
+    high_watermark: int
+    retired: bool
+    under_min_isr: bool
+    broker_epochs: Mapping[str, int]
+    followers: dict[str, FollowerProgress]
+    _replicas: tuple[str, ...]
+    _durable: bool
+    _acks: AckLimitTracker
+    def handle_fetch(self, fetch: FetchPosition, now: float) -> _Answer: ...
+    def has_more(self, broker: str) -> bool: ...
+    def data(
+        self, broker: str, session: int, batches: Iterable[BatchInfo] = (), now: float = ...
+    ) -> ReplicationDataMessage | None: ...
+    def commit(self) -> int: ...
+    def acks(self, lease: object, now: float) -> HighestAckableOffsets: ...
+    def has_lease(self, lease: object, now: float) -> bool: ...
+    def _verified(self, broker: str) -> FollowerProgress | None: ...
+    def _end(self) -> int: ...
+
+@dataclass
+class AppendBatchesAction:
+    count: int
+
+class NoAction: ...
+
+NOTHING: Final[NoAction]
+
+class FollowerSteadyState:
+    epoch: int
+    leader_start: int
+    damaged: bool
+    _broker: str
+    _broker_epoch: int
+    _high_watermark: int
+    _leader_committed: int
+    _answered: bool
+    _session: int | None
+    def changed_position(self) -> FetchPosition | None: ...
+    def position(self) -> FetchPosition | None: ...
+    def receive(self, message: _Answer | ReplicationDataMessage) -> Any: ...
+    def on_appended(self) -> int: ...
+    def advance_high_watermark(self) -> None: ...
+    def _report(self) -> FetchPosition: ...
+
+class LinkOutput:
+    queue: Final[deque[bytes]]
+    def __init__(
+        self, send_at_once: Callable[[bytes], bool], wake: Callable[[], None], read_cycle: object
+    ) -> None: ...
+    def add_message(self, message: bytes) -> None: ...
+    def flush(self) -> None: ...
+    def close(self) -> None: ...
+
+class FollowerLinkEnd:
+    def __init__(self, output: LinkOutput, window: int, max_payload: int) -> None: ...
+    def send(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
+    def forget(self, partition: LinkedPartition) -> None: ...
+    def return_credit(self) -> None: ...
+
+class _FetchReceiver(Protocol):
+    def on_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
+    def on_forgotten(self, partition: LinkedPartition) -> None: ...
+    def on_room(self) -> None: ...
+
+class LeaderLinkEnd:
+    broker: Final[str]
+    receiver: _FetchReceiver
+    turns: Final[CreditScheduler]
+    followed_at: Final[float]
+    sent_clock: Final[float]
+    def __init__(self, output: LinkOutput, broker: str, window: int, quantum: int) -> None: ...
+    def send(self, partition: LinkedPartition, answer: _Answer) -> None: ...
+    def send_clock(self, now: float) -> None: ...
+
+class FetchSession:
+    followers: Final[Any]
+    sender: Final[Any]
+    partition: Final[LinkedPartition]
+    number: Final[int]
+
+class SendCycle:
+    lease: Any
+    read_cycle: Any
+    now: Callable[[], float]
+    appended_bytes: int
+
+class BatchSender:
+    held_back: Final[dict[LinkedPartition, None]]
+    task_sleeps: bool
+    def __init__(self, link: LeaderLinkEnd, led: SendCycle) -> None: ...
+    def on_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
+    def on_room(self) -> None: ...
+    def can_send(self) -> bool: ...
+    def send_ready(self, reads: dict[object, object]) -> _Turn | None: ...
+
+class FollowerSessions:
+    _sessions: Final[dict[Any, FetchSession]]
+    def __init__(
+        self, led: SendCycle, partition: object, key: object, machine: LeaderSteadyState
+    ) -> None: ...
+    def offer(self) -> None: ...
+    def has_more(self, session: FetchSession) -> bool: ...
+    def send_batches(
+        self, session: FetchSession, payload: bytes, described: list[tuple[int, int, int, int]]
+    ) -> int: ...
+    def on_fetch(self, sender: BatchSender, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
+    def end_session(self, sender: BatchSender) -> FetchSession | None: ...
+    def _moved(self, before: int, now: float) -> None: ...
+
+class BatchReceiver:
+    link: FollowerLinkEnd | None
+    _linked: LinkedPartition
+    _stopped: bool
+    def __init__(
+        self, server: object, partition: object, listener: object, machine: FollowerSteadyState
+    ) -> None: ...
+    def synced(self, offset: int) -> None: ...
+
+class CommitCallbacks:
+    def committed(self) -> None: ...
+
+class TailSender:
+    offset: int
+    _framing: Final[bytes | int]
+    def __init__(
+        self, partition: object, outlet: object, framing: bytes | int, scan: object, *, replica: bool
+    ) -> None: ...
+    def serve(self) -> bool: ...

@@ -1,0 +1,141 @@
+# Collects the requests for syncs, and starts and ends the flushes of `SyncThread`.
+#
+# `GroupCommitFlusher` (log/flusher.py) documents the attributes and the invariants. It adds the task that waits for
+# delayed requests, and the worker threads.
+
+cdef enum:
+    MAX_FLUSHED_LOGS = 256  # per flush; applies separately to delayed and immediate requests
+    PARALLEL_SYNCS_COUNT = 4  # SYNC_THREADS in sync.h
+
+MAX_LOGS = MAX_FLUSHED_LOGS
+PARALLEL_SYNCS = PARALLEL_SYNCS_COUNT
+LATENCY_BOUNDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
+SLOW_SYNC_SECONDS = 5.0
+
+
+cdef class FlushScheduler:
+    """The base of `GroupCommitFlusher`, which defines `_now`, `_wake_task`, `_begin_in_workers` and
+    `_record_unexpected_error`."""
+
+    cdef readonly object _read_cycle, progress
+    cdef readonly dict _requests  # the callbacks for each log, in order
+    cdef readonly dict _due  # the Trio deadline for starting each log's sync
+    cdef dict in_thread  # the requests that `_thread` is syncing
+    cdef public object _poller
+    cdef public SyncThread _thread
+    cdef public bint _serving  # `run` is running and was not cancelled
+    cdef public int _running  # the number of threads still working on the current flush
+    cdef public object _flush_done  # an event that is set when the current flush ends, if a task is waiting
+    cdef public size_t _files_taken  # the progress of `_thread` that `stalled_for` has seen
+    cdef readonly double _flush_began
+    cdef public tuple _slow  # the end of the last slow sync, and how long it took
+    cdef readonly list counts
+    cdef readonly double seconds
+
+    def __init__(self, read_cycle, progress):
+        self._read_cycle, self.progress = read_cycle, progress
+        self._requests, self._due, self.in_thread = {}, {}, {}
+        self._slow = -INFINITY, 0.0
+        self.counts = [0] * (len(LATENCY_BOUNDS) + 1)
+
+    def request(self, log, done, failed, *, double delay=0) -> None:
+        """Request a sync of a log within `delay` seconds, or sooner if an earlier request is due first.
+
+        After the sync, one callback is called in this thread: `done` with the new synced offset, or `failed` with the
+        error, after which the log accepts no more changes. `failed` also gets any unexpected exception of the sync or
+        of `done`. An exception of `failed` ends the flusher.
+        """
+        cdef double due = (<object> self)._now() + delay if delay > 0 else -INFINITY
+        self._requests.setdefault(log, {})[done, failed] = None
+        if due < self._due.get(log, INFINITY):
+            self._due[log] = due
+            if delay > 0 or not self._read_cycle.later(self._begin_what_is_due):
+                (<object> self)._wake_task()
+
+    cpdef list _due_now(self):
+        cdef list urgent = [log for log, due in self._due.items() if due == -INFINITY]
+        if len(urgent) == len(self._due):
+            return urgent[:MAX_FLUSHED_LOGS]
+        now = (<object> self)._now()
+        delayed = [log for log, due in self._due.items() if -INFINITY < due <= now]
+        return urgent[:MAX_FLUSHED_LOGS] + delayed[:MAX_FLUSHED_LOGS]
+
+    def _begin_what_is_due(self) -> None:
+        """Start the next flush. Called at the end of a read cycle or of a flush."""
+        if self._running:
+            return  # this is called again when the running flush ends
+        try:
+            if self._serving:
+                self._begin(self._due_now())
+        except RuntimeError:  # no thread could be started; `run` retries and raises the error
+            (<object> self)._wake_task()
+        except Exception as error:  # the read cycle would contain it, and these logs would never be synced
+            (<object> self)._record_unexpected_error(error)
+        if self._due and not self._running:
+            (<object> self)._wake_task()  # `run` sleeps until the next request is due
+
+    cpdef _begin(self, list logs):
+        """Start a flush while none is running. Raises RuntimeError if no worker thread can be started."""
+        cdef list descriptors = [], rest = []
+        self._flush_began = self.progress.noted_at = time.perf_counter()
+        self._files_taken = min(len(logs), PARALLEL_SYNCS_COUNT)  # these begin at once
+        for log in logs:
+            if self._thread is None or (descriptor := log.begin_sync()) is None:
+                rest.append(log)
+            else:
+                descriptors.append(descriptor)
+                self.in_thread[log] = self._requests.pop(log)
+                del self._due[log]
+        if descriptors:
+            self._thread.begin(descriptors)
+            self._poller.syncing = True
+            self._running += 1
+        if rest:
+            (<object> self)._begin_in_workers(rest)
+
+    def _end_in_thread(self) -> bool:
+        """Collect the results of `SyncThread`. Return True, so that the poller keeps watching it."""
+        cdef dict taken = self.in_thread
+        cdef list results = []
+        self._poller.syncing = False
+        self.in_thread = {}
+        # Finish all syncs before the first callback, so that a callback that raises leaves no log locked.
+        for log, error in zip(taken, self._thread.end()):
+            try:
+                results.append(log.end_sync(error))
+            except Exception as failure:
+                results.append(failure)
+        self._end_share(taken, results)
+        return True
+
+    cpdef _end_share(self, dict taken, list results):
+        """Run the callbacks for the logs that one thread has synced. Must be called within a read cycle."""
+        cdef double now = time.perf_counter(), seconds = now - self._flush_began
+        self._running -= 1
+        self.counts[bisect_left(LATENCY_BOUNDS, seconds)] += len(taken)
+        self.seconds += len(taken) * seconds
+        if seconds >= SLOW_SYNC_SECONDS:
+            self._slow = now, seconds
+        try:
+            for callbacks, result in zip(taken.values(), results):
+                for done, failed in callbacks:
+                    report_sync(result, done, failed)
+        except BaseException as error:
+            (<object> self)._record_unexpected_error(error)
+        if self._running:
+            return
+        if self._flush_done is not None:
+            self._flush_done.set()
+            self._flush_done = None
+        if self._due:
+            self._read_cycle.later(self._begin_what_is_due)
+
+
+cdef report_sync(result, done, failed):
+    if isinstance(result, Exception):
+        failed(result)
+        return
+    try:
+        done(result)
+    except Exception as error:
+        failed(error)

@@ -1,0 +1,76 @@
+# The offsets of a log, and reads of its newest batches, which followers and waiting subscribers need for every batch.
+#
+# The subclasses `Log` (log/log.py) and `LogReader` (log/reader.py) add everything else.
+
+
+cdef class LogOffsets:
+    """The base of `Log`. Its attributes can be read in any thread."""
+
+    cdef readonly LogAppendState _state
+    cdef readonly LogAppender writer
+
+    def __init__(self, LogAppendState state not None, LogAppender writer not None):
+        self._state, self.writer = state, writer
+
+    @property
+    def start_offset(self):
+        """The offset of the oldest record, `next_offset` if there is none."""
+        return self._state.start_offset
+
+    @property
+    def next_offset(self):
+        return self._state.active.next_offset
+
+    @property
+    def synced_offset(self):
+        """The offset below which everything is on disk."""
+        return self.writer.synced_offset
+
+    @property
+    def last_epoch(self):
+        """The leader epoch of the last batch ever appended, 0 for none."""
+        return self._state.active.last_epoch
+
+
+cdef class ActiveSegmentReader:
+    """The base of `LogReader`. It serves the reads that need only the open active segment, and passes the others to
+    the subclass's `_read_frames` and `_read_batches`, which document the arguments."""
+
+    cdef readonly LogAppendState _state
+    cdef readonly LogAppender _writer
+
+    def __init__(self, LogAppendState state not None, LogAppender writer not None):
+        self._state, self._writer = state, writer
+
+    cdef LogSegment active_with(self, int64_t offset):
+        """Return the active segment if it is open and has this offset, and otherwise None."""
+        cdef LogSegment active = self._state.active
+        if self._state.closed or active.fd < 0 or not active.base_offset <= offset < active.next_offset:
+            return None
+        self._writer.used = True
+        return active
+
+    def read_frames(self, offset, limit, framing, max_bytes=262144, nowait=False, only=None):
+        cdef LogSegment active = self.active_with(offset)
+        state = <object> self._state
+        if active is not None and only is None and not (active.attributes & BATCH_EXPIRY or state.erased):
+            try:
+                read = active.read_frames(offset, limit, framing, max_bytes, nowait, 0, None, None, state.erased_keys)
+                if read[0]:
+                    return read
+            except CorruptBatchError:
+                pass  # the subclass locates the damage
+        return (<object> self)._read_frames(offset, limit, framing, max_bytes, nowait, only)
+
+    def read_batches(self, offset, epoch, max_bytes=262144, nowait=False):
+        cdef LogSegment active = self._state.active
+        if not self._state.closed and offset >= active.next_offset and epoch >= active.last_epoch:
+            return b"", []  # the replica is up to date, so do not reopen an idle log's file
+        if (active := self.active_with(offset)) is not None:
+            try:
+                read = active.read_batches(offset, epoch, max_bytes, nowait)
+                if read[1] and read[1][0][3] > BATCH_HEADER:  # a control batch may have to be trimmed
+                    return read
+            except CorruptBatchError:
+                pass
+        return (<object> self)._read_batches(offset, epoch, max_bytes, nowait)

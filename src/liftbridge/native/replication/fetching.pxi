@@ -1,0 +1,73 @@
+# The steady state of followers: appends the leader's batches, and reports the new position.
+#
+# `ReplicaFetcher` (broker/replication/fetcher.py) documents the attributes and the invariants. It adds sessions,
+# truncation and errors.
+
+
+cdef class BatchReceiver:
+    """The base of `ReplicaFetcher`, which defines `_act`, `_reject` and `_note_failed_append`."""
+
+    cdef readonly object partition, _log, _listener, _server
+    cdef readonly FollowerSteadyState machine
+    cdef public FollowerLinkEnd link
+    cdef public LinkedPartition _linked
+    cdef public bint _stopped
+
+    def __init__(self, server, partition, listener, FollowerSteadyState machine not None):
+        self._server, self.partition, self._listener, self.machine = server, partition, listener, machine
+        self._log = partition.log
+
+    def receive(self, message, bytes payload not None) -> None:
+        """Handle a message of the leader. An unexpected exception takes only this partition offline."""
+        try:
+            self._handle(message, payload)
+        except Exception as error:
+            self.partition.contain("replication", error)
+
+    cpdef _handle(self, message, bytes payload):
+        action = self.machine.receive(message)
+        if isinstance(action, AppendBatchesAction):
+            self.append(message, (<AppendBatchesAction> action).count, payload)
+        elif action is not NOTHING or not isinstance(message, ReplicationDataMessage):
+            (<object> self)._act(action, message)
+        if not self._stopped:
+            self.partition.advance(self.machine._high_watermark)
+            if self._listener.standby is not None:
+                self._listener.committed()
+
+    cdef append(self, ReplicationDataMessage message, int64_t count, bytes payload):
+        try:
+            received = parse_batches(message.batches, payload)
+        except ValueError as error:
+            (<object> self)._reject(str(error))
+            return
+        try:
+            self._log.writer.append_batches(received, count)
+        except (OSError, LogError) as error:
+            (<object> self)._note_failed_append(error)
+            return
+        finally:  # after an error, some of the batches may be in the log
+            if self._listener.standby is not None and not self._stopped:
+                self._listener.appended(received, count)
+        self._server.other_appends += 1
+        self.machine.on_appended()
+        if not self.partition.acks_need_sync:
+            self.report_progress()
+        self.partition.request_sync(self._log)
+
+    def synced(self, offset) -> None:
+        """Report the end of a sync to the leader."""
+        self.report_progress()
+
+    cdef report_progress(self):
+        cdef FetchPosition fetch = self.machine.changed_position()
+        if fetch is not None and self.link is not None:
+            self.link.send(self._linked, fetch)
+
+
+cdef object parse_batches(tuple batches, bytes payload):
+    """Return the `ReceivedBatches` in `payload`. Raises ValueError if they differ from their descriptions."""
+    received = ReceivedBatches(payload, batches[0].first)
+    if list(received) != [(each.first, each.next_offset, each.epoch, each.size) for each in batches]:
+        raise ValueError("the batches are not those that were announced in the message header")
+    return received

@@ -1,0 +1,90 @@
+# The outgoing bytes of a link between servers. Everything that one read cycle adds leaves in one frame.
+#
+# Invariants:
+# - Bytes leave in the order in which they were added. Nothing is sent inline while `queue` has earlier ones.
+# - A payload directly follows the message whose last record describes it.
+
+cdef enum:
+    # The maximum size of a message that packs the records of many partitions. Released servers accept no larger ones.
+    MAX_RECORDS_BYTES = 8192
+    MAX_FRAME_BYTES = 262144  # what a call accepts without waiting
+
+
+cdef bytes message_prefix(size_t size):
+    cdef uint8_t prefix[5]
+    prefix[:] = [0, <uint8_t> (size >> 24), <uint8_t> (size >> 16), <uint8_t> (size >> 8), <uint8_t> size]
+    return prefix[:5]
+
+
+@cython.final
+cdef class LinkOutput:
+    """Collects the messages of a link, and sends them at the end of the read cycle.
+
+    Arguments:
+        send_at_once: sends bytes if all of them fit, and otherwise returns False.
+        wake: wakes the link's task, which must call `flush` and then send and remove the items of `queue`.
+    """
+
+    cdef readonly object queue
+    cdef object send_at_once, wake, read_cycle
+    cdef list records, parts
+    cdef size_t records_size, parts_size
+    cdef bint is_due, is_closed
+
+    def __init__(self, send_at_once, wake, read_cycle):
+        self.send_at_once, self.wake, self.read_cycle = send_at_once, wake, read_cycle
+        self.queue, self.records, self.parts = deque(), [], []
+
+    cpdef add_record(self, bytes record):
+        """Add a record to the current message."""
+        if not record:
+            return
+        if self.records_size + len(record) > MAX_RECORDS_BYTES:
+            self.end_records()
+        self.records.append(record)
+        self.records_size += len(record)
+        self.flush_soon()
+
+    cpdef add_message(self, bytes message):
+        """Add a message of its own."""
+        self.end_records()
+        self.add_part(message_prefix(len(message)))
+        self.add_part(message)
+        self.flush_soon()
+
+    cdef flush_soon(self):
+        if not self.is_due:
+            self.is_due = True
+            if not self.read_cycle.before_end(self.flush):
+                self.wake()
+
+    cdef end_records(self):
+        if self.records:
+            self.add_part(message_prefix(self.records_size) + b"".join(self.records))
+            self.records, self.records_size = [], 0
+
+    cdef add_part(self, bytes part):
+        if self.parts_size + len(part) > MAX_FRAME_BYTES:
+            self.send_parts()
+        self.parts.append(part)
+        self.parts_size += len(part)
+        if self.parts_size >= MAX_FRAME_BYTES:  # a large part is sent alone, without a copy
+            self.send_parts()
+
+    cdef send_parts(self):
+        cdef bytes frame = b"".join(self.parts)
+        self.parts, self.parts_size = [], 0
+        if frame and not self.is_closed and (self.queue or not self.send_at_once(frame)):
+            self.queue.append(frame)
+            self.wake()
+
+    def flush(self) -> None:
+        """Send or queue everything that has been added."""
+        self.is_due = False
+        self.end_records()
+        self.send_parts()
+
+    def close(self) -> None:
+        """Drop all that has not been sent, now and in the future."""
+        self.is_closed = True
+        self.queue.clear()

@@ -1,0 +1,264 @@
+# The steady state of leaders: sends new batches and high watermarks, and commits what the followers report.
+#
+# Partitions queue up on their links during a read cycle. At its end, each link sends the batches of all of them in one
+# frame. The subclasses in broker/replication/followers.py document the attributes, and handle what may have to wait:
+# followers that are catching up, reads from the disk, and errors.
+#
+# Invariants:
+# - A link sends inline only while its task sleeps, so the two never share a turn.
+# - An unexpected exception takes only its partition offline.
+
+cdef enum:
+    MAX_INLINE_TURNS = 512  # the link's task continues with further partitions, after other tasks have run
+    NOT_SENT = -2
+
+
+cdef class FollowerSessions
+cdef class BatchSender
+
+
+@cython.final
+cdef class FetchSession:
+    """The latest fetch session of a partition on one link. It is the `receiver` of `partition`."""
+
+    cdef readonly FollowerSessions followers
+    cdef readonly BatchSender sender
+    cdef readonly LinkedPartition partition
+    cdef readonly int64_t number
+    cdef int64_t sent_high_watermark, sent_log_start
+
+
+cdef class SendCycle:
+    """The links that have something to send in this read cycle. The base of `LedPartitionRegistry`."""
+
+    cdef public object lease, read_cycle, now
+    cdef public int64_t appended_bytes
+    cdef readonly dict _awaiting_lease
+    cdef dict due
+
+    def __cinit__(self):
+        self.due, self._awaiting_lease = {}, {}
+
+    def send_due(self) -> None:
+        """Let the links send. They share their reads, because the followers of a partition need the same batches."""
+        cdef BatchSender sender
+        cdef dict due = self.due, reads = {}
+        self.due = {}
+        for sender in due:
+            if sender.task_sleeps and (sender.send_ready(reads) is not None or sender.can_send()):
+                (<object> sender).wake_task()
+
+
+cdef class BatchSender:
+    """Sends the batches of all partitions on one link. The base of `FollowerLink`.
+
+    The subclass defines `wake_task`, `is_catch_up_due`, `on_first_fetch` and `on_forgotten`.
+    """
+
+    cdef readonly LeaderLinkEnd link
+    cdef readonly SendCycle _led
+    cdef public object window
+    cdef readonly dict held_back
+    cdef public bint task_sleeps
+    cdef dict unsent_watermarks  # the partitions whose new high watermark waits for the next frame
+
+    def __init__(self, LeaderLinkEnd link not None, SendCycle led not None):
+        self.link, self._led = link, led
+        self.held_back, self.unsent_watermarks = {}, {}
+
+    def on_fetch(self, LinkedPartition partition, FetchPosition fetch) -> None:
+        cdef FetchSession session = partition.receiver
+        if session is None or fetch.leader_epoch > session.followers.machine.epoch:
+            (<object> self).on_first_fetch(partition, fetch)
+        else:
+            session.followers.on_fetch(self, partition, fetch)
+        if self.held_back and (<object> self).is_catch_up_due():
+            (<object> self).wake_task()
+
+    cpdef on_room(self):
+        """Send the queued partitions, if possible: at the end of the read cycle, or else from the link's task."""
+        if self.can_send():
+            if self._led.due or self._led.read_cycle.before_end(self._led.send_due):
+                self._led.due[self] = None
+            else:
+                (<object> self).wake_task()
+
+    cdef delay_watermark(self, LinkedPartition partition):
+        """Send a partition's high watermark with the next batches, or when the poller returns to Trio."""
+        self.unsent_watermarks[partition] = None
+        if len(self.unsent_watermarks) == 1:
+            self._led.read_cycle.postpone(self.send_watermarks)
+
+    def send_watermarks(self) -> None:
+        self.offer_watermarks()
+        self.on_room()
+
+    cdef offer_watermarks(self):
+        for partition in self.unsent_watermarks:
+            self.link.turns.offer(partition)
+        self.unsent_watermarks.clear()
+
+    cpdef bint can_send(self) except -1:
+        """Whether a partition is queued, and the link has both credit and room for it."""
+        return self.link.turns.is_ready() and not self.link.link_output.queue
+
+    cpdef tuple send_ready(self, dict reads):
+        """Serve the queued partitions that need not wait. Returns the turn of the first one that does, or None."""
+        cdef CreditScheduler turns = self.link.turns
+        cdef LinkedPartition partition
+        cdef FetchSession session
+        cdef int64_t size, sent
+        if self.can_send():
+            self.offer_watermarks()
+        for _ in range(MAX_INLINE_TURNS):
+            if not self.can_send():
+                break
+            partition, size = turns.next()
+            if (session := partition.receiver) is None:
+                turns.remove(partition)
+                continue
+            sent = session.followers.send_at_once(session, size, reads)
+            if sent == NOT_SENT:
+                return partition, size
+            turns.sent(partition, sent, session.followers.has_more(session))
+        return None
+
+
+cdef class FollowerSessions:
+    """The fetch sessions of one partition in one leader epoch. The base of `PartitionFollowerTracker`.
+
+    The subclass defines `note_followers`.
+    """
+
+    cdef readonly SendCycle _led
+    cdef readonly LeaderSteadyState machine
+    cdef readonly object partition, key, _reader
+    cdef readonly dict _sessions  # by `BatchSender`
+
+    def __init__(self, SendCycle led not None, partition, key, LeaderSteadyState machine not None):
+        self._led, self.partition, self.key, self.machine = led, partition, key, machine
+        self._reader = partition.log.reader
+        self._sessions = {}
+
+    def appended(self, int64_t size) -> None:
+        """Send newly appended batches of `size` bytes to the followers without waiting for the local sync."""
+        self._led.appended_bytes += size
+        self.offer()
+
+    cpdef offer(self):
+        """Queue the partition on the link to each of its followers."""
+        cdef FetchSession session
+        for session in self._sessions.values():
+            session.sender.link.turns.offer(session.partition)
+            session.sender.on_room()
+
+    cpdef bint has_more(self, FetchSession session) except -1:
+        """Whether the log has batches that have yet to be sent in a session."""
+        return self.sendable(session) is not None and self.machine.has_more(session.sender.link.broker)
+
+    cdef FollowerProgress sendable(self, FetchSession session):
+        cdef FollowerProgress progress = self.machine._verified(session.sender.link.broker)
+        return progress if progress is not None and progress.session == session.number else None
+
+    cdef int64_t send_at_once(self, FetchSession session, int64_t size, dict reads) except -1:
+        """Send about `size` bytes of batches and return their size, or NOT_SENT if the link's task has to do that."""
+        cdef FollowerProgress progress = self.sendable(session)
+        if progress is None:
+            return 0
+        if session.sender.link.broker not in self.machine.isr.committed:
+            return NOT_SENT  # a replica that is out of sync is throttled
+        place = self, progress.sent_offset, progress.sent_epoch, size
+        try:
+            if (read := reads.get(place)) is None:
+                read = reads[place] = self._reader.read_batches(progress.sent_offset, progress.sent_epoch, size, True)
+            return self.send_batches(session, read[0], read[1])
+        except (OSError, LogError):
+            return NOT_SENT  # the task repeats the read and handles the error
+        except Exception as error:
+            self.partition.contain("replication", error)
+            return 0
+
+    cpdef int64_t send_batches(self, FetchSession session, bytes payload, list described) except -1:
+        """Send the result of `read_batches`, and return its size. An empty one is sent if an offset has changed."""
+        cdef LeaderLinkEnd link = session.sender.link
+        cdef ReplicationDataMessage data = self.machine.data(
+            link.broker, session.number, [BatchInfo(*each) for each in described]
+        )
+        if data is None:
+            return 0
+        if not described and (data.high_watermark, data.log_start) == (
+            session.sent_high_watermark, session.sent_log_start
+        ):
+            return 0
+        session.sent_high_watermark, session.sent_log_start = data.high_watermark, data.log_start
+        return link.send_data(session.partition, data, payload)
+
+    def commit(self) -> HighestAckableOffsets:
+        """Advance the high watermark after a local append or sync, and return the highest ackable offsets."""
+        cdef int64_t before = self.machine.high_watermark
+        cdef double now = self._led.now()
+        if self.machine.commit() != before:
+            self.delay_watermark()
+        if now >= self._led.lease.until:
+            # The lease from the controller has expired. Acks are still safe if every replica that could be elected has
+            # recently followed this leader, so refresh when each follower was last seen.
+            (<object> self).note_followers()
+            if self.partition.role.acks_wait:
+                self._led._awaiting_lease[self] = None
+        return self.machine.acks(self._led.lease, now)
+
+    cdef delay_watermark(self):
+        cdef FetchSession session
+        for session in self._sessions.values():
+            session.sender.delay_watermark(session.partition)
+
+    cpdef on_fetch(self, BatchSender sender, LinkedPartition partition, FetchPosition fetch):
+        """Handle a fetch position that has arrived on a link."""
+        try:
+            self.handle_fetch(sender, partition, fetch)
+        except Exception as error:
+            self.partition.contain("replication", error)
+
+    cdef handle_fetch(self, BatchSender sender, LinkedPartition partition, FetchPosition fetch):
+        cdef int64_t before = self.machine.high_watermark
+        cdef double now = self._led.now()
+        cdef FetchSession session = self._sessions.get(sender)
+        cdef bint begins = session is None or session.number != fetch.session
+        answer = self.machine.handle_fetch(fetch, now)
+        if begins:
+            self.begin_session(sender, partition, fetch.session)
+        elif sender.window.size:
+            sender.window.confirm(self.key, fetch.next_offset)
+        if begins or not isinstance(answer, FetchAcceptedResponse):
+            sender.link.send(partition, answer)
+        if isinstance(answer, FetchAcceptedResponse):
+            if begins or self.machine.has_more(fetch.broker):
+                sender.link.turns.offer(partition)
+                sender.on_room()
+            if begins or fetch.broker not in self.machine.isr.committed:
+                (<object> self._led).check_isr(self)
+            self._moved(before, now)
+
+    cdef begin_session(self, BatchSender sender, LinkedPartition partition, int64_t number):
+        cdef FetchSession session = FetchSession.__new__(FetchSession)
+        self.end_session(sender)
+        session.followers, session.sender, session.partition, session.number = self, sender, partition, number
+        session.sent_high_watermark = NOT_SENT
+        self._sessions[sender] = partition.receiver = session
+
+    cpdef FetchSession end_session(self, BatchSender sender):
+        """Remove and return the fetch session on a link, or None if there is none."""
+        cdef FetchSession session = self._sessions.pop(sender, None)
+        if session is not None:
+            session.partition.receiver = None
+            sender.window.forget(self.key)
+        return session
+
+    cpdef _moved(self, int64_t before, double now):
+        """Propagate the high watermark if it has advanced from `before`, and send any acks that are now due."""
+        cdef bint lacks_lease = now >= self._led.lease.until or self in self._led._awaiting_lease
+        if self.machine.high_watermark != before:
+            self.delay_watermark()
+        role = self.partition.role
+        if self.machine.high_watermark > self.partition.high_watermark or (lacks_lease and role.acks_wait):
+            role.advanced()

@@ -1,0 +1,253 @@
+"""One end of an HTTP/2 stream, on which a task receives and sends gRPC messages under flow control.
+
+The base class `GrpcCallStream` implements the synchronous operations in C. The texts call the other end the
+client, although it is another server on a link.
+
+Invariant: the send windows are reduced in the same step in which bytes are written, so a cancelled task leaks
+none.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Protocol
+
+import trio
+
+from liftbridge.native._wire import STREAM_CHUNK, ConnectionFlowControl, GrpcCallStream
+from liftbridge.net.sockets import ReadCycle
+from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
+from liftbridge.protocol.http2 import Http2ErrorCode, Http2StreamFailure
+from liftbridge.protocol.reasons import Reason
+
+from .errors import RpcFailedError, rpc_error
+
+
+class StreamCarrier(Protocol):
+    """What a stream needs of its connection. `connection.py` documents the members."""
+
+    read_cycle: ReadCycle
+
+    @property
+    def last_received(self) -> float: ...
+    async def wait_for_room(self) -> None: ...
+    def pass_room_on(self) -> None: ...
+
+
+class Http2MessageStream(GrpcCallStream):
+    """One end of an HTTP/2 stream. `gzip` says whether received messages may be compressed."""
+
+    __slots__ = ("_arrived", "_gzip", "_window_changed", "connection")
+
+    def __init__(
+        self, flow: ConnectionFlowControl, stream_id: int, connection: StreamCarrier, *, gzip: bool = False
+    ) -> None:
+        self.connection = connection
+        self._gzip = gzip
+        self._arrived: trio.Event | None = None
+        self._window_changed: trio.Event | None = None
+
+    # Receiving: called by the reader of the connection.
+
+    def feed(self, data: bytes | bytearray, flow_length: int) -> None:
+        """Handle the payload of a DATA frame that the connection's `Http2FrameReader` has not taken.
+
+        `data` has no padding, and `flow_length` is what the frame takes from the windows. Raises
+        Http2StreamFailure if the client exceeds the window or has already ended the stream.
+        """
+        if self.ended:
+            raise Http2StreamFailure(
+                self.id, Http2ErrorCode.STREAM_CLOSED, "DATA after the end of the stream"
+            )
+        self.receive_window -= flow_length
+        if self.receive_window < 0:
+            raise Http2StreamFailure(
+                self.id, Http2ErrorCode.FLOW_CONTROL_ERROR, "DATA beyond the stream's window"
+            )
+        if self.finished:
+            self.flow.give_back(flow_length)
+            return
+        self.add(data, flow_length - len(data))
+        self.on_data()
+
+    def feed_end(self) -> None:
+        """Record that the client has finished sending."""
+        self.ended = True
+        if self.needed:
+            self.wake()
+
+    def grow_window(self, increment: int) -> None:
+        """Change the send window. The client's SETTINGS may also reduce it, even below zero.
+
+        Raises Http2StreamFailure if it exceeds the maximum of HTTP/2.
+        """
+        self.send_window += increment
+        if self.send_window > http2.MAX_WINDOW:
+            raise Http2StreamFailure(
+                self.id, Http2ErrorCode.FLOW_CONTROL_ERROR, "the stream's window overflows"
+            )
+        if self.send_window > 0:
+            self.wake_sender()
+
+    def wake_sender(self) -> None:
+        if self._window_changed is not None:
+            self._window_changed.set()
+
+    def wake(self) -> None:
+        """Wake the handler, which waits for more data."""
+        self.needed = 0
+        if self._arrived is not None:
+            self._arrived.set()
+
+    # Receiving: called by the task of the handler.
+
+    async def receive_message(self) -> bytes | None:
+        """Return the next request message, None at the end of the stream.
+
+        Raises RpcFailedError if the message is too long, invalid or cut off.
+        """
+        while True:
+            needed = PREFIX_SIZE
+            flag, length = self.first_header()
+            if length >= 0:
+                self._check_message(flag, length)
+                needed += length
+                if self.waiting >= needed:
+                    return self._take_message(flag, needed)
+            if not await self._wait(needed):
+                return None
+
+    async def receive_batch(self) -> bytes | None:
+        """Return all complete messages that have arrived, at least one. See `receive_message` for errors."""
+        while True:
+            end, flag, length = self.whole(self.max_message)
+            if end:
+                batch = self.take(end)
+                self.consumed(end)
+                return batch
+            if length >= 0:
+                self._check_message(flag, length)
+                if self.waiting >= PREFIX_SIZE + length:
+                    return self._take_compressed_batch()
+            if not await self._wait(PREFIX_SIZE + max(length, 0)):
+                return None
+
+    def _take_compressed_batch(self) -> bytes:
+        """Decompress the complete messages, until they fill a chunk. The first one must be complete."""
+        batch = bytearray()
+        while len(batch) < STREAM_CHUNK:
+            flag, length = self.first_header()
+            if length < 0 or self.waiting < PREFIX_SIZE + length:
+                break
+            try:
+                self._check_message(flag, length)
+                batch += message_frame(self._take_message(flag, PREFIX_SIZE + length))
+            except RpcFailedError:
+                if not batch:
+                    raise
+                break  # the handler gets the earlier messages first, and the error with its next call
+        return bytes(batch)
+
+    def _take_message(self, flag: int, size: int) -> bytes:
+        """Remove and return the first message, of `size` bytes with its prefix. An invalid one stays."""
+        if flag:
+            message = _decompress(self.peek(size)[PREFIX_SIZE:], self.max_message)
+            self.take(size, size)
+        else:
+            message = self.take(size, PREFIX_SIZE)
+        self.consumed(size)
+        return message
+
+    def _check_message(self, flag: int, length: int) -> None:
+        if flag > self._gzip:
+            raise rpc_error(
+                Reason.INTERNAL,
+                f"invalid compression flag {flag}: it must be 0, or 1 with `grpc-encoding: gzip`",
+            )
+        if length > self.max_message:
+            raise rpc_error(
+                Reason.MESSAGE_TOO_LARGE,
+                f"a request message of {length} bytes; the limit is {self.max_message} "
+                "(limits.request.max.bytes)",
+            )
+
+    async def _wait(self, needed: int) -> bool:
+        """Wait until `needed` bytes have arrived. Return False if the client has ended the stream."""
+        if self.ended:
+            if self.waiting:
+                raise rpc_error(Reason.INTERNAL, "the request ends in the middle of a message")
+            return False
+        self.needed = needed
+        self.give_back_ahead()
+        self._arrived = trio.Event()
+        try:
+            await self._arrived.wait()
+        finally:
+            self.needed = 0
+            self._arrived = None
+        return True
+
+    # Sending.
+
+    async def send_reserved(self, data: bytes | memoryview, *, is_complete: bool) -> None:
+        """Send bytes whose memory the caller accounts for. With `is_complete`, a message ends there."""
+        rest = memoryview(data)
+        while rest:
+            await self._wait_for_room()
+            rest = rest[self._write(rest, is_complete=is_complete) :]
+        await trio.lowlevel.checkpoint()
+
+    def _write(self, data: memoryview, *, is_complete: bool) -> int:
+        """Write as much as both windows and the send buffer allow, and return the number of bytes."""
+        flow = self.flow
+        count = min(len(data), STREAM_CHUNK, self.send_window, flow.send_room())
+        if count <= 0 or self.finished:  # possible after a response has been read again
+            return 0
+        self.send_window -= count
+        flow.send_window -= count
+        is_whole = count == len(data) and not self.mid_message
+        self.mid_message = count < len(data) or not is_complete
+        with self.connection.read_cycle:  # flush now, not in the next iteration of Trio's loop
+            if not self.responding:
+                flow.write(self.response_headers())
+            self.write_data(data[:count])
+        flow.note_sent(count, is_whole)
+        self.connection.pass_room_on()
+        return count
+
+    async def _wait_for_room(self) -> None:
+        """Wait until both windows and the send buffer have room."""
+        connection = self.connection
+        while True:
+            if self.finished:
+                # The client reset the stream just before the handler resumed. This checkpoint delivers the
+                # pending cancellation.
+                await trio.lowlevel.checkpoint()
+                raise trio.ClosedResourceError("the call has ended")
+            if self.send_window <= 0:
+                connection.pass_room_on()
+                self._window_changed = trio.Event()
+                try:
+                    await self._window_changed.wait()
+                finally:
+                    self._window_changed = None
+                continue
+            if self.flow.send_room() > 0:
+                return
+            await connection.wait_for_room()
+
+
+def _decompress(data: bytes, limit: int) -> bytes:
+    """Decompress a gzip message, and stop as soon as it exceeds `limit` bytes. Raises RpcFailedError."""
+    decompressor = zlib.decompressobj(16 + zlib.MAX_WBITS)
+    try:
+        message = decompressor.decompress(data, limit + 1)
+    except zlib.error as error:
+        raise rpc_error(Reason.INTERNAL, f"a compressed message is not valid gzip: {error}") from None
+    if len(message) > limit:
+        text = f"a decompressed request is too large; the limit is {limit} (limits.request.max.bytes)"
+        raise rpc_error(Reason.MESSAGE_TOO_LARGE, text)
+    if not decompressor.eof or decompressor.unused_data:
+        raise rpc_error(Reason.INTERNAL, "a compressed message is not exactly one gzip stream")
+    return message
