@@ -568,6 +568,7 @@ class EpollLoop:
     syncing: bool
     may_spin: bool
     must_ask_trio: bool
+    task: object
     @property
     def spins(self) -> int: ...
     def fileno(self) -> int: ...

@@ -13,7 +13,7 @@ Invariants:
   it is closed.
 * Read callbacks run one at a time and never block. An exception from a callback is raised by the `read_ready`
   call that registered it.
-* The poller returns to Trio's run loop whenever another task is ready to run.
+* The poller returns to Trio's run loop whenever another task is ready to run, and after 5 ms at most.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ class SocketPoller(EpollLoop, trio.abc.Instrument):
 
     async def serve(self) -> None:
         """Call readers and writers until cancelled."""
+        self.task = trio.lowlevel.current_task()
         trio.lowlevel.add_instrument(self)
         try:
             while True:

@@ -208,6 +208,8 @@ async def test_work_of_trio_waits_for_one_poll_iteration_at_most(pair, cause):
         if len(calls) == 5 and cause == "task":
             woken.set()
         elif len(calls) == 5 and cause == "thread":
+            if poller.POSSIBLE:
+                poller.current_poller().task_scheduled(None)  # the task that has just started the thread
             trio.lowlevel.current_trio_token().run_sync_soon(woken.set)
         elif len(calls) == 5:
             scope.deadline = trio.current_time() + 1e-6

@@ -65,7 +65,8 @@ cdef class EpollLoop:
     cdef set cycles  # the read cycles that have `postpone` callbacks
     cdef long long trio_due  # Trio's next deadline, on the clock of `poll_now`
     cdef uint64_t ready_tasks  # how many tasks have become ready since Trio began to wait
-    cdef uint64_t other_tasks  # how many tasks have become ready since the last `run`, counting the poller's own
+    cdef long long threads_until  # until when a worker thread is likely to finish, because a task has just run
+    cdef public object task  # the poller's own
     cdef public bint must_ask_trio  # set by a callback that has changed a deadline, or by a thread that has called Trio
     cdef public bint syncing  # whether an fsync is in progress, which takes longer than a response from NATS
     cdef public bint may_spin  # whether the loop may busy-wait
@@ -127,7 +128,8 @@ cdef class EpollLoop:
 
     def task_scheduled(self, task) -> None:
         self.ready_tasks += 1
-        self.other_tasks += 1
+        if task is not self.task:
+            self.threads_until = poll_now() + SLICE_NS
 
     def run(self, idle_seconds) -> None:
         """Handle the pending events, and keep polling while Trio has nothing to do.
@@ -138,15 +140,13 @@ cdef class EpollLoop:
         cdef ReadCycle read_cycle
         cdef long long now, until = poll_now() + SLICE_NS
         cdef int count = poll_wait(self.epoll_set, events, 0)
-        cdef bint may_have_threads = self.other_tasks > 1  # a task that has just run may have started one
-        self.other_tasks = 0
         while count or self.resting:
             self.dispatch(events, count)
             if self.syncing or not count:
                 self.rest()  # run the idle callbacks while the disk syncs, so that they do not delay the acks
             if self.ready_tasks > 1 or (now := poll_now()) >= min(until, self.trio_due):
                 break
-            if may_have_threads or self.must_ask_trio:
+            if now < self.threads_until or self.must_ask_trio:
                 self.must_ask_trio = False
                 self.trio_due = now + <long long> (min(<double> idle_seconds(), 60) * 1e9)
                 if self.trio_due <= now:
