@@ -8,6 +8,7 @@ servers.
 
 from __future__ import annotations
 
+import argparse
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
@@ -57,6 +58,61 @@ def check_addresses(servers: Iterable[str]) -> None:
 
         for server in servers:
             split_address(server)
+
+
+def add_flags(group: argparse._ArgumentGroup, server: str, text: str) -> list[argparse.Action]:
+    """Add the connection flags that a named context can store, and return those that name files.
+
+    `server` is the name of the flag for the server address, and `text` is its help text.
+    """
+    group.add_argument(server, dest="server", action="append", metavar="HOST:PORT", help=text)
+    group.add_argument(
+        "--tls",
+        action=argparse.BooleanOptionalAction,
+        default=None,
+        help="use TLS; implied by the other --tls-* flags",
+    )
+    files = [
+        group.add_argument(flag, metavar="FILE", help=purpose)
+        for flag, purpose in (
+            ("--tls-ca", "CA certificates for verifying the server (default: the system's)"),
+            ("--tls-cert", "client certificate"),
+            ("--tls-key", "private key of the client certificate"),
+            ("--token-file", "file with the client's token; must not be world-readable"),
+        )
+    ]
+    group.add_argument(
+        "--timeout",
+        type=_timeout,
+        metavar="SECONDS",
+        help=f"timeout of each request (default: {DEFAULT_TIMEOUT:g})",
+    )
+    return files
+
+
+def _timeout(text: str) -> float:
+    try:
+        return seconds(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def from_flags(options: argparse.Namespace) -> ConnectionContext:
+    """Return the settings given by the flags of `add_flags`. Raises CommandError."""
+    servers = [item.strip() for given in options.server or () for item in given.split(",")]
+    try:
+        check_addresses(servers)
+    except ValueError as error:
+        raise CommandError(f"--server: {error}", ExitStatus.USAGE) from None
+    return ConnectionContext(
+        tuple(servers),
+        options.tls,
+        options.tls_ca,
+        options.tls_cert,
+        options.tls_key,
+        options.timeout,
+        options.token_file,
+    )
 
 
 def from_environment(environ: Mapping[str, str]) -> ConnectionContext:

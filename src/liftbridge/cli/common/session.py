@@ -13,16 +13,14 @@ from typing import TypeAlias
 
 from liftbridge.admin.connection import (
     DEFAULT_SERVER,
-    DEFAULT_TIMEOUT,
     ConnectionTarget,
-    check_addresses,
+    add_flags,
     resolve_target,
 )
-from liftbridge.admin.context_file import ConnectionContext
+from liftbridge.admin.connection import from_flags as from_flags
 from liftbridge.admin.deferred import anyio, lc, trio
-from liftbridge.admin.errors import CommandError, ExitStatus, contains_exception, explain
+from liftbridge.admin.errors import ExitStatus, contains_exception, explain
 from liftbridge.admin.formatting import as_json, plain
-from liftbridge.admin.values import seconds
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument, integer
 from liftbridge.util.user_text import composition_hint, path_in
@@ -84,51 +82,9 @@ SERVER_HELP = f"gRPC address of a server; may be repeated (default: {DEFAULT_SER
 def add_connection_settings(
     group: argparse._ArgumentGroup, server: str = "--server", text: str = SERVER_HELP
 ) -> None:
-    """Add the connection flags that a named context can store.
-
-    `server` is the name of the flag for the server address, and `text` is its help text.
-    """
-    group.add_argument(server, dest="server", action="append", metavar="HOST:PORT", help=text)
-    group.add_argument(
-        "--tls",
-        action=argparse.BooleanOptionalAction,
-        default=None,
-        help="use TLS; implied by the other --tls-* flags",
-    )
-    for flag, text in (
-        ("--tls-ca", "CA certificates for verifying the server (default: the system's)"),
-        ("--tls-cert", "client certificate"),
-        ("--tls-key", "private key of the client certificate"),
-    ):
-        completes(group.add_argument(flag, metavar="FILE", help=text), "file")
-    file = group.add_argument(
-        "--token-file", metavar="FILE", help="file with the client's token; must not be world-readable"
-    )
-    completes(file, "file")
-    group.add_argument(
-        "--timeout",
-        type=argument(seconds),
-        metavar="SECONDS",
-        help=f"timeout of each request (default: {DEFAULT_TIMEOUT:g})",
-    )
-
-
-def from_flags(options: argparse.Namespace) -> ConnectionContext:
-    """Return the settings given by the flags of `add_connection_settings`. Raises CommandError."""
-    servers = [item.strip() for given in options.server or () for item in given.split(",")]
-    try:
-        check_addresses(servers)
-    except ValueError as error:
-        raise CommandError(f"--server: {error}", ExitStatus.USAGE) from None
-    return ConnectionContext(
-        tuple(servers),
-        options.tls,
-        options.tls_ca,
-        options.tls_cert,
-        options.tls_key,
-        options.timeout,
-        options.token_file,
-    )
+    """Add the flags of `add_flags`, with shell completion for their files."""
+    for action in add_flags(group, server, text):
+        completes(action, "file")
 
 
 def target(options: argparse.Namespace, environ: Mapping[str, str]) -> ConnectionTarget:
