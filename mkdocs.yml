@@ -58,6 +58,7 @@ nav:
       - migrating.md
   - Operations:
       - operations/deployment.md
+      - operations/sizing.md
       - operations/cluster.md
       - operations/failures.md
       - operations/proxies.md

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from pathlib import Path
 
+from liftbridge.bench import main as bench
 from liftbridge.broker.config.reference import documented_keys
 from liftbridge.cli import commands, flags
 from liftbridge.cli import main as cli
@@ -286,6 +287,18 @@ def describe_command(
                 yield from describe_command(action.choices[choice.dest], choice.help, common, level + 1)
 
 
+def bench_section() -> Iterator[str]:
+    """Describe the workloads of `liftbridge-bench`, and the flags of the one that sizes a cluster."""
+    parser = bench.parser()
+    (workloads,) = (each for each in parser._actions if isinstance(each, argparse._SubParsersAction))
+    yield from ("## liftbridge-bench", escape(parser.description))
+    yield table(
+        ("workload", "measures"), ((f"`{each.dest}`", each.help) for each in workloads._choices_actions)
+    )
+    yield "These are the flags of `mixed`, which [measures a cluster](../operations/sizing.md):"
+    yield table(("flag", "description"), argument_rows(workloads.choices["mixed"]))
+
+
 def commands_page() -> Iterator[str]:
     parsers = {name: cli._parser(name) for name in commands.COMMANDS}
     summaries = {name: summary for name, (_, summary) in commands.COMMANDS.items()}
@@ -298,6 +311,7 @@ def commands_page() -> Iterator[str]:
     yield from ("## Common flags", table(("flag", "description"), common))
     for name, parser in parsers.items():
         yield from describe_command(parser, summaries[name], common, 2)
+    yield from bench_section()
 
 
 # The configuration

@@ -166,7 +166,7 @@ def test_message_above_nats_limit_is_reported(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (["--server", "127.0.0.1:1"], "no server answers at 127.0.0.1:1"),
+        (["--server", "127.0.0.1:1"], "cannot connect to 127.0.0.1:1"),
         (["--server", "nowhere:port"], "write host:port"),
         (["--data-dir", "missing"], "missing is not a directory"),
     ],

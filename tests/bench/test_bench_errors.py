@@ -6,10 +6,10 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
-import purerpc
 import pytest
 import trio
 
+from liftbridge.admin.errors import CommandError
 from liftbridge.bench import ingest, jetstream_target, machine, main, publish, publishing, replay, sockets
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.target import PublishWorkload
@@ -39,6 +39,7 @@ def receiving():
     [
         (b"HTTP/1.1 400 Bad Request\r\n", "not a NATS server"),
         (INFO + b"PING\r\n-ERR 'Authorization Violation'\r\n", "NATS refuses: -ERR 'Authorization"),
+        (b'INFO {"tls_required": true}\r\n', "NATS requires TLS"),
         (INFO, "NATS closed the connection"),
     ],
 )
@@ -103,7 +104,7 @@ async def test_wrong_number_of_stored_messages_is_detected(count):
 @pytest.mark.parametrize(
     ("error", "reason"),
     [
-        (purerpc.NotFoundError("no stream"), "the server refuses a call: NOT_FOUND: no stream"),
+        (CommandError("no such context"), "no such context"),
         (trio.TooSlowError(), "the server does not answer"),
         (OSError("disk full"), "disk full"),
         (BaseExceptionGroup("", [OSError("reset"), BenchError("the server exited")]), "the server exited"),

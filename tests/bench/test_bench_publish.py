@@ -14,10 +14,10 @@ from test_bench_commands import bench
 from test_bench_delivery import leaves
 
 from liftbridge.bench import publishing
-from liftbridge.bench.common import SYNC_UNKNOWN
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_target import jetstream
 from liftbridge.bench.main import main
+from liftbridge.bench.running import SYNC_UNKNOWN
 from liftbridge.bench.target import PublishWorkload
 
 LATENCIES = [f"ack_{key}_us" for key in ("p50", "p90", "p99", "p99_9", "p99_99", "max")]

@@ -1,8 +1,11 @@
 """Types of the load generator. `_load.pyx` and `_load_*.pxi` document the classes."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from typing_extensions import Buffer
+
+from liftbridge.bench.messages import MessageTemplate
 
 STREAM_ID: Final[int]
 
@@ -134,4 +137,13 @@ class GrpcPublisher(BenchmarkPublisher):
     def header_blocks(self) -> list[bytes]: ...
 
 class GrpcBatchPublisher(GrpcPublisher):
-    def __init__(self, template: bytes, *, batch: int, entry_size: int, **other: object) -> None: ...
+    def __init__(
+        self,
+        template: bytes,
+        *,
+        head_size: int,
+        entries: Sequence[MessageTemplate],
+        batch: int,
+        keys: int = 1,
+        **other: object,
+    ) -> None: ...

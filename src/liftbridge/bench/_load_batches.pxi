@@ -29,38 +29,97 @@ cdef class BatchResponseParser(AckResponseParser):
         return error
 
 
+cdef struct BatchEntry:
+    const uint8_t* data
+    size_t size
+    Py_ssize_t stamp_at
+    Py_ssize_t key_at
+
+
 cdef class GrpcBatchPublisher(GrpcPublisher):
     """A publisher for `PublishBatches`. A batch has the messages that may be sent now, and never waits for more.
 
-    The template is the largest request. It ends with `batch` equal messages of `entry_size` bytes, and `stamp_at`
-    lies in the first.
+    The template has the size of the largest request. Its first `head_size` bytes are a request without messages.
+
+    Args:
+        entries: the encoded messages, as `MessageTemplate`s. The serial number modulo their count selects one.
+        batch: the most messages in a request.
+        keys: the key of a message is its serial number modulo this, as 16 hexadecimal digits.
     """
 
+    cdef list encoded  # owns the data of `entries`
+    cdef BatchEntry* entries
+    cdef size_t entry_count
     cdef size_t head_size
-    cdef size_t entry_size
     cdef size_t full_size
+    cdef int64_t batch
+    cdef uint64_t keys
 
     def __cinit__(
-        self, bytes template, *, batch, entry_size, int64_t receive_window, int64_t max_frame=16384, **other
+        self,
+        bytes template,
+        *,
+        size_t head_size,
+        entries,
+        int64_t batch,
+        uint64_t keys=1,
+        int64_t receive_window,
+        int64_t max_frame=16384,
+        **other,
     ):
-        head_size = len(template) - batch * entry_size
-        if min(batch, entry_size) < 1 or head_size < PREFIX or self.stamp_at + STAMP_BYTES > head_size + entry_size:
-            raise ValueError(f"the template does not end with {batch} messages of {entry_size} bytes")
-        self.head_size, self.entry_size, self.full_size = head_size, entry_size, len(template)
+        cdef bytes data
+        if batch < 1 or not keys or not entries or head_size < PREFIX:
+            raise ValueError("a batch needs a head, a message and a key")
+        self.encoded = [entry.data for entry in entries]
+        self.entry_count = len(entries)
+        self.entries = <BatchEntry*> calloc(self.entry_count, sizeof(BatchEntry))
+        if self.entries == NULL:
+            raise MemoryError
+        for i, entry in enumerate(entries):
+            data = self.encoded[i]
+            if head_size + len(data) > self.size:
+                raise ValueError(f"a message of {len(data)} bytes does not fit into the template")
+            if entry.stamp_at >= 0 and entry.stamp_at + STAMP_BYTES > len(data):
+                raise ValueError("a stamp lies outside of its message")
+            if entry.key_at >= 0 and entry.key_at + SERIAL_DIGITS > len(data):
+                raise ValueError("a key lies outside of its message")
+            self.entries[i] = BatchEntry(<const uint8_t*> <const char*> data, len(data), entry.stamp_at, entry.key_at)
+        self.head_size = head_size
+        self.full_size = self.size
+        self.batch = batch
+        self.keys = keys
         self.responses = BatchResponseParser(self.acks, receive_window, max_frame)
+
+    def __dealloc__(self):
+        free(self.entries)
+
+    cdef bint append(self, int64_t due) noexcept nogil:
+        """Append the next message to the request. Returns False if it does not fit."""
+        cdef uint64_t serial = self.first_serial + <uint64_t> self.count
+        cdef BatchEntry* entry = &self.entries[serial % self.entry_count]
+        if self.size + entry.size > self.full_size:
+            return False
+        memcpy(self.template + self.size, entry.data, entry.size)
+        if entry.key_at >= 0:
+            put_serial(self.template + self.size + entry.key_at, serial % self.keys)
+        self.stamp_at = <Py_ssize_t> self.size + entry.stamp_at if entry.stamp_at >= 0 else -1
+        self.add_message(due)
+        self.size += entry.size
+        return True
 
     cdef void patch(self, int64_t due) noexcept nogil:
         cdef int64_t now = monotonic_ns()
+        cdef int64_t end = min(self.messages, self.count + self.batch)
         cdef int i
-        GrpcPublisher.patch(self, due)
-        self.size = self.head_size + self.entry_size
-        while self.size < self.full_size and self.count < self.messages and not self.acks.full():
+        if self.serial_at >= 0:
+            put_serial(self.template + self.serial_at, self.first_serial + <uint64_t> self.count)
+        self.size = self.head_size
+        while self.append(due) and self.count < end and not self.acks.full():
             if self.interval_ns:
                 due = self.due_ns()
                 if due > now:
                     break
-            self.add_message(due, self.size - self.head_size)
-            self.size += self.entry_size
+        self.patched = True
         for i in range(4):
             self.template[PREFIX - 1 - i] = <uint8_t> ((self.size - PREFIX) >> 8 * i)
 

@@ -244,15 +244,15 @@ cdef class BenchmarkPublisher:
         """Patch the serial number and the stamp of the next message into the template."""
         if self.serial_at >= 0:
             put_serial(self.template + self.serial_at, self.first_serial + <uint64_t> self.count)
-        self.add_message(due, 0)
+        self.add_message(due)
         self.patched = True
 
-    cdef void add_message(self, int64_t due, size_t shift) noexcept nogil:
-        """Count the next message as sent, and write its stamp `shift` bytes after `stamp_at`."""
+    cdef void add_message(self, int64_t due) noexcept nogil:
+        """Count the next message as sent, and write its stamp at `stamp_at`."""
         cdef uint64_t serial = self.first_serial + <uint64_t> self.count
         if self.stamp_at >= 0:
-            memcpy(self.template + shift + self.stamp_at, &due, 8)
-            memcpy(self.template + shift + self.stamp_at + 8, &serial, 8)
+            memcpy(self.template + self.stamp_at, &due, 8)
+            memcpy(self.template + self.stamp_at + 8, &serial, 8)
         if self.acked:
             self.acks.send(due)
         self.count += 1

@@ -9,16 +9,16 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.bench import disk, output
+from liftbridge.admin import connection
+from liftbridge.bench import disk, output, running
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.server import ServerUnderTest, address, own_server
+from liftbridge.bench.server import ServerUnderTest, own_cluster
 from liftbridge.util.progress import ProgressBar
 from liftbridge.util.user_text import path_in
 
 SYNC_POLICIES = ("never", "interval", "always")
 STOP_SECONDS = 20.0
 PROGRESS_SECONDS = 0.1
-SYNC_UNKNOWN = "as the running server has it"
 
 
 def add_arguments(
@@ -37,13 +37,27 @@ def add_arguments(
         default=Path(),
         help="where the server's temporary data directory is made; its disk is measured (current directory)",
     )
-    running = parser.add_argument_group("an already running server, instead of one started for the benchmark")
-    running.add_argument("--server", help="its gRPC address, host:port")
-    running.add_argument(
-        "--nats", default="127.0.0.1:4222", help="its NATS server, host:port (127.0.0.1:4222)"
+    group = parser.add_argument_group("running servers, instead of those started for the benchmark")
+    group.add_argument("--context", metavar="NAME", help="use this saved connection of `liftbridge context`")
+    connection.add_flags(group, "--server", "gRPC address of a server; may be repeated")
+    group.add_argument(
+        "--nats", default="127.0.0.1:4222", help="their NATS server, host:port (127.0.0.1:4222)"
     )
-    running.add_argument("--server-pid", type=positive, help="its process id, to measure its CPU time")
-    running.add_argument("--nats-pid", type=positive, help="the process id of its NATS server")
+    group.add_argument(
+        "--server-pid",
+        type=positive,
+        action="append",
+        help="the process id of a server, to measure its CPU time; may be repeated",
+    )
+    group.add_argument("--nats-pid", type=positive, help="the process id of their NATS server")
+
+
+def add_replicas(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--replicas",
+        type=positive,
+        help="replicas of each partition (1); without running servers, as many servers are started",
+    )
 
 
 def add_sync(parser: argparse.ArgumentParser, default: str = "always") -> None:
@@ -57,23 +71,17 @@ def add_sync(parser: argparse.ArgumentParser, default: str = "always") -> None:
 
 def sync_policies(options: argparse.Namespace) -> list[str]:
     """Return the sync policies to measure. `both` does not apply to an already running server."""
-    return ["never", "always"] if options.sync == "both" and options.server is None else [options.sync]
+    return ["never", "always"] if options.sync == "both" and not running.selected(options) else [options.sync]
 
 
 @asynccontextmanager
 async def server_under_test(options: argparse.Namespace, sync: str) -> AsyncIterator[ServerUnderTest]:
-    """Yield the server that the options name, or start one with the policy `sync`. Raises BenchError."""
-    if options.server is not None:
-        yield ServerUnderTest(
-            address(options.server, 9292),
-            address(options.nats, 4222),
-            SYNC_UNKNOWN,
-            options.server_pid,
-            options.nats_pid,
-        )
+    """Yield the servers that the options name, or start some with the policy `sync`. Raises BenchError."""
+    if running.selected(options):
+        yield running.cluster(options)
         return
     check_data_dir(options)
-    async with own_server(sync, options.data_dir) as server:
+    async with own_cluster(sync, options.data_dir, options.replicas or 1) as server:
         yield server
 
 

@@ -1,12 +1,13 @@
 """Publishes and subscribes at the same time: the common part of `e2e`, `mixed` and `subscribe --tail`.
 
-All subscribers are active before the first message is sent, and each must get every message once. Each
-message carries its scheduled send time, from which subscribers compute its latency. Publishers and
-subscribers run on one machine, so they share a clock.
+All subscribers are active before the first message is sent, and each must get every message once. A
+subscriber has a connection for each partition. Each message carries its scheduled send time, from which
+subscribers compute its latency. Publishers and subscribers run on one machine, so they share a clock.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
@@ -34,6 +35,7 @@ class DeliveryResult:
     """
 
     published: PublishResult
+    subscribers: int
     received: list[SubscriberResult]
     pids: dict[str, int | None]
     used: dict[str, float | None]
@@ -47,7 +49,7 @@ class DeliveryResult:
 
     def figures(self, load: PublishWorkload) -> Run:
         """Return the throughput, CPU and latency figures; `messages_per_second` counts deliveries."""
-        count = load.messages * len(self.received)
+        count = load.messages * self.subscribers
         generator = self.published.cpu_ns + sum(one.cpu_ns for one in self.received)
         figures = cpu_figures(self.pids, self.used, count, generator)
         figures |= {
@@ -71,17 +73,20 @@ async def deliver(
     Raises BenchError if a message was lost, refused or delivered twice.
     """
     async with AsyncExitStack() as stack:
-        stream = await stack.enter_async_context(target.stream())
+        stream = await stack.enter_async_context(target.stream(load.partitions))
         stamped = load.messages if load.stamped else 0
-        followers = [
-            await stack.enter_async_context(target.subscriber(window, stamped=stamped, batches=load.batches))
-            for _ in range(subscribers)
-        ]
+        counts = load.messages_by_partition()
+        followers: dict[BenchmarkSubscriber, int] = {}  # with the number of messages that each must get
+        for partition in [*range(load.partitions)] * subscribers:
+            connecting = target.subscriber(window, stamped=stamped, batches=load.batches, partition=partition)
+            followers[await stack.enter_async_context(connecting)] = counts[partition]
+        # At a low rate, one of many partitions may get nothing for most of the run.
+        idle_seconds = load.messages / load.rate if load.rate and load.partitions > 1 else 0.0
         source = await stack.enter_async_context(publishers(target, stream, load))
         received: list[SubscriberResult] = []
 
         async def follow(follower: BenchmarkSubscriber) -> None:
-            received.append(await follower.follow(stream, load.messages))
+            received.append(await follower.follow(stream, followers[follower], idle_seconds))
 
         async with trio.open_nursery() as watching:
             async with trio.open_nursery() as nursery:
@@ -89,24 +94,24 @@ async def deliver(
                     nursery.start_soon(follow, follower)
                 await _until_live(followers)
                 cpu = CpuMeter(target.server.pids)
-                watching.start_soon(show_received, followers, load.messages, label)
+                watching.start_soon(show_received, followers, load.messages * subscribers, label)
                 published = await source.run()
             used = cpu.used()
             watching.cancel_scope.cancel()
     latencies = merged(follower.latency for follower in followers)
-    return DeliveryResult(published, received, target.server.pids, used, latencies)
+    return DeliveryResult(published, subscribers, received, target.server.pids, used, latencies)
 
 
-async def show_received(subscribers: list[BenchmarkSubscriber], messages: int, label: str) -> None:
-    """Show a progress bar until cancelled. Each subscriber is expected to receive `messages` messages."""
+async def show_received(subscribers: Collection[BenchmarkSubscriber], total: int, label: str) -> None:
+    """Show a progress bar until cancelled. The subscribers together are to receive `total` messages."""
 
     def received() -> int:
         return sum(subscriber.messages for subscriber in subscribers)
 
-    await common.show_progress(received, messages * len(subscribers), label)
+    await common.show_progress(received, total, label)
 
 
-async def _until_live(followers: list[BenchmarkSubscriber]) -> None:
+async def _until_live(followers: Collection[BenchmarkSubscriber]) -> None:
     with trio.move_on_after(SUBSCRIBE_TIMEOUT):
         # Poll, because `live` changes in C threads without the GIL, which cannot set a Trio event.
         while not all(follower.live for follower in followers):  # noqa: ASYNC110

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import argparse
 
-from liftbridge.bench import common, delivery, latency, publish, rounds, subscribe
+from liftbridge.bench import common, delivery, events, latency, publish, rounds, subscribe
 from liftbridge.bench.report import BenchmarkMetricSpec, WorkloadResult
 from liftbridge.bench.target import BenchmarkTarget
 
@@ -38,8 +38,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     common.add_arguments(parser, messages=MESSAGES, size=256)
     common.add_sync(parser)
     publish.add_load_arguments(parser, window=WINDOW, rate=RATE)
+    common.add_replicas(parser)
     rounds.add_arguments(parser)
     subscribe.add_subscriber_arguments(parser)
+    events.add_arguments(parser)
 
 
 async def run(options: argparse.Namespace) -> list[WorkloadResult]:
@@ -51,7 +53,7 @@ async def follow(
 ) -> list[WorkloadResult]:
     """Run publishers and subscribers concurrently, for this workload and `mixed`. Raises BenchError."""
     rounds.check(options)
-    load = publish.load_of(options, stamped=True)
+    load = events.applied(options, publish.load_of(options, stamped=True))
 
     async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.BenchmarkRunResult:
         this = load.only(load.messages // publish.WARM_UP_SHARE) if warm_up else load
@@ -63,5 +65,5 @@ async def follow(
             latencies["ack"] = delivered.published.latency
         return rounds.BenchmarkRunResult(delivered.figures(this), latencies)
 
-    settings = publish.settings_of(load) | {"subscribers": options.subscribers}
+    settings = publish.settings_of(load) | events.settings_of(load) | {"subscribers": options.subscribers}
     return await rounds.measure(options, figures, settings, once, rounds.nothing)

@@ -43,6 +43,7 @@ FIGURES = (
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     common.add_arguments(parser)
     common.add_sync(parser)
+    common.add_replicas(parser)
     rounds.add_arguments(parser)
     parser.add_argument(
         "--publishers",

@@ -34,11 +34,11 @@ class JetStreamCluster(JetStreamTarget):
         first, *others = servers.values()
         super().__init__(replace(first, others=tuple(others)))
         self._servers = servers
-        self._replicas = len(servers)
+        self.replicas = len(servers)
 
     async def wait_ready(self) -> None:
         """Wait until a stream can have a replica on each server. Raises BenchError."""
-        trial = f'{{"name": "trial", "storage": "memory", "num_replicas": {self._replicas}}}'.encode()
+        trial = f'{{"name": "trial", "storage": "memory", "num_replicas": {self.replicas}}}'.encode()
         reason: object = "no answer"
         with trio.move_on_after(START_SECONDS):
             while True:
@@ -56,7 +56,7 @@ class JetStreamCluster(JetStreamTarget):
         raise BenchError(f"the JetStream cluster is not ready after {START_SECONDS:.0f} s: {reason}")
 
     @asynccontextmanager
-    async def stream(self) -> AsyncIterator[str]:
+    async def stream(self, partitions: int = 1) -> AsyncIterator[str]:
         """Create a stream for the duration of the block, and point `server` at its leader."""
         async with super().stream() as name:
             self.server = self.server.led_by(self._servers[await self._leader(name)].grpc)
@@ -68,7 +68,7 @@ class JetStreamCluster(JetStreamTarget):
             while True:
                 cluster = (await self._call(f"STREAM.INFO.{stream}", {}))["cluster"]
                 current = sum(replica["current"] for replica in cluster.get("replicas", ()))
-                if cluster.get("leader") and current == self._replicas - 1:
+                if cluster.get("leader") and current == self.replicas - 1:
                     return str(cluster["leader"])
                 await trio.sleep(POLL_INTERVAL)
         raise BenchError(f"JetStream's replicas of {stream} did not catch up within {START_SECONDS:.0f} s")

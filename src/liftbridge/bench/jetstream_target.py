@@ -50,13 +50,12 @@ class JetStreamTarget(BenchmarkTarget):
 
     def __init__(self, server: ServerUnderTest, consumer_kind: str = KINDS[0]) -> None:
         self.server = server
-        self._replicas = 1
         self._consumer_kind = consumer_kind
 
     @asynccontextmanager
-    async def stream(self) -> AsyncIterator[str]:
+    async def stream(self, partitions: int = 1) -> AsyncIterator[str]:
         name = f"bench-{secrets.token_hex(4)}"
-        settings = {"name": name, "subjects": [name], "storage": "file", "num_replicas": self._replicas}
+        settings = {"name": name, "subjects": [name], "storage": "file", "num_replicas": self.replicas}
         await self._call(f"STREAM.CREATE.{name}", settings)
         try:
             yield name
@@ -87,7 +86,7 @@ class JetStreamTarget(BenchmarkTarget):
         )
 
     def subscriber(
-        self, window: int, *, stamped: int = 0, batches: bool = False
+        self, window: int, *, stamped: int = 0, batches: bool = False, partition: int = 0
     ) -> AbstractAsyncContextManager[BenchmarkSubscriber]:
         return consumer(self.server.nats, self._consumer_kind, stamped=stamped)
 

@@ -1,4 +1,9 @@
-"""Liftbridge as a target: publishes over NATS or gRPC, and subscribes over gRPC."""
+"""Liftbridge as a target: publishes over NATS or gRPC, and subscribes over gRPC.
+
+The load goes only to the servers that were named or started, because advertised addresses may be unreachable.
+Publishers are spread over them. A subscriber connects to its partition's leader if that is one of them.
+Otherwise another server forwards its call.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +14,10 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 
-from liftbridge.bench import common, messages, replay, streams
+from liftbridge.bench import common, grpc_sockets, messages, replay, streams
 from liftbridge.bench._load import STREAM_ID, GrpcBatchPublisher, GrpcPublisher
-from liftbridge.bench.server import ServerUnderTest
-from liftbridge.bench.sockets import connect
+from liftbridge.bench.errors import BenchError
+from liftbridge.bench.server import ServerUnderTest, address_text
 from liftbridge.bench.target import (
     BenchmarkSubscriber,
     BenchmarkTarget,
@@ -27,6 +32,8 @@ from liftbridge.protocol import http2
 RECEIVE_WINDOW = 16 << 20
 BATCH_MESSAGES = 2048
 BATCH_BYTES = 512 << 10
+# Bounds a batch of payloads that are larger than their mean, or have large headers.
+MAX_REQUEST_BYTES = 1 << 20
 
 
 class LiftbridgeTarget(BenchmarkTarget):
@@ -35,16 +42,32 @@ class LiftbridgeTarget(BenchmarkTarget):
     name = "liftbridge"
     first_offset = 0
 
-    def __init__(self, server: ServerUnderTest, api: streams.StreamAdminClient) -> None:
+    def __init__(self, server: ServerUnderTest, api: streams.StreamAdminClient, replicas: int = 1) -> None:
         self.server = server
+        self.replicas = replicas
         self._api = api
+        self._leaders: dict[int, tuple[str, int]] = {}
+        self._publishers = 0
 
-    def stream(self) -> AbstractAsyncContextManager[str]:
-        return self._api.temporary()
+    @asynccontextmanager
+    async def stream(self, partitions: int = 1) -> AsyncIterator[str]:
+        async with self._api.temporary(partitions, self.replicas) as name:
+            self._leaders = await self._api.leaders(name)
+            self._publishers = 0
+            yield name
 
     async def stored(self, stream: str) -> tuple[int, int]:
-        high_watermark, newest = await self._api.offsets(stream)
-        return high_watermark + 1, newest + 1
+        return await self._api.stored(stream)
+
+    def _rotated(self, first: int) -> list[tuple[str, int]]:
+        addresses = self.server.addresses
+        first %= len(addresses)
+        return addresses[first:] + addresses[:first]
+
+    def _publisher_addresses(self) -> list[tuple[str, int]]:
+        """Return the servers for the next publisher, in the order in which it tries them."""
+        self._publishers += 1
+        return self._rotated(self._publishers - 1)
 
     def publisher(
         self, stream: str, load: PublishWorkload, share: PublisherLoadShare
@@ -56,9 +79,13 @@ class LiftbridgeTarget(BenchmarkTarget):
         return self._grpc_publisher(stream, load, share, value)
 
     def subscriber(
-        self, window: int, *, stamped: int = 0, batches: bool = False
+        self, window: int, *, stamped: int = 0, batches: bool = False, partition: int = 0
     ) -> AbstractAsyncContextManager[BenchmarkSubscriber]:
-        return replay.connect(self.server.grpc, window, stamped=stamped, batches=batches)
+        leader = self._leaders.get(partition)
+        addresses = sorted(self._rotated(partition), key=lambda address: address != leader)
+        return replay.connect(
+            addresses, self.server.connection, window, stamped=stamped, batches=batches, partition=partition
+        )
 
     def _nats_publisher(
         self, stream: str, load: PublishWorkload, share: PublisherLoadShare, value: bytes
@@ -78,19 +105,19 @@ class LiftbridgeTarget(BenchmarkTarget):
         unary = load.unary
         create: Callable[..., GrpcPublisher]
         if load.batches:
-            # At least two batches fit into the window, so that the server always has one to work on.
-            batch = max(1, min(BATCH_MESSAGES, BATCH_BYTES // max(1, load.size), load.window // 2))
-            template, entry_size = messages.batch_request(stream, value, load.policy, batch)
-            method, create = "PublishBatches", partial(GrpcBatchPublisher, batch=batch, entry_size=entry_size)
+            template, create = _batch_publisher(stream, load, value)
+            method = "PublishBatches"
         else:
             template = messages.request(stream, value, load.policy)
             method, create = "Publish" if unary else "PublishAsync", GrpcPublisher
-        host, port = self.server.grpc
-        headers = messages.headers(f"{host}:{port}", method, messages.CALL_SECONDS if unary else None)
+        grpc = grpc_sockets.connect(self._publisher_addresses(), self.server.connection)
+        headers = messages.headers(
+            grpc.authority, method, messages.CALL_SECONDS if unary else None, grpc.fields
+        )
         opening = messages.opening(RECEIVE_WINDOW)
         if not unary:
             opening += http2.frame(http2.HEADERS, http2.END_HEADERS, STREAM_ID, headers)
-        connection = connect(self.server.grpc)
+        connection = grpc.socket
         try:
             connection.sendall(opening)
         except BaseException:
@@ -112,9 +139,45 @@ class LiftbridgeTarget(BenchmarkTarget):
         )
 
 
+def _batch_publisher(
+    stream: str, load: PublishWorkload, value: bytes
+) -> tuple[messages.MessageTemplate, Callable[..., GrpcPublisher]]:
+    """Return the template and the constructor of a publisher for PublishBatches."""
+    values = [messages.stamped_payload(payload) for payload in load.payloads] or [value]
+    entries = [messages.batch_entry(each, load.headers, keyed=load.keys > 0) for each in values]
+    # At least two batches fit into the window, so that the server always has one to work on.
+    batch = max(1, min(BATCH_MESSAGES, BATCH_BYTES // load.size, load.window // 2))
+    largest = max(len(entry.data) for entry in entries)
+    room = max(largest, min(batch * largest, MAX_REQUEST_BYTES))
+    head = messages.batch_head(stream, load.policy, by_key=load.partitions > 1)
+    create = partial(
+        GrpcBatchPublisher, head_size=len(head.data), entries=entries, batch=batch, keys=max(1, load.keys)
+    )
+    return messages.MessageTemplate(head.data + bytes(room), head.serial_at), create
+
+
 @asynccontextmanager
 async def liftbridge(options: argparse.Namespace, sync: str) -> AsyncIterator[LiftbridgeTarget]:
-    """Yield a target for the server given with `--server`, or for a newly started one. Raises BenchError."""
+    """Yield a target for the running servers of the options, or for newly started ones. Raises BenchError."""
     async with common.server_under_test(options, sync) as server:
-        async with streams.connect(server) as api:
-            yield LiftbridgeTarget(server, api)
+        verbose = server.remote is not None and not options.json
+        async with streams.connect(server, verbose=verbose) as api:
+            if server.remote is not None:
+                _check_cluster(server, await api.servers(), options.replicas, verbose)
+            yield LiftbridgeTarget(server, api, options.replicas or 1)
+
+
+def _check_cluster(
+    server: ServerUnderTest, members: list[tuple[str, int]], replicas: int | None, verbose: bool
+) -> None:
+    """Raise BenchError if the cluster is too small, and point out what the run would not measure."""
+    if replicas is not None and replicas > len(members):
+        raise BenchError(f"--replicas {replicas} needs as many servers, but the cluster has {len(members)}")
+    if not verbose or len(members) == 1:
+        return
+    if replicas is None:
+        streams.say(f"measuring 1 replica in a cluster of {len(members)} servers; --replicas sets more")
+    if unnamed := [address_text(member) for member in members if member not in server.addresses]:
+        streams.say(
+            f"calls for {', '.join(unnamed)} are forwarded; add them with --server to connect directly"
+        )

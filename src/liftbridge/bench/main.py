@@ -12,10 +12,11 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from types import FrameType
+from typing import Any
 
-import purerpc
 import trio
 
+from liftbridge.admin.errors import explain
 from liftbridge.bench import (
     e2e,
     ingest,
@@ -26,6 +27,7 @@ from liftbridge.bench import (
     recover,
     replicate,
     report,
+    running,
     sockets,
     subscribe,
 )
@@ -36,10 +38,21 @@ if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
 
 STOPPED = "stopped"
+# Only these flags can be abbreviated, so that a new flag cannot make an abbreviation in a script ambiguous.
+_ABBREVIATED = (
+    "--ack-policy --against --batches --csv --data-dir --flow-control-window --gib --help "
+    "--jetstream-consumer --json --messages --nats --nats-pid --no-ceiling --plot --publishers --rate "
+    "--repeat --scan --server --server-pid --size --subscribers --sync --tail --via --window"
+)
+
+
+class _Parser(argparse.ArgumentParser):
+    def _get_option_tuples(self, option_string: str) -> list[Any]:
+        return [each for each in super()._get_option_tuples(option_string) if each[1] in _ABBREVIATED.split()]
 
 
 def parser() -> argparse.ArgumentParser:
-    top = argparse.ArgumentParser(
+    top = _Parser(
         prog="liftbridge-bench",
         description="Benchmark a Liftbridge server. By default, a temporary server is started for the run.",
     )
@@ -67,11 +80,12 @@ def parser() -> argparse.ArgumentParser:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; returns the exit status."""
     options = parser().parse_args(arguments)
-    stop = _SigtermHandler()
+    stop = _StopSignals()
     # Describe the machine before the benchmark runs, so that the load average shows only other programs.
     described = machine.describe()
     try:
         output.check(options)
+        running.check(options)
         sockets.allow_many()  # there may be thousands of subscribers
         results = trio.run(stop.run, partial(options.workload, options))
         output.write(options, described, results)
@@ -84,11 +98,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return _verdict(results)
 
 
-class _SigtermHandler:
-    """A SIGTERM handler that cancels the benchmark like Ctrl-C, so its servers and files are cleaned up.
+class _StopSignals:
+    """Turns SIGTERM and Ctrl-C into a cancellation, so that streams, servers and files are cleaned up.
 
-    The signal may come twice: `timeout` of coreutils sends it to the process and to its group. The second one
-    is ignored, because it would kill this process while it cleans up.
+    A signal may come twice: `timeout` of coreutils sends it to the process and to its group. The second one
+    is ignored, because it would kill this process while it cleans up. Each step of that has a timeout.
     """
 
     def __init__(self) -> None:
@@ -107,11 +121,17 @@ class _SigtermHandler:
         """Run `work`. Raises KeyboardInterrupt if the signal arrives before it finishes."""
         results: list[report.WorkloadResult] = []
         token = trio.lowlevel.current_trio_token()
-        with trio.CancelScope() as scope:
-            self._cancel = lambda: token.run_sync_soon(scope.cancel)
-            if not self._asked:
-                results = await work()
-        self._cancel = lambda: None
+        interrupt = signal.getsignal(signal.SIGINT)
+        if interrupt != signal.SIG_IGN:
+            signal.signal(signal.SIGINT, self._on_signal)
+        try:
+            with trio.CancelScope() as scope:
+                self._cancel = lambda: token.run_sync_soon(scope.cancel)
+                if not self._asked:
+                    results = await work()
+        finally:
+            self._cancel = lambda: None
+            signal.signal(signal.SIGINT, interrupt)
         if self._asked:
             raise KeyboardInterrupt
         return results
@@ -142,8 +162,8 @@ def _reason(error: BaseException) -> tuple[str | None, int]:
         return STOPPED, 130
     if isinstance(error, BenchError):
         return str(error), 1
-    if isinstance(error, purerpc.RpcFailedError):
-        return f"the server refuses a call: {error.status.status_code.name}: {error.status.status_message}", 1
+    if explained := explain(error):
+        return explained[1], 1
     if isinstance(error, trio.TooSlowError):
         return "the server does not answer", 1
     if isinstance(error, OSError):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 import string
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from liftbridge.bench.errors import BenchError
@@ -22,6 +23,7 @@ POLICIES = {"leader": api_pb2.LEADER, "all": api_pb2.ALL, "none": api_pb2.NONE}
 CALL_SECONDS = 30
 
 _SERIAL = "feedfacecafebeef"
+_KEY = b"\xf5 key goes here "
 _STAMP = b"\xf5stamp goes here"  # invalid UTF-8, so no subject or stream name can contain it
 # The magic number, version 0, header length 8, no flags, and the message type for a publish.
 _ENVELOPE_HEADER = b"\xb9\x0e\x43\xb4\x00\x08\x00\x00"
@@ -30,11 +32,12 @@ _ANY_OFFSET = -1
 
 @dataclass(frozen=True)
 class MessageTemplate:
-    """An encoded message, with the positions of its serial number and timestamp (-1 if it has none)."""
+    """An encoded message, with the positions of its serial number, timestamp and key (-1 if it has none)."""
 
     data: bytes
     serial_at: int = -1
     stamp_at: int = -1
+    key_at: int = -1
 
 
 def value(size: int, *, stamped: bool) -> bytes:
@@ -46,6 +49,16 @@ def value(size: int, *, stamped: bool) -> bytes:
     source = random.Random(size)  # noqa: S311  # filler, not a secret
     letters = "".join(source.choices(string.ascii_letters, k=size)).encode()
     return _STAMP + letters[STAMP_BYTES:] if stamped else letters
+
+
+def stamped_payload(payload: bytes) -> bytes:
+    """Return the payload behind the timestamp marker."""
+    return _STAMP + payload
+
+
+def key(number: int) -> bytes:
+    """Return a key as `_load` writes it."""
+    return b"%016x" % number
 
 
 def envelope(subject: str, inbox: str, value: bytes, policy: str) -> MessageTemplate:
@@ -85,14 +98,29 @@ def request(stream: str, value: bytes, policy: str) -> MessageTemplate:
     return _template(message_frame(message))
 
 
-def batch_request(stream: str, value: bytes, policy: str, count: int) -> tuple[MessageTemplate, int]:
-    """Like `request`, for a batch that ends with `count` messages. Also returns the encoded size of each."""
-    head = api_pb2.PublishBatchRequest(stream=stream, correlationId=_SERIAL, ackPolicy=POLICIES[policy])
-    entry = api_pb2.PublishBatchRequest(messages=[api_pb2.BatchMessage(value=value)]).SerializeToString()
-    return _template(message_frame(head.SerializeToString() + entry * count)), len(entry)
+def batch_head(stream: str, policy: str, *, by_key: bool) -> MessageTemplate:
+    """Like `request`, for a batch without its messages. With `by_key`, the server chooses the partitions."""
+    head = api_pb2.PublishBatchRequest(
+        stream=stream,
+        partition=api_pb2.PublishRequest.PARTITION_BY_KEY if by_key else 0,
+        correlationId=_SERIAL,
+        ackPolicy=POLICIES[policy],
+    )
+    return _template(message_frame(head.SerializeToString()))
 
 
-def headers(authority: str, method: str, seconds: int | None = None) -> bytes:
+def batch_entry(
+    value: bytes, message_headers: Sequence[tuple[str, bytes]], *, keyed: bool
+) -> MessageTemplate:
+    """Return a message that can be appended to a `batch_head`."""
+    message = api_pb2.BatchMessage(key=_KEY if keyed else b"", value=value, headers=dict(message_headers))
+    data = api_pb2.PublishBatchRequest(messages=[message]).SerializeToString()
+    return MessageTemplate(data, stamp_at=data.find(_STAMP), key_at=data.find(_KEY) if keyed else -1)
+
+
+def headers(
+    authority: str, method: str, seconds: int | None = None, more: Mapping[str, str] | None = None
+) -> bytes:
     """Return the header block of a call. It uses no compression table. `seconds` is the deadline."""
     fields = {
         ":method": "POST",
@@ -102,6 +130,7 @@ def headers(authority: str, method: str, seconds: int | None = None) -> bytes:
         "te": "trailers",
         "content-type": "application/grpc+proto",
         "user-agent": "liftbridge-bench",
+        **(more or {}),
     }
     if seconds is not None:
         fields["grpc-timeout"] = f"{seconds}S"

@@ -2,13 +2,15 @@
 
 It shows how much reading and writing slow each other down: the throughput of both, and the latencies to the
 ack and to the delivery. Publishers wait for acks before they send more, unless `--rate` is given.
+
+To size a cluster, give it the partitions, replicas, keys and payloads of an application.
 """
 
 from __future__ import annotations
 
 import argparse
 
-from liftbridge.bench import common, e2e, latency, publish, rounds, subscribe
+from liftbridge.bench import common, e2e, events, latency, publish, rounds, subscribe
 from liftbridge.bench.report import BenchmarkMetricSpec, WorkloadResult
 
 MESSAGES = 500_000
@@ -29,8 +31,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     common.add_arguments(parser, messages=MESSAGES, size=256)
     common.add_sync(parser)
     publish.add_load_arguments(parser, window=publish.DEFAULT_WINDOW, publishers=2)
+    common.add_replicas(parser)
     rounds.add_arguments(parser)
     subscribe.add_subscriber_arguments(parser, subscribers=4)
+    events.add_arguments(parser)
 
 
 async def run(options: argparse.Namespace) -> list[WorkloadResult]:

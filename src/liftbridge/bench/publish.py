@@ -58,6 +58,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     common.add_arguments(parser, size=256)
     parser.set_defaults(messages=None)
     common.add_sync(parser)
+    common.add_replicas(parser)
     rounds.add_arguments(parser)
     add_load_arguments(parser, window=DEFAULT_WINDOW)
 
@@ -81,7 +82,6 @@ def add_load_arguments(
     parser.add_argument(
         "--via",
         choices=("nats", "grpc", "async", "batches"),
-        default="nats",
         help="nats: publish envelopes with an ack inbox (default); "
         "grpc: PublishAsync, or with --window 1 the unary Publish; async: PublishAsync with any window; "
         "batches: PublishBatches, and SubscribeBatches for subscribers",
@@ -116,7 +116,7 @@ def load_of(options: argparse.Namespace, *, stamped: bool = False) -> PublishWor
         size=options.size,
         publishers=options.publishers,
         window=options.window,
-        via=options.via,
+        via=options.via or "nats",
         policy=options.ack_policy,
         rate=options.rate,
         stamped=stamped,
@@ -132,7 +132,7 @@ def settings_of(load: PublishWorkload) -> dict[str, str | int | bool]:
         "publishers": load.publishers,
         "window": load.window,
         "rate": rate_of(load),
-        "partitions": 1,
+        "partitions": load.partitions,
     }
 
 

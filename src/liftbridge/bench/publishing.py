@@ -85,8 +85,11 @@ class PublisherGroup:
             return
         if published.acks != messages or published.latency.total != messages:
             raise BenchError(f"{messages} messages were published, {published.acks} were acked")
-        # The stream is new, so the acked offsets must be consecutive. Policy NONE returns no offsets.
-        if self._load.policy != "none" and offset_sum != messages * (messages - 1) // 2 + messages * first:
+        # The stream is new, so each partition's offsets must be consecutive. Policy NONE returns no offsets.
+        expected = sum(
+            count * (count - 1) // 2 + count * first for count in self._load.messages_by_partition()
+        )
+        if self._load.policy != "none" and offset_sum != expected:
             raise BenchError("the acks of different messages have the same offset, or offsets are missing")
 
 
@@ -99,7 +102,9 @@ def _running(publisher: Publisher, connection: socket.socket, load: PublishWorkl
         except TimeoutError as error:
             waiting = publisher.sent - publisher.acks.acked
             missing = f"{waiting:,} of {publisher.sent:,} messages have no ack: " if load.acked else ""
-            raise BenchError(f"{missing}{error}") from error
+            unheard = load.via == "nats" and not publisher.acks.acked
+            hint = "; does --nats name the NATS server that the server uses?" if unheard else ""
+            raise BenchError(f"{missing}{error}{hint}") from error
         except (OSError, ProtocolError) as error:
             raise BenchError(f"publishing failed after {publisher.sent:,} messages: {error}") from error
 

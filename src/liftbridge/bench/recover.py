@@ -13,7 +13,7 @@ import argparse
 import tempfile
 from pathlib import Path
 
-from liftbridge.bench import common, disk, publish, server, streams
+from liftbridge.bench import common, disk, publish, running, server, streams
 from liftbridge.bench.cpu import cpu_seconds
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.liftbridge_target import LiftbridgeTarget
@@ -47,8 +47,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 async def run(options: argparse.Namespace) -> list[WorkloadResult]:
-    if options.server is not None:
-        raise BenchError("`recover` kills and restarts its own server, so it takes no --server")
+    if running.selected(options):
+        raise BenchError("`recover` kills and restarts its own server, so it takes no --server or --context")
     common.check_data_dir(options)
     messages = options.messages or max(1, int(options.gib * GIB) // options.size)
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=options.data_dir) as name:
@@ -95,7 +95,7 @@ async def _run_once(root: Path, number: int, stream: str, messages: int, options
             streams.connect(process.server) as api,
         ):
             cpu = cpu_seconds(process.server.pid)
-            committed = (await api.offsets(stream))[0] + 1
+            committed = (await api.stored(stream))[0]
             process.kill()
     if committed > messages:
         raise BenchError(f"{messages} messages were acked, but {committed} remain after the kill")

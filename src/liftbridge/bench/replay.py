@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 import trio
 from hpack import Decoder, HPACKError
 
+from liftbridge.admin.connection import ConnectionTarget
+from liftbridge.bench import grpc_sockets
 from liftbridge.bench import messages as encoded
-from liftbridge.bench import sockets
 from liftbridge.bench._load import STREAM_ID, ProtocolError, RecordCounter, SubscribeMessageCounter
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.sockets import receive_in_thread
@@ -27,6 +28,7 @@ from liftbridge.protocol.grpc_messages import message_frame
 
 HTTP2_WINDOW = http2.DEFAULT_WINDOW
 SILENCE_MS = 30_000
+MAX_TIMEOUT_MS = 2**31 - 1
 RESOURCE_EXHAUSTED = 8  # the gRPC status of a subscription that has reached its stop position
 
 
@@ -43,11 +45,16 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
         stamped: int = 0,
         *,
         batches: bool = False,
+        partition: int = 0,
+        fields: Mapping[str, str] | None = None,
     ) -> None:
         kind = RecordCounter if batches else SubscribeMessageCounter
         counter = kind(window=window, max_frame=http2.DEFAULT_FRAME_SIZE, stamped=stamped)
         super().__init__(connection, counter, stamped)
-        self._headers = encoded.headers(authority, "SubscribeBatches" if batches else "Subscribe")
+        self._headers = encoded.headers(
+            authority, "SubscribeBatches" if batches else "Subscribe", more=fields
+        )
+        self._partition = partition
         connection.sendall(encoded.opening(window))
 
     @property
@@ -64,7 +71,9 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
         return await receive_in_thread(self._connection, lambda: self._count(request, messages, ends=True))
 
     def _receive(self, stream: str, messages: int, *, new: bool) -> SubscriberResult:
-        request = api_pb2.SubscribeRequest(stream=stream, startPosition=api_pb2.NEW_ONLY)
+        request = api_pb2.SubscribeRequest(
+            stream=stream, partition=self._partition, startPosition=api_pb2.NEW_ONLY
+        )
         if not new:
             request.startPosition, request.stopPosition = api_pb2.EARLIEST, api_pb2.STOP_LATEST
         return self._count(request, messages, ends=not new)
@@ -72,11 +81,12 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
     def _count(self, request: api_pb2.SubscribeRequest, messages: int, *, ends: bool) -> SubscriberResult:
         counter, expected = self._counter, messages + 1
         fd = self._connection.fileno()
+        timeout_ms = min(MAX_TIMEOUT_MS, SILENCE_MS + int(self._idle_seconds * 1000))
         cpu = time.thread_time_ns()
         start = time.monotonic_ns()
         try:
             self._connection.sendall(_request(self._headers, request))
-            counter.receive(fd, expected, SILENCE_MS)
+            counter.receive(fd, expected, timeout_ms)
             end = time.monotonic_ns()
             cpu = time.thread_time_ns() - cpu
             if ends:
@@ -103,20 +113,29 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
 
 @asynccontextmanager
 async def connect(
-    server: tuple[str, int], window: int, *, stamped: int = 0, batches: bool = False
+    addresses: Sequence[tuple[str, int]],
+    target: ConnectionTarget,
+    window: int,
+    *,
+    stamped: int = 0,
+    batches: bool = False,
+    partition: int = 0,
 ) -> AsyncIterator[LiftbridgeSubscriber]:
-    """Connect to the gRPC API of a server for one subscription. `window` is the flow-control window.
+    """Connect to the first server that answers, for one subscription. `window` is the flow-control window.
 
-    Raises BenchError if the server cannot be reached.
+    Raises BenchError if no server can be reached.
     """
-    host, port = server
-    try:
-        connection = await trio.to_thread.run_sync(sockets.connect, server)
-    except OSError as error:
-        raise BenchError(f"no server answers at {host}:{port}: {error}") from error
-    with connection:
-        connection.settimeout(None)  # the C receive loop needs a blocking socket and has its own timeout
-        yield LiftbridgeSubscriber(connection, f"{host}:{port}", window, stamped, batches=batches)
+    grpc = await trio.to_thread.run_sync(grpc_sockets.connect, addresses, target)
+    with grpc.socket:
+        yield LiftbridgeSubscriber(
+            grpc.socket,
+            grpc.authority,
+            window,
+            stamped,
+            batches=batches,
+            partition=partition,
+            fields=grpc.fields,
+        )
 
 
 def grpc_status(header_blocks: list[bytes]) -> tuple[int | None, str]:

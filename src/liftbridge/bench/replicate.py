@@ -13,56 +13,37 @@ three servers, whose publishers connect to the leader as well.
 from __future__ import annotations
 
 import argparse
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
-import trio
-
-from liftbridge.bench import common, publish, rounds, streams
+from liftbridge.bench import common, publish, rounds, running, streams
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_cluster import jetstream_cluster
 from liftbridge.bench.liftbridge_target import LiftbridgeTarget
 from liftbridge.bench.report import WorkloadResult
 from liftbridge.bench.server import ServerUnderTest, own_cluster
 from liftbridge.bench.target import BenchmarkTarget
-from liftbridge.proto import api_pb2
 
 SERVERS = 3
 REPLICAS = (1, 3)
 
 
 class ReplicatedBenchmarkTarget(LiftbridgeTarget):
-    """A benchmark target that creates streams with a fixed number of replicas in a Liftbridge cluster."""
+    """A benchmark target whose publishers connect to the leader of the stream's only partition."""
 
-    def __init__(
-        self,
-        server: ServerUnderTest,
-        apis: Mapping[tuple[str, int], streams.StreamAdminClient],
-        replicas: int,
-    ) -> None:
-        super().__init__(server, apis[server.grpc])
+    def __init__(self, server: ServerUnderTest, api: streams.StreamAdminClient, replicas: int) -> None:
+        super().__init__(server, api, replicas)
         self.name = f"{replicas} replica{'s' if replicas > 1 else ''}"
-        self._apis = apis
-        self._replicas = replicas
 
     @asynccontextmanager
-    async def stream(self) -> AsyncIterator[str]:
+    async def stream(self, partitions: int = 1) -> AsyncIterator[str]:
         """Create a replicated stream for the duration of the block, and point `server` at its leader."""
-        async with self._api.temporary(self._replicas) as name:
-            self.server = self.server.led_by(await self._leader(name))
+        async with super().stream(partitions) as name:
+            self.server = self.server.led_by(self._leaders[0])
             yield name
 
-    async def stored(self, stream: str) -> tuple[int, int]:
-        """Return how many messages of a stream are committed and stored at its leader."""
-        high_watermark, newest = await self._apis[await self._leader(stream)].offsets(stream)
-        return high_watermark + 1, newest + 1
-
-    async def _leader(self, stream: str) -> tuple[str, int]:
-        with trio.fail_after(streams.CALL_SECONDS):
-            found = await self._api.api.FetchMetadata(api_pb2.FetchMetadataRequest(streams=[stream]))
-        leader = found.streamMetadata[0].partitions[0].leader
-        (broker,) = (broker for broker in found.brokers if broker.id == leader)
-        return broker.host, broker.port
+    def _publisher_addresses(self) -> list[tuple[str, int]]:
+        return [self.server.grpc]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -74,8 +55,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 async def run(options: argparse.Namespace) -> list[WorkloadResult]:
-    if options.server is not None:
-        raise BenchError("replicate runs servers of its own, so it takes no --server")
+    if running.selected(options):
+        raise BenchError("replicate runs servers of its own, so it takes no --server or --context")
     return await publish.measure(options, _targets)
 
 
@@ -83,12 +64,9 @@ async def run(options: argparse.Namespace) -> list[WorkloadResult]:
 async def _targets(options: argparse.Namespace, sync: str) -> AsyncIterator[list[BenchmarkTarget]]:
     common.check_data_dir(options)
     async with own_cluster(sync, options.data_dir, SERVERS) as server, AsyncExitStack() as stack:
-        apis = {
-            each.grpc: await stack.enter_async_context(streams.connect(each))
-            for each in (server, *server.others)
-        }
+        api = await stack.enter_async_context(streams.connect(server))
         if options.against:
             other = await stack.enter_async_context(jetstream_cluster(options, sync, SERVERS))
-            yield [ReplicatedBenchmarkTarget(server, apis, SERVERS), other]
+            yield [ReplicatedBenchmarkTarget(server, api, SERVERS), other]
         else:
-            yield [ReplicatedBenchmarkTarget(server, apis, replicas) for replicas in REPLICAS]
+            yield [ReplicatedBenchmarkTarget(server, api, replicas) for replicas in REPLICAS]

@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from liftbridge.bench import common, latency
+from liftbridge.bench import common, latency, running
 from liftbridge.bench._load import LatencyHistogram
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_target import jetstream
@@ -67,9 +67,9 @@ async def measure(
     """
     results = []
     for policy in common.sync_policies(options):
-        async with (targets or compared)(options, policy) as running, AsyncExitStack() as stack:
-            disks = [await common.disk_speed(target.server) for target in running]
-            prepared = [(target, await stack.enter_async_context(prepare(target))) for target in running]
+        async with (targets or compared)(options, policy) as started, AsyncExitStack() as stack:
+            disks = [await common.disk_speed(target.server) for target in started]
+            prepared = [(target, await stack.enter_async_context(prepare(target))) for target in started]
             for target, ready in prepared:
                 await once(target, ready, f"warm-up, {target.name}", True)
             rounds: list[list[BenchmarkRunResult]] = [[] for _ in range(options.repeat)]
@@ -79,8 +79,9 @@ async def measure(
                     measured.append(
                         await once(target, ready, f"{label}, run {number} of {options.repeat}", False)
                     )
-            for target, disk, runs in zip(running, disks, zip(*rounds, strict=True), strict=True):
+            for target, disk, runs in zip(started, disks, zip(*rounds, strict=True), strict=True):
                 setting = {"target": target.name, "sync": target.server.sync, **settings}
+                setting["replicas"] = target.replicas
                 if target.via is not None:
                     setting["via"] = target.via
                 results.append(
@@ -100,18 +101,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def check(options: argparse.Namespace) -> None:
     """Raise BenchError if the options cannot be combined with `--against`."""
-    if options.against and options.server is not None:
-        raise BenchError("--against starts all servers with one sync policy, so it takes no --server")
+    if options.against and running.selected(options):
+        raise BenchError(
+            "--against starts all servers with one sync policy, so it takes no --server or --context"
+        )
+    if options.against and (options.replicas or 1) > 1:
+        raise BenchError("--against compares single servers; `replicate --against` compares three replicas")
 
 
 @asynccontextmanager
 async def compared(options: argparse.Namespace, sync: str) -> AsyncIterator[list[BenchmarkTarget]]:
     """Start all targets for the block. Raises BenchError."""
     async with AsyncExitStack() as stack:
-        running: list[BenchmarkTarget] = [await stack.enter_async_context(liftbridge(options, sync))]
+        started: list[BenchmarkTarget] = [await stack.enter_async_context(liftbridge(options, sync))]
         for name in getattr(options, "against", None) or ():
-            running.append(await stack.enter_async_context(OTHERS[name](options, sync)))  # noqa: PERF401
-        yield running
+            started.append(await stack.enter_async_context(OTHERS[name](options, sync)))  # noqa: PERF401
+        yield started
 
 
 def _curves(runs: Sequence[BenchmarkRunResult]) -> dict[str, Sequence[tuple[float, float]]]:

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 
 import trio
 
+from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.process import ServerProcess
 from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, WRITE_DEADLINE_SECONDS
@@ -28,6 +29,7 @@ from liftbridge.util.processes import OWN_GROUP
 
 START_SECONDS = 30.0
 STOP_SECONDS = 20.0
+CALL_SECONDS = 60.0
 EXIT_NOTICE_SECONDS = 0.2
 # The cluster secret of benchmark servers, which listen only on the loopback interface.
 SECRET = "liftbridge-bench cluster"  # noqa: S105  # not confidential
@@ -49,6 +51,7 @@ class ServerUnderTest:
         sync: the sync policy of streams, or a description if it is unknown.
         directory: its data directory, whose disk is measured; None if unknown.
         others: the other servers of its cluster.
+        remote: the addresses and credentials of a cluster that the benchmark has not started.
     """
 
     grpc: tuple[str, int]
@@ -58,6 +61,17 @@ class ServerUnderTest:
     nats_pid: int | None = None
     directory: Path | None = None
     others: tuple[ServerUnderTest, ...] = ()
+    remote: ConnectionTarget | None = None
+
+    @property
+    def connection(self) -> ConnectionTarget:
+        """The addresses and credentials for gRPC connections."""
+        return self.remote or ConnectionTarget((address_text(self.grpc),), None, CALL_SECONDS)
+
+    @property
+    def addresses(self) -> list[tuple[str, int]]:
+        """The gRPC addresses of this server and of the others."""
+        return [each.grpc for each in (self, *self.others)]
 
     @property
     def pids(self) -> dict[str, int | None]:
@@ -85,17 +99,15 @@ def address(text: str, default_port: int) -> tuple[str, int]:
     return host, default_port if port is None else port
 
 
-@asynccontextmanager
-async def own_server(sync: str, parent: Path) -> AsyncIterator[ServerUnderTest]:
-    """Run a server for the duration of the block, in a temporary directory below `parent`."""
-    with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent) as name:
-        async with run(Path(name).resolve(), sync) as process:
-            yield process.server
+def address_text(host_and_port: tuple[str, int]) -> str:
+    """Return `host:port`, with an IPv6 address in brackets."""
+    host, port = host_and_port
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 @asynccontextmanager
 async def own_cluster(sync: str, parent: Path, count: int) -> AsyncIterator[ServerUnderTest]:
-    """Run a cluster of servers on one NATS server for the block; otherwise like `own_server`."""
+    """Run `count` servers on one NATS server for the block, in a temporary directory below `parent`."""
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent) as name:
         async with AsyncExitStack() as stack:
             first = await stack.enter_async_context(run(Path(name).resolve() / "1", sync))

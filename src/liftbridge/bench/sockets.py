@@ -13,14 +13,14 @@ import trio
 
 T = TypeVar("T")
 
-CONNECT_SECONDS = 30.0
+CONNECT_SECONDS = 10.0
 
 _CONNECT = {"verbose": False, "pedantic": False, "name": "liftbridge-bench", "lang": "python", "version": "0"}
 
 
-def connect(address: tuple[str, int]) -> socket.socket:
+def connect(address: tuple[str, int], seconds: float = CONNECT_SECONDS) -> socket.socket:
     """Open a TCP connection with TCP_NODELAY. Raises OSError."""
-    connection = socket.create_connection(address, timeout=CONNECT_SECONDS)
+    connection = socket.create_connection(address, timeout=seconds)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return connection
 
@@ -78,10 +78,13 @@ def greet(connection: socket.socket, more: bytes = b"", *, headers: bool = False
     info = _line(connection)
     if not info.startswith(b"INFO "):
         raise ConnectionError(f"the peer is not a NATS server; its first line is {info[:80]!r}")
+    offered = json.loads(info[5:])
+    if offered.get("tls_required"):
+        raise ConnectionError("NATS requires TLS")
     connect = _CONNECT | ({"headers": True, "no_responders": True} if headers else {})
     connection.sendall(b"CONNECT " + json.dumps(connect).encode() + b"\r\n" + more)
     _ping(connection)
-    return int(json.loads(info[5:])["max_payload"])
+    return int(offered["max_payload"])
 
 
 def _ping(connection: socket.socket) -> None:

@@ -42,6 +42,7 @@ FIGURES = (
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     common.add_arguments(parser)
     parser.set_defaults(sync="never")
+    common.add_replicas(parser)
     rounds.add_arguments(parser)
     parser.add_argument("--batches", action="store_true", help="use SubscribeBatches and PublishBatches")
     parser.add_argument("--tail", action="store_true", help="follow the stream while publishers publish")
@@ -132,7 +133,7 @@ async def _replay(
         received.append(await subscriber.run(stream, messages))
 
     async with trio.open_nursery() as watching:
-        watching.start_soon(delivery.show_received, subscribers, messages, label)
+        watching.start_soon(delivery.show_received, subscribers, messages * len(subscribers), label)
         async with trio.open_nursery() as nursery:
             for subscriber in subscribers:
                 nursery.start_soon(one, subscriber)

@@ -20,9 +20,10 @@ from liftbridge.bench._load import (
     SubscribeMessageCounter,
 )
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.messages import MessageTemplate
-from liftbridge.bench.server import ServerUnderTest
+from liftbridge.bench.messages import MessageTemplate, key
+from liftbridge.bench.server import ServerUnderTest, address_text
 from liftbridge.bench.sockets import connect_nats, receive_in_thread
+from liftbridge.protocol.keys import partition_of_key
 
 Publisher: TypeAlias = NatsPublisher | GrpcPublisher
 
@@ -33,7 +34,7 @@ class PublishWorkload:
 
     Attributes:
         messages: the total over all publishers.
-        size: bytes in a value.
+        size: bytes in a value; with `payloads`, their mean.
         publishers: the number of connections that share the messages.
         window: the maximum number of unacked messages on a connection; 1 is synchronous.
         via: how to publish: "nats" (envelopes), "plain" (NATS without envelopes or acks), "async"
@@ -41,6 +42,12 @@ class PublishWorkload:
         policy: ack policy: "leader", "all", "none".
         rate: messages per second of all publishers, in an open loop; 0 for a closed loop.
         stamped: whether each value begins with its send time, so that subscribers can measure latency.
+        partitions: those of the stream. The server chooses one by the key.
+        keys: the number of keys, which the messages use in rotation; 0 for none.
+        headers: the headers of each message.
+        payloads: the values, which the messages use in rotation; empty for generated ones.
+
+    The last four need `via="batches"`.
     """
 
     messages: int
@@ -51,6 +58,10 @@ class PublishWorkload:
     policy: str = "leader"
     rate: float = 0.0
     stamped: bool = False
+    partitions: int = 1
+    keys: int = 0
+    headers: tuple[tuple[str, bytes], ...] = ()
+    payloads: tuple[bytes, ...] = ()
 
     @property
     def acked(self) -> bool:
@@ -70,6 +81,16 @@ class PublishWorkload:
     def only(self, messages: int) -> PublishWorkload:
         """Return the same load with fewer messages, for a warm-up."""
         return replace(self, messages=max(1, min(messages, self.messages)))
+
+    def messages_by_partition(self) -> list[int]:
+        """Return how many messages each partition gets."""
+        if self.partitions == 1:
+            return [self.messages]
+        counts = [0] * self.partitions
+        rotations, rest = divmod(self.messages, self.keys)
+        for number in range(min(self.keys, self.messages)):
+            counts[partition_of_key(key(number), self.partitions)] += rotations + (number < rest)
+        return counts
 
     def shares(self) -> list[PublisherLoadShare]:
         """Divide the load among the publishers, and stagger their send times evenly."""
@@ -123,6 +144,7 @@ class BenchmarkSubscriber(abc.ABC):
         self._connection = connection
         self._counter = counter
         self._stamped = stamped
+        self._idle_seconds = 0.0
 
     @property
     @abc.abstractmethod
@@ -146,8 +168,12 @@ class BenchmarkSubscriber(abc.ABC):
         """
         return await receive_in_thread(self._connection, lambda: self._receive(stream, messages, new=False))
 
-    async def follow(self, stream: str, messages: int) -> SubscriberResult:
-        """Receive the next `messages` new messages. Raises BenchError if some are missing or arrive twice."""
+    async def follow(self, stream: str, messages: int, idle_seconds: float = 0.0) -> SubscriberResult:
+        """Receive the next `messages` new messages. Raises BenchError if some are missing or arrive twice.
+
+        `idle_seconds` is how long the publishers may send nothing to this subscriber's partition.
+        """
+        self._idle_seconds = idle_seconds
         return await receive_in_thread(self._connection, lambda: self._receive(stream, messages, new=True))
 
     @abc.abstractmethod
@@ -169,12 +195,13 @@ class BenchmarkTarget(abc.ABC):
 
     name: str
     via: str | None = None
+    replicas: int = 1
     server: ServerUnderTest
     first_offset: int
 
     @abc.abstractmethod
-    def stream(self) -> AbstractAsyncContextManager[str]:
-        """Create a stream with one partition for the block. Yields its name, which is also its subject."""
+    def stream(self, partitions: int = 1) -> AbstractAsyncContextManager[str]:
+        """Create a stream for the block. Yields its name, which is also its subject."""
 
     @abc.abstractmethod
     async def stored(self, stream: str) -> tuple[int, int]:
@@ -188,11 +215,12 @@ class BenchmarkTarget(abc.ABC):
 
     @abc.abstractmethod
     def subscriber(
-        self, window: int, *, stamped: int = 0, batches: bool = False
+        self, window: int, *, stamped: int = 0, batches: bool = False, partition: int = 0
     ) -> AbstractAsyncContextManager[BenchmarkSubscriber]:
-        """Connect a subscriber. `window` is its flow-control window in bytes, if the protocol has one.
+        """Connect a subscriber to a partition of the newest stream.
 
-        `batches` selects Liftbridge's SubscribeBatches. Raises BenchError if the server cannot be reached.
+        `window` is its flow-control window in bytes, if the protocol has one. `batches` selects Liftbridge's
+        SubscribeBatches. Raises BenchError if the server cannot be reached.
         """
 
 
@@ -215,9 +243,16 @@ def nats_publisher(
         headers: whether it sends NATS headers.
         acks: the form of acks, "envelope" or "json".
 
-    Raises BenchError if messages are too large, and OSError.
+    Raises BenchError if messages are too large, or NATS cannot be used.
     """
-    connection, limit = connect_nats(address, f"{inbox} 1", headers)
+    try:
+        connection, limit = connect_nats(address, f"{inbox} 1", headers)
+    except OSError as error:
+        raise BenchError(
+            f"cannot publish through NATS at {address_text(address)}: {error}; give --nats a NATS server "
+            "without TLS and login, or publish over gRPC with `publish --via batches`, `mixed --via batches` "
+            "or `subscribe --batches`"
+        ) from error
     if size > limit:
         connection.close()
         raise BenchError(

@@ -1,0 +1,95 @@
+"""The options that make the messages of `e2e` and `mixed` resemble an application's events.
+
+Only `PublishBatches` is used for partitions, keys, headers and payloads, so each of them implies
+`--via batches`. The load determines how many messages each partition gets, which subscribers then check.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from liftbridge.admin.errors import unreadable_file_error
+from liftbridge.bench import common
+from liftbridge.bench.errors import BenchError
+from liftbridge.bench.messages import STAMP_BYTES
+from liftbridge.bench.target import PublishWorkload
+from liftbridge.util.user_text import path_in
+
+DEFAULT_KEYS = 100_000
+# Each subscriber has a connection and a thread for each partition.
+MAX_SUBSCRIPTIONS = 10_000
+# Each publisher keeps an encoded copy of all payloads.
+MAX_FILE_BYTES = 64 << 20
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("events; each of these implies --via batches")
+    group.add_argument("--partitions", type=common.positive, default=1, help="chosen by the key (1)")
+    group.add_argument(
+        "--keys",
+        type=common.positive,
+        help=f"different keys of 16 bytes, used in rotation (none; {DEFAULT_KEYS} with several partitions)",
+    )
+    group.add_argument(
+        "--header",
+        type=_header,
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="a header of each message; may be repeated",
+    )
+    group.add_argument(
+        "--payloads",
+        type=path_in,
+        metavar="FILE",
+        help=f"use its lines in rotation instead of --size, each behind a {STAMP_BYTES}-byte timestamp",
+    )
+
+
+def applied(options: argparse.Namespace, load: PublishWorkload) -> PublishWorkload:
+    """Return the load with the events that the options describe. Raises BenchError and CommandError."""
+    keys = options.keys or (DEFAULT_KEYS if options.partitions > 1 else 0)
+    if not (keys or options.header or options.payloads):
+        return load
+    if options.via not in (None, "batches") or options.against:
+        raise BenchError(
+            "--partitions, --keys, --header and --payloads need PublishBatches; leave out --via and --against"
+        )
+    if options.partitions * options.subscribers > MAX_SUBSCRIPTIONS:
+        raise BenchError(f"--partitions times --subscribers must be at most {MAX_SUBSCRIPTIONS:,}")
+    load = replace(
+        load, via="batches", partitions=options.partitions, keys=keys, headers=tuple(options.header)
+    )
+    if options.payloads is None:
+        return load
+    payloads = _read_payloads(options.payloads)[: load.messages]
+    return replace(load, payloads=payloads, size=STAMP_BYTES + round(sum(map(len, payloads)) / len(payloads)))
+
+
+def settings_of(load: PublishWorkload) -> dict[str, int]:
+    """Return the number of keys, headers and payloads, where the load has any."""
+    counts = {"keys": load.keys, "headers": len(dict(load.headers)), "payloads": len(load.payloads)}
+    return {name: count for name, count in counts.items() if count}
+
+
+def _read_payloads(path: Path) -> tuple[bytes, ...]:
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_FILE_BYTES + 1)
+    except OSError as error:
+        raise unreadable_file_error(path, error) from error
+    if len(data) > MAX_FILE_BYTES:
+        raise BenchError(f"{path} is larger than {MAX_FILE_BYTES >> 20} MiB; take a sample with `head`")
+    if not (payloads := tuple(line for line in data.splitlines() if line)):
+        raise BenchError(f"{path} has no payloads; write one on each line")
+    return payloads
+
+
+def _header(text: str) -> tuple[str, bytes]:
+    name, separator, value = text.partition("=")
+    if not (name and name.isprintable() and separator):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a header; write NAME=VALUE")
+    return name, os.fsencode(value)

@@ -1,0 +1,196 @@
+"""`liftbridge-bench` with an application's events, and against running clusters with TLS and tokens."""
+
+import json
+import re
+import signal
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+from harness import Nats, Server, run_command
+from secured import MODEL, Files
+from servers import NO_FAILOVER, Servers
+from test_bench_commands import bench
+from test_bench_delivery import run_of
+
+from liftbridge.bench import main, messages
+from liftbridge.bench.target import PublishWorkload
+from liftbridge.client import sync
+from liftbridge.protocol.keys import partition_of_key
+
+SMALL = ["--messages", 600, "--repeat", 1]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("cluster"), 3, NO_FAILOVER) as servers:
+        yield [server.address for server in servers.all]
+
+
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory):
+    """A server with TLS and a policy, and the directory with its CA and the token files."""
+    files = Files(tmp_path_factory.mktemp("secured"))
+    files.model.write_text(MODEL.replace("r.obj == p.obj && r.act == p.act", "keyMatch(r.act, p.act)"))
+    creating = ("Fetch*", "CreateStream", "RecordSubject")
+    files.write_policy("p, sizer, *, *", *(f"p, creator, *, {action}" for action in creating))
+    for name in ("sizer", "creator"):
+        files.put(name, files.add_token(name))
+        (files.directory / name).chmod(0o600)
+    config = files.config(**{"tls.client.authz.tokens": str(files.tokens)})
+    with Server(files.directory / "server", config) as server:
+        yield server, files.directory
+
+
+def login(secured, name="sizer"):
+    server, directory = secured
+    return ["--server", server.address, "--tls-ca", directory / "ca.pem", "--token-file", directory / name]
+
+
+def streams_of(address):
+    with sync.connect(address) as client:
+        return [name for name in client.metadata().streams if name.startswith("bench-")]
+
+
+@pytest.mark.parametrize(("count", "keys"), [(1, 5), (100, 7), (100, 1000)])
+def test_messages_of_each_partition_are_predicted(count, keys):
+    expected = Counter(partition_of_key(messages.key(serial % keys), 4) for serial in range(count))
+    load = PublishWorkload(count, 100, partitions=4, keys=keys)
+    assert load.messages_by_partition() == [expected[partition] for partition in range(4)]
+
+
+@pytest.mark.parametrize(
+    ("named", "more"), [(3, ["--ack-policy", "all"]), (1, ["--rate", 20_000]), (3, ["--keys", 2])]
+)
+def test_each_subscriber_gets_the_events_of_all_partitions(tmp_path, cluster, named, more):
+    arguments = ["--partitions", 6, "--replicas", 3, "--publishers", 4, "--subscribers", 2, *more]
+    result, run = run_of(tmp_path, "mixed", *SMALL, "--server", ",".join(cluster[:named]), *arguments)
+    assert result["settings"].items() >= {"partitions": 6, "replicas": 3, "via": "batches"}.items()
+    assert (run["acks"], run["delivered"]) == (600, 1200)
+    assert run["delivery_p50_us"] > 0
+    assert streams_of(cluster[0]) == []
+
+
+def test_servers_are_started_for_the_replicas(tmp_path):
+    result, run = run_of(tmp_path, "e2e", *SMALL, "--replicas", 2, "--partitions", 2, "--sync", "never")
+    assert (result["settings"]["replicas"], run["delivered"]) == (2, 600)
+
+
+def test_single_replica_and_created_streams_are_reported(tmp_path, cluster):
+    out, err = bench("publish", *SMALL, "--via", "batches", "--server", cluster[1], cwd=tmp_path)
+    assert "replicas 1" in out
+    assert "measuring 1 replica in a cluster of 3 servers" in err
+    assert "are forwarded" in err
+    created = re.findall(r"created stream (\S+) \(partitions 1, replicas 1\)", err)
+    assert created == re.findall(r"removed stream (\S+)", err) != []
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_stream_has_the_events_and_is_removed_after_a_signal(tmp_path, cluster, number):
+    file = tmp_path / "events"
+    payloads = [b'{"a": 1}', b"x" * 300, b"y"]
+    file.write_bytes(b"\r\n".join(payloads) + b"\n\n")
+    arguments = ["--payloads", file, "--keys", "2", "--header", "region=eu", "--publishers", "1"]
+    command = [sys.executable, "-m", "liftbridge.bench.main", "mixed", *arguments, "--rate", "100"]
+    command += ["--replicas", "3", "--server", ",".join(cluster)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            name = next(
+                found[1] for line in process.stderr if (found := re.search(r"created stream (\S+)", line))
+            )
+            with sync.connect(cluster[0]) as client, client.subscribe(name, start="earliest") as stored:
+                assert len(client.stream(name).partitions[0].replicas) == 3
+                for serial, message in zip(range(6), stored, strict=False):
+                    assert message.key == messages.key(serial % 2)
+                    assert message.value[messages.STAMP_BYTES :] == payloads[serial % 3]
+                    assert message.headers["region"] == b"eu"
+            process.send_signal(number)
+            assert process.wait(60) == 130
+            assert f"removed stream {name}" in process.stderr.read()
+        finally:
+            process.kill()
+    assert streams_of(cluster[0]) == []
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        (["--replicas", 4], "needs as many servers, but the cluster has 3"),
+        (["--keys", 1, "--size", 2_000_000, "--messages", 1], "refuses a message"),
+        (["--nats", "127.0.0.1:1"], "cannot publish through NATS at 127.0.0.1:1"),
+    ],
+)
+def test_failed_run_leaves_no_stream(tmp_path, cluster, arguments, text):
+    _, err = bench("mixed", "--server", cluster[0], *arguments, cwd=tmp_path, status=1)
+    assert text in err
+    assert streams_of(cluster[0]) == []
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["mixed", "--partitions", 3, "--size", 20_000],
+        ["e2e", "--via", "async"],
+        ["e2e", "--via", "nats"],
+        ["publish", "--via", "grpc", "--window", 1],
+        ["publish", "--via", "batches", "--ack-policy", "none"],
+        ["subscribe", "--batches"],
+        ["ingest"],
+    ],
+)
+def test_workloads_run_with_tls_and_a_token(tmp_path, secured, arguments):
+    _, run = run_of(tmp_path, *arguments, *SMALL, *login(secured), "--nats", secured[0].nats_url)
+    assert run["messages_per_second"] > 0
+
+
+def test_context_is_used_only_if_it_is_named(tmp_path, secured, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    for words in (["save", "staging", *map(str, login(secured))], ["use", "staging"]):
+        assert run_command("context", *words, environment={"XDG_CONFIG_HOME": str(tmp_path)}).status == 0
+    arguments = ["publish", "--via", "batches", "--sync", "never", "--json", *SMALL]
+    for more, policy in (["--context", "staging"], "as the running server has it"), ([], "never"):
+        out, _ = bench(*arguments, *more, cwd=tmp_path)
+        assert json.loads(out)["results"][0]["settings"]["sync"] == policy
+
+
+@pytest.mark.parametrize(("flags", "text"), [(2, "connect with --tls"), (4, "--token-file")])
+def test_missing_credentials_are_explained(tmp_path, secured, flags, text):
+    _, err = bench("publish", *login(secured)[:flags], cwd=tmp_path, status=1)
+    assert text in err
+
+
+def test_stream_that_cannot_be_removed_is_named(tmp_path, secured):
+    _, err = bench("publish", "--via", "batches", *login(secured, "creator"), cwd=tmp_path, status=1)
+    assert re.search(r"stream (\S+) was not removed: .* `liftbridge stream delete \1`", err)
+    assert "PERMISSION_DENIED" in err
+
+
+def test_nats_with_a_login_is_explained(tmp_path, cluster):
+    with Nats(tmp_path / "nats", "authorization { token: secret }") as nats:
+        _, err = bench("ingest", "--server", cluster[0], "--nats", nats.url, cwd=tmp_path, status=1)
+    assert "Authorization Violation" in err
+    assert "--via batches" in err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        (["--keys", "5", "--via", "nats"], "need PublishBatches"),
+        (["--keys", "5", "--against", "jetstream"], "need PublishBatches"),
+        (["--replicas", "3", "--against", "jetstream"], "`replicate --against`"),
+        (["--partitions", "5000"], "must be at most 10,000"),
+        (["--payloads", "missing"], "check the path"),
+        (["--payloads", "/dev/null"], "has no payloads"),
+        (["--tls"], "name it with --server or --context"),
+        (["--server", "127.0.0.1:1", "--server-pid", "1", "--server-pid", "2"], "more process ids"),
+    ],
+)
+def test_contradictory_options_fail_before_the_run(arguments, text, capsys):
+    assert main.main(["mixed", *arguments]) == 1
+    assert text in capsys.readouterr().err
+
+
+def test_new_flags_make_no_abbreviation_ambiguous():
+    options = main.parser().parse_args(["mixed", "--rep", "2", "--c", "-"])
+    assert (options.repeat, options.csv) == (2, "-")
