@@ -38,10 +38,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NoReturn
 
+import deployments
 import reference
 from command import bench
 from deployments import Settings, make_secrets
-from real_clients import PYTHON_LOAD, Load, prepared
+from real_clients import PYTHON_LOAD, THREE_DEFAULT, Load, prepared
 from tables import machine_line, table
 
 from liftbridge.bench import machine
@@ -68,12 +69,15 @@ class Workload:
 
     def costs(self, directory: Path, repeat: int, python: str) -> list[float]:
         """Run it on the server of an interpreter. Returns the CPU time per message of each run, in us."""
+        return self._figures(FIGURE, ["--data-dir", str(directory)], repeat, python)
+
+    def _figures(self, figure: str, flags: Sequence[str], repeat: int, python: str) -> list[float]:
         arguments = [*self.arguments, "--messages", str(self.messages), "--repeat", str(repeat)]
-        report, failed = bench([*arguments, "--data-dir", str(directory)], python)
+        report, failed = bench([*arguments, *flags], python)
         if report is None or failed:
             _give_up(f"{self.name} could not be measured; what went wrong is printed above")
         (result,) = report["results"]
-        runs = [run[FIGURE] for run in result["runs"]]
+        runs = [run[figure] for run in result["runs"]]
         if None in runs:
             _give_up("this system does not tell the CPU time of another process")
         return runs
@@ -93,6 +97,25 @@ class ClientWorkload(Workload):
             return [run().cpu_us]
 
 
+class ClusterWorkload(Workload):
+    """A workload on three servers that sync. The cost is that of all servers, including the NATS server.
+
+    The load is always this version's, because earlier ones lack its flags.
+    """
+
+    def costs(self, directory: Path, repeat: int, python: str) -> list[float]:
+        with (
+            tempfile.TemporaryDirectory(dir=directory) as home,
+            deployments.liftbridge(THREE_DEFAULT, Path(home), directory, python) as cluster,
+        ):
+            flags = ["--nats-pid", str(cluster.nats[0].pid)]
+            for server in cluster.servers:
+                flags += ["--server", server.address, "--server-pid", str(server.pid)]
+            return self._figures("all_cpu_us_per_message", flags, repeat, sys.executable)
+
+
+EVENTS = ("--partitions", "12", "--keys", "100000", "--header", "region=eu-west", "--ack-policy", "all")
+THREE_REPLICAS = ("mixed", "--replicas", "3", "--publishers", "4", "--subscribers", "1", "--window", "5000")
 PIPELINED = ("--window", "16384", "--size", "256")
 WORKLOADS = (
     Workload("ingest, never", 1_000_000, ("ingest", "--sync", "never", "--no-ceiling")),
@@ -101,6 +124,7 @@ WORKLOADS = (
     Workload("PublishAsync, never", 250_000, ("publish", "--via", "grpc", "--sync", "never", *PIPELINED)),
     Workload("Publish, never", 4_000, ("publish", "--via", "grpc", "--sync", "never", "--window", "1")),
     Workload("subscribe, replay", 1_500_000, ("subscribe",)),
+    ClusterWorkload("events, 3 replicas, 12 partitions", 60_000, (*THREE_REPLICAS, *EVENTS)),
     ClientWorkload("Python client, TLS, tokens and quotas", 6_400, ("secured", "1")),
     ClientWorkload("Python client, 200 streams", 6_400, ("open", "200")),
 )
@@ -173,6 +197,13 @@ def dearer_in_turns(runs: Sequence[float], others: Sequence[float]) -> float:
 def compare(options: argparse.Namespace, chosen: Sequence[Workload], measurement: Measurement) -> int:
     """Compare with the baseline; returns the exit status."""
     baseline = load(options.baseline, chosen, measurement.facts)
+    for workload in chosen:
+        if workload.name not in baseline["workloads"]:
+            print(
+                f"bench-check: skipping {workload.name!r}, which has no baseline: make bench-baseline",
+                file=sys.stderr,
+            )
+    chosen = [workload for workload in chosen if workload.name in baseline["workloads"]]
 
     def before(workload: Workload) -> float:
         factor, _ = scale(baseline, measurement.facts, measurement.reference)
@@ -291,14 +322,15 @@ def write(options: argparse.Namespace, chosen: Sequence[Workload], measurement: 
 def load(path: Path, chosen: Sequence[Workload], facts: Mapping[str, str]) -> dict[str, Any]:
     """Read the baseline of this kind of machine, or the latest if there is none.
 
-    Raises SystemExit if it has not these workloads, as they are run now.
+    Raises SystemExit if it has none of these workloads, or one of them with other arguments.
     """
     baselines = _read(path)
     if not baselines:
         _give_up(f"there is no baseline to compare with in {path}; write one: make bench-baseline")
     alike = [each for each in baselines if not _other_kind(each, facts)]
     baseline = (alike or baselines)[-1]
-    for workload in chosen:
+    known = [workload for workload in chosen if workload.name in baseline["workloads"]]
+    for workload in known or chosen:
         before = baseline["workloads"].get(workload.name)
         if before is None or (before["arguments"], before["messages"]) != (
             list(workload.arguments),

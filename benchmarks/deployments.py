@@ -60,8 +60,8 @@ class Settings:
     """The settings of a deployment.
 
     Attributes:
-        sync: Liftbridge's sync policy. With `always`, Kafka and Redis sync each write too.
-        jetstream_syncs: whether JetStream syncs each write. By default, it never waits for the disk.
+        sync: Liftbridge's sync policy. With `always`, Redis syncs each write too.
+        others_sync: whether JetStream and Kafka sync each write. By default, they never wait for the disk.
         nats_tls: whether a secured Liftbridge also uses TLS to NATS.
         topology: with "single", Liftbridge has one NATS server and JetStream only its own. Otherwise each
             server has or is a NATS server that is linked in this way to a further one, the hub.
@@ -71,7 +71,7 @@ class Settings:
     servers: int = 1
     secured: bool = False
     sync: str = "never"
-    jetstream_syncs: bool = False
+    others_sync: bool = False
     nats_tls: bool = True
     topology: str = "single"
     config: Mapping[str, Any] = field(default_factory=dict)
@@ -216,7 +216,7 @@ def jetstream(settings: Settings, directory: Path, secrets: Path) -> Iterator[De
     configs = _nats_configs(settings.topology, count, secrets if settings.secured else None, clustered=True)
     for config in configs[: settings.servers]:
         config["jetstream"] = {"store_dir": "data"}
-        if settings.jetstream_syncs:
+        if settings.others_sync:
             config["jetstream"]["sync_interval"] = "always"
     with ExitStack() as stack:
         started = _start_nats(stack, configs, directory)
@@ -244,7 +244,7 @@ def kafka(settings: Settings, directory: Path) -> Iterator[Deployment]:
                 "log.segment.delete.delay.ms": 100,
                 "log.initial.task.delay.ms": 0,
             }
-            if settings.sync == "always":
+            if settings.others_sync:
                 config["log.flush.interval.messages"] = 1
             home = _configure(directory / str(number), "".join(f"{k}={v}\n" for k, v in config.items()))
             storage = ["kafka.tools.StorageTool", "format", "-t", "YmVuY2htYXJrLWthZmthIQ", "-c", CONFIG]

@@ -33,7 +33,7 @@ SETTLE_SECONDS = 6.0  # on a virtual machine, the eviction itself can stall the 
 OLD_MESSAGE_BYTES = 16_384
 DEPLOYMENTS = {
     "Liftbridge": ("liftbridge", Settings(servers=3, sync="always")),
-    "JetStream": ("jetstream", Settings(servers=3, jetstream_syncs=True)),
+    "JetStream": ("jetstream", Settings(servers=3, others_sync=True)),
 }
 
 

@@ -75,7 +75,7 @@ def liftbridge(directory: Path, sync: str) -> Iterator[list[Target]]:
 
 @contextmanager
 def jetstream(directory: Path, sync: str) -> Iterator[list[Target]]:
-    with deployments.jetstream(Settings(jetstream_syncs=sync == "always"), directory, directory) as server:
+    with deployments.jetstream(Settings(others_sync=sync == "always"), directory, directory) as server:
         yield [Target("JetStream", clients.JetStream, f"nats://{server.address}", server.pids, 0.1)]
 
 

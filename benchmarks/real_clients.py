@@ -60,7 +60,7 @@ class Result:
 ONE, THREE = Settings(nats_tls=False), Settings(servers=3)
 # Liftbridge syncs by default and JetStream does not, unless it is configured to be durable.
 ONE_DEFAULT, THREE_DEFAULT = replace(ONE, sync="always"), replace(THREE, sync="always")
-ONE_DURABLE, THREE_DURABLE = (replace(each, jetstream_syncs=True) for each in (ONE_DEFAULT, THREE_DEFAULT))
+ONE_DURABLE, THREE_DURABLE = (replace(each, others_sync=True) for each in (ONE_DEFAULT, THREE_DEFAULT))
 WORKLOADS = {
     "Go, durable, 3 replicas, 1 publisher": (Load("wait", 200), THREE_DURABLE),
     "Go, durable, 3 replicas, 16 publishers": (Load("wait", 1_600, clients=16), THREE_DURABLE),

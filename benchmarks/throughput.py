@@ -23,12 +23,14 @@ from pathlib import Path
 
 import curves
 from deployments import Deployment, Settings, deploy
-from real_clients import HERE, ONE, THREE_DURABLE, Load, Result, build_go_load, connected
+from real_clients import HERE, ONE, THREE_DEFAULT, THREE_DURABLE, Load, Result, build_go_load, connected
 from tables import machine_line, table
 
 from liftbridge.bench import machine
 
 WINDOW_MESSAGES, WINDOW_BYTES = 10_000, 16 << 20
+PRODUCERS = 4
+PRODUCER_WINDOW = 5_000
 STEADY_TURNS, STEADY_GAIN = 3, 1.05
 SMALL_REQUEST_SECONDS = 8.0
 
@@ -51,6 +53,7 @@ class Workload:
     load: Load
     settings: Settings
     systems: tuple[str, ...]
+    partitions: int = 1
 
 
 BATCHES, SINGLE = {"system": "batches"}, {"system": "liftbridge"}
@@ -69,7 +72,19 @@ SYSTEMS = {
 }
 KAFKA, GRPCIO = ("kafka", "kafka-linger"), ("grpcio-batches", "grpcio")
 PUBLISHERS = ("batches", "no-copies", *KAFKA, "jetstream")
+
+
+def _events(messages: int, settings: Settings, partitions: int) -> Workload:
+    """Return a workload in which producers send messages with a key and a header, and a reader follows."""
+    load = Load("events", messages, clients=PRODUCERS)
+    return Workload(load, settings, ("batches", "no-copies", *KAFKA), partitions)
+
+
 WORKLOADS = {
+    "events, 3 replicas, only we sync, 12 partitions": _events(120_000, THREE_DEFAULT, 12),
+    "events, 3 replicas, only we sync, 100 partitions": _events(60_000, THREE_DEFAULT, 100),
+    "events, 1 server, 12 partitions": _events(300_000, ONE, 12),
+    "events, 1 server, 100 partitions": _events(200_000, ONE, 100),
     "publish 256 bytes": Workload(Load("pipeline", 400_000), ONE, PUBLISHERS),
     "publish 1 KiB": Workload(Load("pipeline", 150_000, size=1024), ONE, PUBLISHERS),
     "publish 16 KiB": Workload(Load("pipeline", 10_000, size=16_384), ONE, (*PUBLISHERS, "go-liftbridge")),
@@ -127,13 +142,19 @@ def _measure(
             system, size = SYSTEMS[key], workload.load.size
             share = options.share * (system.share if size <= 1024 else 1)
             load = replace(workload.load, messages=max(1, int(workload.load.messages * share)))
-            flags = {**system.flags, "prefix": f"{key}-{load.mode}-{size}-"}
+            flags = {**system.flags, "prefix": f"{key}-{load.mode}-{size}-{workload.partitions}-"}
             if key in GRPCIO:
                 program = [sys.executable, str(HERE / "grpcio_load.py")]
             else:
                 program = [str(go_load), "--direct", "--delete"]
-                window = min(WINDOW_MESSAGES, WINDOW_BYTES // size)
-                flags |= {"replicas": workload.settings.servers, "window": window}
+                window = (
+                    PRODUCER_WINDOW if load.mode == "events" else min(WINDOW_MESSAGES, WINDOW_BYTES // size)
+                )
+                flags |= {
+                    "replicas": workload.settings.servers,
+                    "partitions": workload.partitions,
+                    "window": window,
+                }
             runs[key] = stack.enter_context(connected(running[system.server], program, load, flags))
         if kafka := next((runs[key] for key in KAFKA if key in runs), None):
             _warm_jvm(kafka)

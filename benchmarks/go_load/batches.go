@@ -38,6 +38,7 @@ func (c *stubsClient) create(stream string) {
 	request := &stubs.CreateStreamRequest{}
 	check(protojson.Unmarshal([]byte(*settings), request))
 	request.Name, request.Subject, request.ReplicationFactor = stream, stream, int32(*replicas)
+	request.Partitions = int32(*partitions)
 	must(c.CreateStream(background, request))
 	metadata := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}}))
 	for _, broker := range metadata.Brokers {
@@ -52,17 +53,22 @@ func (c *stubsClient) delete(stream string) {
 }
 
 func (c *stubsClient) publishAll(stream string, value []byte, count int) {
+	publishBatches(c, stream, 0, count, func(int) *stubs.BatchMessage { return &stubs.BatchMessage{Value: value} })
+}
+
+// publishBatches sends message(0) to message(count-1), and returns when all are acked.
+func publishBatches(c stubs.APIClient, stream string, partition int32, count int, message func(int) *stubs.BatchMessage) {
 	ctx, cancel := context.WithCancel(background)
 	defer cancel()
 	call := must(c.PublishBatches(ctx))
-	batchSize := max(1, min(*batchBytes/len(value), *window/4, 10_000))
+	batchSize := max(1, min(*batchBytes / *size, *window/4, 10_000))
 	for sent, acked := 0, 0; acked < count; {
 		if sent < count && sent-acked+batchSize <= *window {
 			batch := make([]*stubs.BatchMessage, min(batchSize, count-sent))
 			for i := range batch {
-				batch[i] = &stubs.BatchMessage{Value: value}
+				batch[i] = message(sent + i)
 			}
-			check(call.Send(&stubs.PublishBatchRequest{Stream: stream, AckPolicy: stubs.AckPolicy_ALL, Messages: batch}))
+			check(call.Send(&stubs.PublishBatchRequest{Stream: stream, Partition: partition, AckPolicy: stubs.AckPolicy_ALL, Messages: batch}))
 			sent += len(batch)
 			continue
 		}
@@ -97,7 +103,7 @@ func connectKafka() kafkaClient {
 }
 
 func (c kafkaClient) create(topic string) {
-	must(kadm.NewClient(c.Client).CreateTopic(background, 1, int16(*replicas), nil, topic))
+	must(kadm.NewClient(c.Client).CreateTopic(background, int32(*partitions), int16(*replicas), nil, topic))
 }
 
 func (c kafkaClient) delete(topic string) {

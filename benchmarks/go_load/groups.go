@@ -44,8 +44,8 @@ func publishEvents(c stubs.APIClient) {
 }
 
 // dialLeaders returns a client for each partition, with one connection for each server.
-func dialLeaders(c stubs.APIClient) map[int32]stubs.APIClient {
-	metadata := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{eventStream}}))
+func dialLeaders(c stubs.APIClient, stream string) map[int32]stubs.APIClient {
+	metadata := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}}))
 	servers := map[string]stubs.APIClient{}
 	for _, broker := range metadata.Brokers {
 		servers[broker.Id] = dialStubs(fmt.Sprintf("%s:%d", broker.Host, broker.Port))
@@ -57,21 +57,26 @@ func dialLeaders(c stubs.APIClient) map[int32]stubs.APIClient {
 	return leaders
 }
 
+// followLeaders subscribes to each partition, and reports how many messages arrive until ctx ends.
+func followLeaders(ctx context.Context, leaders map[int32]stubs.APIClient, stream string, received func(int)) {
+	for partition, leader := range leaders {
+		call := must(leader.SubscribeBatches(ctx,
+			&stubs.SubscribeRequest{Stream: stream, Partition: partition, StartPosition: stubs.StartPosition_EARLIEST}))
+		go func() {
+			for batch, err := call.Recv(); ctx.Err() == nil; batch, err = call.Recv() {
+				received(len(must(batch, err).Records))
+			}
+		}()
+	}
+}
+
 func readFromLeaders(leaders map[int32]stubs.APIClient) time.Duration {
 	ctx, cancel := context.WithCancel(background)
 	defer cancel()
 	var unread sync.WaitGroup
 	unread.Add(*messages)
 	start := time.Now()
-	for partition, leader := range leaders {
-		call := must(leader.SubscribeBatches(ctx,
-			&stubs.SubscribeRequest{Stream: eventStream, Partition: partition, StartPosition: stubs.StartPosition_EARLIEST}))
-		go func() {
-			for batch, err := call.Recv(); ctx.Err() == nil; batch, err = call.Recv() {
-				unread.Add(-len(must(batch, err).Records))
-			}
-		}()
-	}
+	followLeaders(ctx, leaders, eventStream, func(count int) { unread.Add(-count) })
 	unread.Wait()
 	return time.Since(start)
 }
@@ -107,7 +112,7 @@ func measureReader() {
 	}
 	read := func() time.Duration { return readAsMember(c) }
 	if *mode == "subscribe" {
-		leaders := dialLeaders(c)
+		leaders := dialLeaders(c, eventStream)
 		read = func() time.Duration { return readFromLeaders(leaders) }
 	}
 	fmt.Println("ready")

@@ -31,7 +31,7 @@ import (
 var (
 	system   = flag.String("system", "liftbridge", "liftbridge, jetstream, batches or kafka")
 	address  = flag.String("address", "", "host:port")
-	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, replay, steady, plain, audit, subscribe or consume")
+	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, replay, steady, events, plain, audit, subscribe or consume")
 	window   = flag.Int("window", 1000, "messages of a pipelined publisher that may wait for their acks")
 	direct   = flag.Bool("direct", false, "whether a singleClient publishes to the leader instead of a follower")
 	cleanUp  = flag.Bool("delete", false, "whether to delete the streams at the end")
@@ -261,6 +261,8 @@ func publishSteadily(c singleClient) {
 func main() {
 	flag.Parse()
 	switch *mode {
+	case "events":
+		measureEvents()
 	case "plain":
 		publishPlain()
 	case "subscribe", "consume":

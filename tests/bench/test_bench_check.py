@@ -38,6 +38,20 @@ def test_higher_cost_per_message_fails_the_check(tmp_path):
     assert int(row.split("|")[5]) == 2  # it was run again before that was said
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the CPU time of other processes")
+def test_cluster_workload_is_skipped_until_it_has_a_baseline(tmp_path):
+    baseline, events = tmp_path / "baseline.json", "events, 3 replicas, 12 partitions"
+    arguments = ["--baseline", baseline, *CHECK, "--only", events]
+    written = script("check.py", "--write", *arguments, cwd=tmp_path)
+    assert written.status == 0, written.err
+    stored = json.loads(baseline.read_text())
+    assert stored["baselines"][0]["workloads"].pop(events)["best_us"] > 0
+    baseline.write_text(json.dumps(stored))
+    done = script("check.py", "--tolerance", 900, *arguments, cwd=tmp_path)
+    assert done.status == 0, done.err
+    assert f"skipping {events!r}" in done.err
+
+
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
@@ -68,7 +82,7 @@ def test_committed_baselines_match_the_benchmarks(part):
     for machine in machines:
         baseline = check.load(check.BASELINE, check.WORKLOADS, machine)
         assert baseline["machine"] == machine
-        assert all(baseline["workloads"][workload.name]["best_us"] > 0 for workload in check.WORKLOADS)
+        assert all(workload["best_us"] > 0 for workload in baseline["workloads"].values())
 
 
 @pytest.mark.parametrize(
