@@ -60,7 +60,9 @@ def check_addresses(servers: Iterable[str]) -> None:
             split_address(server)
 
 
-def add_flags(group: argparse._ArgumentGroup, server: str, text: str) -> list[argparse.Action]:
+def add_flags(
+    group: argparse._ArgumentGroup, server: str, text: str, default_timeout: float = DEFAULT_TIMEOUT
+) -> list[argparse.Action]:
     """Add the connection flags that a named context can store, and return those that name files.
 
     `server` is the name of the flag for the server address, and `text` is its help text.
@@ -85,7 +87,7 @@ def add_flags(group: argparse._ArgumentGroup, server: str, text: str) -> list[ar
         "--timeout",
         type=_timeout,
         metavar="SECONDS",
-        help=f"timeout of each request (default: {DEFAULT_TIMEOUT:g})",
+        help=f"timeout of each request (default: {default_timeout:g})",
     )
     return files
 
@@ -144,7 +146,10 @@ def from_environment(environ: Mapping[str, str]) -> ConnectionContext:
 
 
 def resolve_target(
-    context_name: str | None, flags: ConnectionContext, environ: Mapping[str, str]
+    context_name: str | None,
+    flags: ConnectionContext,
+    environ: Mapping[str, str],
+    default_timeout: float = DEFAULT_TIMEOUT,
 ) -> ConnectionTarget:
     """Merge the flags, the environment and the context. Raises CommandError if a setting is invalid."""
     import ssl  # imported late, since --help does not need it
@@ -177,7 +182,7 @@ def resolve_target(
         raise unreadable_file_error(missing, error) from error
     token = _resolve_token(flags, _expand_path(chosen.token_file), environ)
     return ConnectionTarget(
-        chosen.servers or (DEFAULT_SERVER,), tls, chosen.timeout or DEFAULT_TIMEOUT, token
+        chosen.servers or (DEFAULT_SERVER,), tls, chosen.timeout or default_timeout, token
     )
 
 

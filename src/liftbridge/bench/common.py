@@ -12,6 +12,7 @@ import trio
 from liftbridge.admin import connection
 from liftbridge.bench import disk, output, running
 from liftbridge.bench.errors import BenchError
+from liftbridge.bench.running import REQUEST_TIMEOUT
 from liftbridge.bench.server import ServerUnderTest, own_cluster
 from liftbridge.util.progress import ProgressBar
 from liftbridge.util.user_text import path_in
@@ -39,7 +40,9 @@ def add_arguments(
     )
     group = parser.add_argument_group("running servers, instead of those started for the benchmark")
     group.add_argument("--context", metavar="NAME", help="use this saved connection of `liftbridge context`")
-    connection.add_flags(group, "--server", "gRPC address of a server; may be repeated")
+    connection.add_flags(
+        group, "--server", "gRPC address of a server; may be repeated", default_timeout=REQUEST_TIMEOUT
+    )
     group.add_argument(
         "--nats", default="127.0.0.1:4222", help="their NATS server, host:port (127.0.0.1:4222)"
     )

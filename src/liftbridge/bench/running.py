@@ -18,6 +18,8 @@ from liftbridge.bench.server import ServerUnderTest, address, address_text
 SYNC_UNKNOWN = "as the running server has it"
 DEFAULT_PORT = 9292
 
+REQUEST_TIMEOUT = 60.0  # in seconds; creating thousands of partitions takes longer than other requests
+
 
 def selected(options: argparse.Namespace) -> bool:
     """Return whether the options name a running cluster."""
@@ -36,7 +38,7 @@ def cluster(options: argparse.Namespace) -> ServerUnderTest:
     given = [item.strip() for each in options.server or () for item in each.split(",")]
     complete = [address_text(address(item, DEFAULT_PORT)) for item in given]
     flags = connection.from_flags(argparse.Namespace(**vars(options) | {"server": complete}))
-    target = connection.resolve_target(options.context, flags, os.environ)
+    target = connection.resolve_target(options.context, flags, os.environ, REQUEST_TIMEOUT)
     pids = options.server_pid or []
     if len(pids) > len(target.servers):
         raise BenchError("there are more process ids than servers; give one --server for each --server-pid")

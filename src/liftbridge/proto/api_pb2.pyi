@@ -508,6 +508,14 @@ class PublishBatchRequest(_message.Message):
     age: int
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., correlationId: _Optional[str] = ..., ackPolicy: _Optional[_Union[AckPolicy, str]] = ..., messages: _Optional[_Iterable[_Union[BatchMessage, _Mapping]]] = ..., producer: _Optional[int] = ..., number: _Optional[int] = ..., unacked: _Optional[int] = ..., age: _Optional[int] = ...) -> None: ...
 
+class HeaderEntry(_message.Message):
+    __slots__ = ("key", "value")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    key: str
+    value: bytes
+    def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
+
 class BatchMessage(_message.Message):
     __slots__ = ("key", "value", "headers", "correlationId", "expectedOffset")
     class HeadersEntry(_message.Message):
