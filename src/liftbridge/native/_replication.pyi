@@ -164,10 +164,16 @@ class FollowerSteadyState:
 class LinkOutput:
     queue: Final[deque[bytes]]
     def __init__(
-        self, send_at_once: Callable[[bytes], bool], wake: Callable[[], None], read_cycle: object
+        self,
+        send_at_once: Callable[[bytes], bool],
+        wake: Callable[[], None],
+        lose: Callable[[str], None],
+        read_cycle: object,
+        max_queued: float,
     ) -> None: ...
     def add_message(self, message: bytes) -> None: ...
     def flush(self) -> None: ...
+    def remove_sent(self) -> None: ...
     def close(self) -> None: ...
 
 class FollowerLinkEnd:
@@ -228,7 +234,7 @@ class FollowerSessions:
 
 class BatchReceiver:
     link: FollowerLinkEnd | None
-    _linked: LinkedPartition
+    _linked: Any  # a LinkedPartition while there is a link
     _stopped: bool
     def __init__(
         self, server: object, partition: object, listener: object, machine: FollowerSteadyState

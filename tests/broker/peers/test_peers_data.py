@@ -26,7 +26,7 @@ from peers_support import (
 )
 
 from liftbridge.broker.peers import LinkError, link_limits
-from liftbridge.broker.peers.data import LinkToLeader
+from liftbridge.broker.peers.data import LinkToFollower, LinkToLeader
 from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.core.replication.messages import (
     NEVER,
@@ -45,7 +45,7 @@ def record_frames(link):
         frames.append(frame)
         return link._pipe.send_at_once(frame)
 
-    link.output.__init__(send_at_once, link._wake_writer, link.read_cycle)
+    link.output.__init__(send_at_once, link._due.set, link.lose, link.read_cycle, link.max_queued)
     return frames
 
 
@@ -144,13 +144,27 @@ async def test_follower_that_returns_excess_credit_loses_the_link():
 
 
 async def test_server_that_does_not_read_loses_the_link(monkeypatch):
-    monkeypatch.setattr(link_limits, "MAX_QUEUED_FRAMES", 10)
+    monkeypatch.setattr(LinkToFollower, "max_queued", 2_000_000)
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
         for number in range(10):
             lead.send_data(KEY, data(1, number, 300_000), bytes(300_000))
         assert lead.lost == "the other server does not read its messages"
         assert not lead.output.queue
+
+
+async def test_exception_while_sending_closes_the_link():
+    def fail(frame):
+        raise MemoryError
+
+    async with pair() as (follow, lead, ends, _):
+        await declare(follow, lead)
+        lead.output.__init__(fail, lead._due.set, lead.lose, lead.read_cycle, lead.max_queued)
+        lead.send(KEY, FetchAcceptedResponse(4, 1, 0))
+        with pytest.raises(MemoryError):
+            lead.output.flush()
+        assert lead.lost == "this server has failed to send"
+        await declare(*await ends.next())
 
 
 # Partitions that are gone.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import uuid
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from types import SimpleNamespace
@@ -108,6 +109,19 @@ async def test_follower_begins_again_when_the_log_is_opened_again_in_the_same_ep
         answer = (await answered(link, KEY))[KEY]
         assert isinstance(answer, FetchFencedResponse)
         assert answer.reason is FenceReason.OLD_SESSION
+
+
+async def test_fetcher_that_has_ended_frees_its_log_without_the_garbage_collector(tmp_path):
+    """The server freezes its heap after its start, so cycles from that time are never collected."""
+    async with replicating() as (replicator, link):
+        replica = Led(tmp_path, 0, "s1")
+        replica.metadata = replica.metadata._replace(leader="s1")
+        fetcher = replicator.follow(replica, SimpleNamespace(standby=None))
+        fetcher.connected(link.link)
+        fetcher.end()
+        log = weakref.ref(replica.log)
+        del fetcher, replica
+        assert log() is None
 
 
 class Scheduled(trio.abc.Instrument):

@@ -23,13 +23,6 @@ from .model import HandshakeError, LinkError, PeerLinkKind
 
 SERVICE = "liftbridge.Peers"
 
-_MAX_MESSAGE = {
-    PeerLinkKind.CONTROL: link_limits.MAX_PIECE + 1,
-    PeerLinkKind.DATA: link_limits.MAX_PAYLOAD_BYTES,
-    PeerLinkKind.PUBLISH: link_limits.MAX_PAYLOAD_BYTES,
-    PeerLinkKind.CLUSTER: link_limits.MAX_HANDSHAKE_BYTES,
-}
-
 
 class MessagePipe(Protocol):
     """What a handshake needs of a call. Both methods raise LinkError."""
@@ -141,7 +134,7 @@ async def dial(
 
     Raises LinkError and HandshakeError, including those from `work`.
     """
-    connection = await LinkConnection.connect(*address, tls, _MAX_MESSAGE[purpose], read_cycle)
+    connection = await LinkConnection.connect(*address, tls, purpose, read_cycle)
     failed: Exception | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.run)

@@ -26,6 +26,7 @@ class LinkToLeader(FollowerLinkEnd, InlineLink):
 
     kind = PeerLinkKind.DATA
     max_work = link_limits.MAX_INLINE_WORK
+    max_queued = link_limits.MAX_QUEUED_BYTES
 
     def __init__(
         self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle, window: int
@@ -42,6 +43,7 @@ class LinkToFollower(LeaderLinkEnd, InlineLink):
 
     kind = PeerLinkKind.DATA
     max_work = link_limits.MAX_INLINE_WORK
+    max_queued = link_limits.MAX_QUEUED_BYTES
 
     def __init__(
         self,

@@ -35,14 +35,17 @@ class InlineLink(PeerLink):
     """
 
     max_work: ClassVar[float]  # without letting other tasks run
+    max_queued: ClassVar[float]  # in bytes
 
     handle: Callable[[bytes], int | None]
 
     def __init__(self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle) -> None:
         PeerLink.__init__(self, messages, other)
         self.read_cycle = read_cycle
-        self.output = LinkOutput(self._pipe.send_at_once, self._wake_writer, read_cycle)
         self._due = AutoResetEvent()
+        self.output = LinkOutput(
+            self._pipe.send_at_once, self._due.set, self.lose, read_cycle, self.max_queued
+        )
         self._intake: MessageIntake | None = None
 
     def lose(self, reason: str) -> None:
@@ -66,11 +69,6 @@ class InlineLink(PeerLink):
                     position = self._intake.take(messages, position)
             messages = await self._pipe.receive_batch()
 
-    def _wake_writer(self) -> None:
-        self._due.set()
-        if len(self.output.queue) > link_limits.MAX_QUEUED_FRAMES:
-            self.lose("the other server does not read its messages")
-
     async def _write(self) -> None:
         queue = self.output.queue
         while True:
@@ -83,8 +81,7 @@ class InlineLink(PeerLink):
                 self.output.flush()
             while queue:
                 await self._pipe.send(queue[0])
-                if self.lost is None:
-                    queue.popleft()
+                self.output.remove_sent()
             with self.read_cycle:
                 self._on_sent()
 

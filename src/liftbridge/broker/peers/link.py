@@ -103,9 +103,5 @@ class PeerLink:
         """Send queued messages and heartbeats. Raises LinkError."""
         raise NotImplementedError
 
-    def _check_open(self) -> None:
-        if self.lost is not None:
-            raise LinkError(f"the link with server {self.other.server_id} is closed: {self.lost}")
-
     def _ended(self) -> None:
         """Wake the callers that wait for this link."""

@@ -24,10 +24,16 @@ from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
 
 from . import link_limits
-from .model import HandshakeError, LinkError, LinkRefusalReason
+from .model import HandshakeError, LinkError, LinkRefusalReason, PeerLinkKind
 
 _STREAM_ID = 1
-_LIMITS = RpcLimits(stream_window=4 * link_limits.MIB)
+_LIMITS = RpcLimits(stream_window=4 * link_limits.MIB, max_frame_size=64 * link_limits.KIB)
+_MAX_MESSAGE = {
+    PeerLinkKind.CONTROL: link_limits.MAX_PIECE + 1,
+    PeerLinkKind.DATA: link_limits.MAX_PAYLOAD_BYTES,
+    PeerLinkKind.PUBLISH: link_limits.MAX_PAYLOAD_BYTES,
+    PeerLinkKind.CLUSTER: link_limits.MAX_HANDSHAKE_BYTES,
+}
 _REFUSALS = (
     StatusCode.UNAUTHENTICATED,
     StatusCode.FAILED_PRECONDITION,
@@ -47,7 +53,7 @@ class LinkConnection:
         last_received: when the last byte arrived, on Trio's clock.
     """
 
-    def __init__(self, transport: SocketConnection, address: str, max_message: int) -> None:
+    def __init__(self, transport: SocketConnection, address: str, kind: PeerLinkKind) -> None:
         self.address = address
         self.read_cycle = transport.read_cycle
         self.error: LinkError | HandshakeError | None = None
@@ -55,21 +61,21 @@ class LinkConnection:
         self._now = trio.lowlevel.current_clock().current_time
         self.last_received = self._now()
         streams: dict[int, Http2MessageStream] = {}
-        self._frames = Http2FrameReader(
-            streams, http2.DEFAULT_FRAME_SIZE, _LIMITS.connection_window, _too_long
-        )
+        self._frames = Http2FrameReader(streams, _LIMITS.max_frame_size, _LIMITS.connection_window, _too_long)
+        # A small buffer lets urgent control messages pass large ones.
+        write_buffer = 4 * link_limits.MAX_PIECE if kind is PeerLinkKind.CONTROL else _LIMITS.write_buffer
         self._flow = ConnectionFlowControl(
             transport.output,
             self._frames,
-            SharedBufferBudget(_LIMITS.max_held, _LIMITS.max_unsent, _LIMITS.write_buffer),
+            SharedBufferBudget(_LIMITS.max_held, _LIMITS.max_unsent, write_buffer),
             send_window=http2.DEFAULT_WINDOW,
             frame_size=http2.DEFAULT_FRAME_SIZE,
-            max_partial_bytes=_LIMITS.max_held,
+            max_partial_bytes=_LIMITS.max_held,  # neither limit can be reached with one call
             on_probe_delayed=lambda: self._flow.answer_probe(),
         )
         self.stream = streams[_STREAM_ID] = Http2MessageStream(self._flow, _STREAM_ID, self)
         self.stream.open_windows(http2.DEFAULT_WINDOW, _LIMITS.stream_window)
-        self.stream.max_message = max_message
+        self.stream.max_message = _MAX_MESSAGE[kind]
         self.stream.responding = True  # `call` sends the headers
         self._initial_window = http2.DEFAULT_WINDOW  # as the other end has set it
         self._decoder = header_blocks.HeaderBlockDecoder(_LIMITS.max_header_list_size)
@@ -81,7 +87,7 @@ class LinkConnection:
 
     @classmethod
     async def connect(
-        cls, host: str, port: int, tls: ssl.SSLContext | None, max_message: int, read_cycle: ReadCycle
+        cls, host: str, port: int, tls: ssl.SSLContext | None, kind: PeerLinkKind, read_cycle: ReadCycle
     ) -> LinkConnection:
         """Connect to a server. Raises LinkError and HandshakeError."""
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -98,9 +104,9 @@ class LinkConnection:
         except trio.TooSlowError:
             raise LinkError(f"{failed}: no answer in {link_limits.CONNECT_SECONDS:g} s") from None
         except (OSError, ValueError) as error:  # ValueError: an invalid host name
-            kind = _tls_error if socket_errors.is_tls(error) else LinkError
-            raise kind(f"{failed}: {socket_errors.words(error)}") from error
-        return cls(transport, address, max_message)
+            failure = _tls_error if socket_errors.is_tls(error) else LinkError
+            raise failure(f"{failed}: {socket_errors.words(error)}") from error
+        return cls(transport, address, kind)
 
     async def run(self) -> None:
         """Read until the connection is lost, and close it then or on cancellation."""
@@ -108,7 +114,11 @@ class LinkConnection:
         self._transport.output.write(
             http2.PREFACE
             + http2.settings(
-                {http2.SETTINGS_ENABLE_PUSH: 0, http2.SETTINGS_INITIAL_WINDOW_SIZE: _LIMITS.stream_window}
+                {
+                    http2.SETTINGS_ENABLE_PUSH: 0,
+                    http2.SETTINGS_MAX_FRAME_SIZE: _LIMITS.max_frame_size,
+                    http2.SETTINGS_INITIAL_WINDOW_SIZE: _LIMITS.stream_window,
+                }
             )
             + http2.window_update(0, _LIMITS.connection_window - http2.DEFAULT_WINDOW)
         )

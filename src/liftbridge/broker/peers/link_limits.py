@@ -69,5 +69,5 @@ QUANTUM = 256 * KIB
 MAX_PAYLOAD_BYTES = 160 * MIB
 """The maximum payload of one `ReplicationDataMessage` message. It must fit the largest batch, because batches
 are not split."""
-MAX_QUEUED_FRAMES = 1 << 20
-"""How many frames may wait for a server that keeps sending, but does not read."""
+MAX_QUEUED_BYTES = MAX_PAYLOAD_BYTES + 64 * MIB
+"""How much a data link queues for a server that keeps sending, but does not read."""

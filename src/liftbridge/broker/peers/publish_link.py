@@ -18,4 +18,4 @@ class PublishLink(InlineLink):
     """Either end of a publish link. Its user sets `handle`, and sends frames with `output.add_message`."""
 
     kind = PeerLinkKind.PUBLISH
-    max_work = math.inf
+    max_work = max_queued = math.inf

@@ -108,7 +108,8 @@ class ReplicaFetcher(BatchReceiver):
         if self.link is not None:
             self.link.forget(self._linked)
         self.link = None if self._stopped else link
-        self._linked = LinkedPartition(self.key, self)
+        # This refers to the fetcher, so keeping it would leave the log to the garbage collector.
+        self._linked = None if self.link is None else LinkedPartition(self.key, self)
         self.begin()
 
     def begin(self) -> None:

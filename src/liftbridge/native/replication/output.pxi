@@ -5,7 +5,7 @@
 # - A payload directly follows the message whose last record describes it.
 
 cdef enum:
-    # The maximum size of a message that packs the records of many partitions. Released servers accept no larger ones.
+    # The maximum size of a message that packs the records of many partitions. It is handled without a pause.
     MAX_RECORDS_BYTES = 8192
     MAX_FRAME_BYTES = 262144  # what a call accepts without waiting
 
@@ -22,17 +22,21 @@ cdef class LinkOutput:
 
     Arguments:
         send_at_once: sends bytes if all of them fit, and otherwise returns False.
-        wake: wakes the link's task, which must call `flush` and then send and remove the items of `queue`.
+        wake: wakes the link's task, which must call `flush` and then send the items of `queue`.
+        lose: closes the link with a reason.
+        max_queued: the bytes that may wait for a server that keeps sending, but does not read.
     """
 
     cdef readonly object queue
-    cdef object send_at_once, wake, read_cycle
+    cdef object send_at_once, wake, lose, read_cycle
+    cdef double max_queued
     cdef list records, parts
-    cdef size_t records_size, parts_size
+    cdef size_t records_size, parts_size, queued_size
     cdef bint is_due, is_closed
 
-    def __init__(self, send_at_once, wake, read_cycle):
-        self.send_at_once, self.wake, self.read_cycle = send_at_once, wake, read_cycle
+    def __init__(self, send_at_once, wake, lose, read_cycle, double max_queued):
+        self.send_at_once, self.wake, self.lose, self.read_cycle = send_at_once, wake, lose, read_cycle
+        self.max_queued = max_queued
         self.queue, self.records, self.parts = deque(), [], []
 
     cpdef add_record(self, bytes record):
@@ -74,9 +78,22 @@ cdef class LinkOutput:
     cdef send_parts(self):
         cdef bytes frame = b"".join(self.parts)
         self.parts, self.parts_size = [], 0
-        if frame and not self.is_closed and (self.queue or not self.send_at_once(frame)):
-            self.queue.append(frame)
-            self.wake()
+        try:
+            if not frame or self.is_closed or (not self.queue and self.send_at_once(frame)):
+                return
+        except Exception:
+            self.lose("this server has failed to send")  # the other end could not decode later frames
+            raise
+        self.queue.append(frame)
+        self.queued_size += len(frame)
+        self.wake()
+        if self.queued_size > self.max_queued:
+            self.lose("the other server does not read its messages")
+
+    def remove_sent(self) -> None:
+        """Remove the first item of `queue`, which the task has sent."""
+        if not self.is_closed:
+            self.queued_size -= len(self.queue.popleft())
 
     def flush(self) -> None:
         """Send or queue everything that has been added."""

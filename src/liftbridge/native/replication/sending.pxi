@@ -44,8 +44,12 @@ cdef class SendCycle:
         cdef BatchSender sender
         cdef dict due = self.due, reads = {}
         self.due = {}
-        for sender in due:
-            if sender.task_sleeps and (sender.send_ready(reads) is not None or sender.can_send()):
+        try:
+            for sender in list(due):
+                if not sender.task_sleeps or (sender.send_ready(reads) is None and not sender.can_send()):
+                    del due[sender]
+        finally:  # also after an exception, which must not stall the other links
+            for sender in due:
                 (<object> sender).wake_task()
 
 

@@ -109,10 +109,11 @@ cdef class BatchCommitter:
     cdef bint may_wait_for_commit(self) except -1:
         """Return whether the batch should grow until the previous one is committed (gathering.pxi).
 
-        This wait has no deadline. It is therefore only for messages that cannot be acked before that commit anyway, and
-        that their lanes send again if this leader fails.
+        This wait has no deadline. It is therefore only for messages whose acks need that commit too, and that their
+        lanes send again if this leader fails.
         """
         cdef PartitionSink sink = self.sink
+        self.read_metadata()
         return (
             self.gatherer.is_one_of_many() and self.replica.high_watermark + 1 < self.log.next_offset()
             and self.enough_in_sync and sink.builder.count and not sink.batch_has_no_ack
@@ -247,7 +248,7 @@ cdef class BatchCommitter:
             self.timed_end = 0
         if self.sink.count_acks() < publishers:
             self.note_acked(publishers, timed)
-        if self.batch_waits and not self.has_timer and high_watermark + 1 >= self.log.next_offset():
+        if self.batch_waits and not self.has_timer and not self.may_wait_for_commit():
             self.complete_batch()
         return 0
 

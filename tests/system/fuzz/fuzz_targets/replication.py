@@ -107,7 +107,7 @@ class Leader:
 
 def run(data):
     read_cycle = ReadCycle()
-    output = LinkOutput(lambda frame: True, lambda: None, read_cycle)
+    output = LinkOutput(lambda frame: True, lambda: None, print, read_cycle, 0)
     if data[:1] == b"\0":
         link = FollowerLinkEnd(output, 1000, MAX_LENGTH)
         Follower(link)

@@ -145,6 +145,7 @@ class LeaderRole(ReplicaRole):
             self._start_replication()  # replicas were added
         if not self.ended:
             self._log.deduplication.purge(metadata.purged)
+            self.committer.complete_batch()  # the commit that it waits for may have become impossible
         if not self.ended and self._sink.readonly != metadata.readonly:
             self.committer.append()
             if metadata.readonly:
