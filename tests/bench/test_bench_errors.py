@@ -12,7 +12,7 @@ import trio
 from liftbridge.admin.errors import CommandError
 from liftbridge.bench import ingest, jetstream_target, machine, main, publish, publishing, replay, sockets
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.target import PublishWorkload
+from liftbridge.bench.target import ConnectedPublisher, PublishWorkload
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -70,8 +70,11 @@ def test_undecodable_headers_are_an_error():
 @pytest.mark.parametrize(
     ("error", "text"),
     [
-        (TimeoutError("silence"), "3 of 5 messages have no ack: silence"),
-        (ConnectionResetError("reset"), "publishing failed after 5 messages: reset"),
+        (TimeoutError("silence"), "after 5 messages: 3 of them have no ack: silence"),
+        (
+            ConnectionResetError("reset"),
+            "publishing to server a:1 failed after 5 messages: reset; a run ends",
+        ),
     ],
 )
 def test_failed_publisher_reports_its_progress(receiving, error, text):
@@ -80,7 +83,9 @@ def test_failed_publisher_reports_its_progress(receiving, error, text):
 
     publisher = SimpleNamespace(run=fail, sent=5, acks=SimpleNamespace(acked=2))
     with pytest.raises(BenchError, match=text):
-        publishing._running(publisher, receiving(b""), PublishWorkload(10, 100))()
+        publishing._running(
+            ConnectedPublisher(receiving(b""), publisher, "server a:1"), PublishWorkload(10, 100)
+        )()
 
 
 @pytest.mark.parametrize(

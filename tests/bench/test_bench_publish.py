@@ -81,7 +81,7 @@ def test_stored_messages_are_counted_without_acks(tmp_path, running_server, via,
 def test_refusal_in_a_batch_is_reported(tmp_path, running_server):
     arguments = ["--via", "batches", "--size", 2_000_000, "--messages", 1, *running_server]
     _, err = bench("publish", *arguments, cwd=tmp_path, status=1)
-    assert "refuses a message: INTERNAL: the message is larger than NATS max_payload" in err
+    assert "INTERNAL: the message is larger than NATS max_payload" in err
 
 
 def test_csv_has_a_line_for_each_run(tmp_path):
@@ -135,7 +135,7 @@ def test_negative_ack_is_reported_as_cause(tmp_path):
         for via, window, text in (
             ("nats", 10, "ack with the error TOO_LARGE"),
             ("grpc", 10, "BAD_REQUEST: the message is larger than clustering.replication.max.bytes"),
-            ("grpc", 1, "gRPC status 3 (the message is larger than clustering.replication.max.bytes allows)"),
+            ("grpc", 1, "INVALID_ARGUMENT: the message is larger than clustering.replication.max.bytes"),
         ):
             arguments = ["publish", "--size", 2000, "--via", via, "--window", window, *common]
             out, err = bench(*arguments, cwd=tmp_path, status=1)

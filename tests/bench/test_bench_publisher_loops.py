@@ -272,9 +272,9 @@ def test_publish_async_is_closed_when_everything_is_acked():
         (json_nats, json_ack(0, b'{"error":{"code":503},"seq":1}'), "503"),
         (json_nats, b"HMSG _INBOX.a.x 1 16 16\r\nNATS/1.0 503\r\n\r\n\r\n", "NATS/1.0 503"),
         (grpc, OK_HEADERS + response(0, error=2), "ack with the error INCORRECT_OFFSET"),
-        (grpc, trailers(status=5), r"gRPC status 5 \(no\)"),
-        (grpc, OK_HEADERS + response(0) + trailers(), r"gRPC status 0 \(no\)"),
-        (grpc, GoAwayFrame(0, error_code=2).serialize(), "gRPC status None"),
+        (grpc, trailers(status=5), "NOT_FOUND: no"),
+        (grpc, OK_HEADERS + response(0) + trailers(), "OK: no"),
+        (grpc, GoAwayFrame(0, error_code=2).serialize(), "the call was cut off"),
         (
             grpc,
             OK_HEADERS
@@ -295,7 +295,7 @@ def test_refusal_has_the_text_of_the_server(make, data, text):
     publisher.feed(b"")
     with pytest.raises(RefusedError) as refused:
         publisher.feed(data)
-    assert re.search(text, explain(refused.value, publisher))
+    assert re.search(text, explain(refused.value, publisher).text)
 
 
 @pytest.mark.parametrize(

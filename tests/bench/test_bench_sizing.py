@@ -14,7 +14,7 @@ from servers import NO_FAILOVER, Servers
 from test_bench_commands import bench
 from test_bench_delivery import run_of
 
-from liftbridge.bench import main, messages
+from liftbridge.bench import failures, main, messages
 from liftbridge.bench.target import PublishWorkload
 from liftbridge.client import sync
 from liftbridge.protocol.keys import partition_of_key
@@ -34,8 +34,12 @@ def secured(tmp_path_factory):
     files = Files(tmp_path_factory.mktemp("secured"))
     files.model.write_text(MODEL.replace("r.obj == p.obj && r.act == p.act", "keyMatch(r.act, p.act)"))
     creating = ("Fetch*", "CreateStream", "RecordSubject")
-    files.write_policy("p, sizer, *, *", *(f"p, creator, *, {action}" for action in creating))
-    for name in ("sizer", "creator"):
+    files.write_policy(
+        "p, sizer, *, *",
+        *(f"p, creator, *, {action}" for action in creating),
+        *(f"p, writer, *, {action}" for action in (*creating, "Publish", "DeleteStream")),
+    )
+    for name in ("sizer", "creator", "writer"):
         files.put(name, files.add_token(name))
         (files.directory / name).chmod(0o600)
     config = files.config(**{"tls.client.authz.tokens": str(files.tokens)})
@@ -117,7 +121,7 @@ def test_stream_has_the_events_and_is_removed_after_a_signal(tmp_path, cluster, 
     ("arguments", "text"),
     [
         (["--replicas", 4], "needs as many servers, but the cluster has 3"),
-        (["--keys", 1, "--size", 2_000_000, "--messages", 1], "refuses a message"),
+        (["--keys", 1, "--size", 2_000_000, "--messages", 1], "the message is larger than"),
         (["--nats", "127.0.0.1:1"], "cannot publish through NATS at 127.0.0.1:1"),
     ],
 )
@@ -163,7 +167,50 @@ def test_missing_credentials_are_explained(tmp_path, secured, flags, text):
 def test_stream_that_cannot_be_removed_is_named(tmp_path, secured):
     _, err = bench("publish", "--via", "batches", *login(secured, "creator"), cwd=tmp_path, status=1)
     assert re.search(r"stream (\S+) was not removed: .* `liftbridge stream delete \1`", err)
-    assert "PERMISSION_DENIED" in err
+    assert re.search("PERMISSION_DENIED: .*; ask the server's operator", err)
+
+
+def test_denied_subscription_is_explained(tmp_path, secured):
+    _, err = bench("mixed", "--via", "batches", *login(secured, "writer"), cwd=tmp_path, status=1)
+    assert re.search(
+        f"at server {secured[0].address} .* PERMISSION_DENIED: .*; ask the server's operator", err
+    )
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_lost_server_is_named(tmp_path, number):
+    with Server(tmp_path / "server") as server:
+        address = server.address
+        command = [
+            sys.executable,
+            "-m",
+            "liftbridge.bench.main",
+            "mixed",
+            "--via",
+            "batches",
+            "--rate",
+            "100",
+        ]
+        command += ["--server", address, "--timeout", "2"]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+            try:
+                name = re.search(r"created stream (\S+)", process.stderr.readline())[1]
+                with sync.connect(address) as client, client.subscribe(name, start="earliest") as stored:
+                    next(iter(stored))
+                server.stop(number)
+                assert process.wait(60) == 1
+                error = process.stderr.read().splitlines()[-1]
+            finally:
+                process.kill()
+    assert f"server {address} failed after" in error
+    assert error.endswith(failures.INTERRUPTED)
+
+
+def test_change_of_leader_has_no_advice_for_applications():
+    failure = failures.Failure.of_status(
+        14, "partition 7 of stream 'a' has another leader now; subscribe again"
+    )
+    assert failure.with_advice().endswith(f"has another leader now; {failures.INTERRUPTED}")
 
 
 def test_nats_with_a_login_is_explained(tmp_path, cluster):

@@ -30,7 +30,7 @@ from liftbridge.bench.sockets import CONNECT_SECONDS, connect, greet
 from liftbridge.bench.target import (
     BenchmarkSubscriber,
     BenchmarkTarget,
-    Publisher,
+    ConnectedPublisher,
     PublisherLoadShare,
     PublishWorkload,
     nats_publisher,
@@ -68,9 +68,7 @@ class JetStreamTarget(BenchmarkTarget):
         count = int((await self._call(f"STREAM.INFO.{stream}", {}))["state"]["messages"])
         return count, count
 
-    def publisher(
-        self, stream: str, load: PublishWorkload, share: PublisherLoadShare
-    ) -> tuple[socket.socket, Publisher]:
+    def publisher(self, stream: str, load: PublishWorkload, share: PublisherLoadShare) -> ConnectedPublisher:
         inbox = f"_INBOX.{secrets.token_hex(8)}"
         value = messages.value(load.size, stamped=load.stamped)
         template = messages.plain(stream, inbox, value, load.policy)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import secrets
-import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
@@ -21,7 +20,7 @@ from liftbridge.bench.server import ServerUnderTest, address_text
 from liftbridge.bench.target import (
     BenchmarkSubscriber,
     BenchmarkTarget,
-    Publisher,
+    ConnectedPublisher,
     PublisherLoadShare,
     PublishWorkload,
     nats_publisher,
@@ -69,9 +68,7 @@ class LiftbridgeTarget(BenchmarkTarget):
         self._publishers += 1
         return self._rotated(self._publishers - 1)
 
-    def publisher(
-        self, stream: str, load: PublishWorkload, share: PublisherLoadShare
-    ) -> tuple[socket.socket, Publisher]:
+    def publisher(self, stream: str, load: PublishWorkload, share: PublisherLoadShare) -> ConnectedPublisher:
         """Connect a publisher that uses NATS or gRPC, as `load.via` says."""
         value = messages.value(load.size, stamped=load.stamped)
         if load.via not in ("grpc", "async", "batches"):
@@ -89,7 +86,7 @@ class LiftbridgeTarget(BenchmarkTarget):
 
     def _nats_publisher(
         self, stream: str, load: PublishWorkload, share: PublisherLoadShare, value: bytes
-    ) -> tuple[socket.socket, Publisher]:
+    ) -> ConnectedPublisher:
         inbox = f"_INBOX.{secrets.token_hex(8)}"
         if load.via == "plain":
             template = messages.plain(stream, inbox, value, load.policy)
@@ -101,7 +98,7 @@ class LiftbridgeTarget(BenchmarkTarget):
 
     def _grpc_publisher(
         self, stream: str, load: PublishWorkload, share: PublisherLoadShare, value: bytes
-    ) -> tuple[socket.socket, Publisher]:
+    ) -> ConnectedPublisher:
         unary = load.unary
         create: Callable[..., GrpcPublisher]
         if load.batches:
@@ -123,7 +120,7 @@ class LiftbridgeTarget(BenchmarkTarget):
         except BaseException:
             connection.close()
             raise
-        return connection, create(
+        publisher = create(
             template.data,
             messages=share.messages,
             window=load.window,
@@ -137,6 +134,7 @@ class LiftbridgeTarget(BenchmarkTarget):
             receive_window=RECEIVE_WINDOW,
             max_frame=http2.DEFAULT_FRAME_SIZE,
         )
+        return ConnectedPublisher(connection, publisher, f"server {grpc.authority}")
 
 
 def _batch_publisher(

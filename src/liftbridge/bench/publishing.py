@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -12,11 +11,13 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.bench._load import GrpcPublisher, LatencyHistogram, ProtocolError, RefusedError
 from liftbridge.bench.errors import BenchError
+from liftbridge.bench.failures import INTERRUPTED, Failure
 from liftbridge.bench.latency import merged
 from liftbridge.bench.replay import grpc_status
 from liftbridge.bench.sockets import receive_in_thread
-from liftbridge.bench.target import BenchmarkTarget, Publisher, PublishWorkload
+from liftbridge.bench.target import BenchmarkTarget, ConnectedPublisher, Publisher, PublishWorkload
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.error_texts import reason_in_text
 
 SILENCE_MS = 30_000
 
@@ -49,7 +50,7 @@ class PublisherGroup:
         self,
         target: BenchmarkTarget,
         load: PublishWorkload,
-        members: Sequence[tuple[socket.socket, Publisher]],
+        members: Sequence[ConnectedPublisher],
     ) -> None:
         self._target = target
         self._load = load
@@ -59,15 +60,15 @@ class PublisherGroup:
     def done(self) -> int:
         """The number of acked messages, or of sent messages if the load requests no acks."""
         return sum(
-            publisher.acks.acked if self._load.acked else publisher.sent for _, publisher in self._members
+            each.publisher.acks.acked if self._load.acked else each.publisher.sent for each in self._members
         )
 
     async def run(self) -> PublishResult:
         """Publish all messages. Raises BenchError on a negative, missing or extra ack, or a disconnect."""
         async with trio.open_nursery() as nursery:
-            for connection, publisher in self._members:
-                nursery.start_soon(receive_in_thread, connection, _running(publisher, connection, self._load))
-        publishers = [publisher for _, publisher in self._members]
+            for member in self._members:
+                nursery.start_soon(receive_in_thread, member.connection, _running(member, self._load))
+        publishers = [member.publisher for member in self._members]
         published = PublishResult(
             first_ns=min(publisher.first_ns for publisher in publishers),
             sent_ns=max(publisher.sent_ns for publisher in publishers),
@@ -93,47 +94,58 @@ class PublisherGroup:
             raise BenchError("the acks of different messages have the same offset, or offsets are missing")
 
 
-def _running(publisher: Publisher, connection: socket.socket, load: PublishWorkload) -> Callable[[], None]:
+def _running(member: ConnectedPublisher, load: PublishWorkload) -> Callable[[], None]:
+    publisher = member.publisher
+
+    def failed(cause: str) -> BenchError:
+        return BenchError(f"publishing to {member.peer} failed after {publisher.sent:,} messages: {cause}")
+
     def run() -> None:
         try:
-            publisher.run(connection.fileno(), SILENCE_MS)
+            publisher.run(member.connection.fileno(), SILENCE_MS)
         except RefusedError as refused:
-            raise BenchError(f"{refused}: {explain(refused, publisher)}") from refused
+            failure = explain(refused, publisher)
+            raise failed(failure.with_advice() if failure.code else failure.text) from refused
         except TimeoutError as error:
             waiting = publisher.sent - publisher.acks.acked
-            missing = f"{waiting:,} of {publisher.sent:,} messages have no ack: " if load.acked else ""
+            missing = f"{waiting:,} of them have no ack: " if load.acked else ""
             unheard = load.via == "nats" and not publisher.acks.acked
-            hint = "; does --nats name the NATS server that the server uses?" if unheard else ""
-            raise BenchError(f"{missing}{error}{hint}") from error
+            advice = "does --nats name the NATS server that the server uses?" if unheard else INTERRUPTED
+            raise failed(f"{missing}{error}; {advice}") from error
         except (OSError, ProtocolError) as error:
-            raise BenchError(f"publishing failed after {publisher.sent:,} messages: {error}") from error
+            raise failed(f"{error}; {INTERRUPTED}") from error
 
     return run
 
 
-def explain(refused: RefusedError, publisher: Publisher) -> str:
-    """Return the text of a server's refusal."""
+def explain(refused: RefusedError, publisher: Publisher) -> Failure:
+    """Decode a server's refusal. The code is empty if it is not one of Liftbridge."""
     try:
         if refused.kind == "ack":
-            ack = api_pb2.Ack.FromString(refused.detail)
-            return f"ack with the error {api_pb2.Ack.Error.Name(ack.ackError)}"
+            return _ack_failure(api_pb2.Ack.FromString(refused.detail))
         if refused.kind == "error":
-            return _error_text(api_pb2.PublishAsyncError.FromString(refused.detail))
+            return _async_failure(api_pb2.PublishAsyncError.FromString(refused.detail))
         if refused.kind == "response":
             response = api_pb2.PublishResponse.FromString(refused.detail)
             if response.HasField("asyncError"):
-                return _error_text(response.asyncError)
-            return f"ack with the error {api_pb2.Ack.Error.Name(response.ack.ackError)}"
+                return _async_failure(response.asyncError)
+            return _ack_failure(response.ack)
     except (DecodeError, ValueError):
-        return repr(refused.detail)
+        return Failure(repr(refused.detail))
     if refused.kind == "call" and isinstance(publisher, GrpcPublisher):
-        status, text = grpc_status(publisher.header_blocks)
-        return f"gRPC status {status} ({text or 'no text'})"
-    return refused.detail.decode("utf-8", "replace").strip()
+        return Failure.of_status(*grpc_status(publisher.header_blocks))
+    return Failure(f"{refused}: {refused.detail.decode('utf-8', 'replace').strip()}")
 
 
-def _error_text(error: api_pb2.PublishAsyncError) -> str:
-    return f"{api_pb2.PublishAsyncError.Code.Name(error.code)}: {error.message}"
+def _ack_failure(ack: api_pb2.Ack) -> Failure:
+    code = api_pb2.Ack.Error.Name(ack.ackError)
+    cause = f": {ack.reason}" if ack.reason else ""
+    return Failure(f"ack with the error {code}{cause}", code, ack.reasonCode)
+
+
+def _async_failure(error: api_pb2.PublishAsyncError) -> Failure:
+    code = api_pb2.PublishAsyncError.Code.Name(error.code)
+    return Failure(f"{code}: {error.message}", code, error.reasonCode or reason_in_text(code, error.message))
 
 
 @asynccontextmanager
@@ -141,16 +153,16 @@ async def publishers(
     target: BenchmarkTarget, stream: str, load: PublishWorkload
 ) -> AsyncIterator[PublisherGroup]:
     """Connect the publishers of a load for the duration of the `async with` block. Raises BenchError."""
-    members: list[tuple[socket.socket, Publisher]] = []
+    members: list[ConnectedPublisher] = []
     try:
         for share in load.shares():
             try:
                 member = await trio.to_thread.run_sync(target.publisher, stream, load, share)
             except OSError as error:
                 raise BenchError(f"a publisher cannot connect: {error}") from error
-            member[0].settimeout(None)  # the C publish loop has its own timeout
+            member.connection.settimeout(None)  # the C publish loop has its own timeout
             members.append(member)
         yield PublisherGroup(target, load, members)
     finally:
-        for connection, _ in members:
-            connection.close()
+        for member in members:
+            member.connection.close()

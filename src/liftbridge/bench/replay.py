@@ -20,6 +20,7 @@ from liftbridge.bench import grpc_sockets
 from liftbridge.bench import messages as encoded
 from liftbridge.bench._load import STREAM_ID, ProtocolError, RecordCounter, SubscribeMessageCounter
 from liftbridge.bench.errors import BenchError
+from liftbridge.bench.failures import INTERRUPTED, Failure
 from liftbridge.bench.sockets import receive_in_thread
 from liftbridge.bench.target import BenchmarkSubscriber, SubscriberResult
 from liftbridge.proto import api_pb2
@@ -54,6 +55,7 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
         self._headers = encoded.headers(
             authority, "SubscribeBatches" if batches else "Subscribe", more=fields
         )
+        self._authority = authority
         self._partition = partition
         connection.sendall(encoded.opening(window))
 
@@ -92,7 +94,7 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
             if ends:
                 counter.receive(fd, expected + 1, SILENCE_MS)
         except (OSError, ProtocolError) as error:
-            raise BenchError(f"the replay failed after {self.messages} messages: {error}") from error
+            raise self._error(f"{error}; {INTERRUPTED}") from error
         if ends or counter.messages < expected:
             self._check_end(expected)
         else:
@@ -102,13 +104,16 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
     def _check_end(self, expected: int) -> None:
         counter = self._counter
         status, text = grpc_status(counter.header_blocks)
-        if counter.messages != expected or status != RESOURCE_EXHAUSTED:
-            raise BenchError(
-                "the subscription ended unexpectedly: out "
-                f"of {expected - 1} messages {self.messages} were delivered, then the call ended with gRPC "
-                f"status {status} ({text or 'no text'}), reset {counter.reset_code}, "
-                f"goaway {counter.goaway_code}"
-            )
+        if status != RESOURCE_EXHAUSTED:
+            raise self._error(Failure.of_status(status, text).with_advice())
+        if counter.messages != expected:
+            raise self._error(f"the server ended it ({text}), but {expected - 1:,} messages were expected")
+
+    def _error(self, cause: str) -> BenchError:
+        return BenchError(
+            f"the subscription to partition {self._partition} at server {self._authority} failed after "
+            f"{self.messages:,} messages: {cause}"
+        )
 
 
 @asynccontextmanager

@@ -29,6 +29,15 @@ Publisher: TypeAlias = NatsPublisher | GrpcPublisher
 
 
 @dataclass(frozen=True)
+class ConnectedPublisher:
+    """A publisher with its socket. `peer` names the server at the other end, for error messages."""
+
+    connection: socket.socket
+    publisher: Publisher
+    peer: str
+
+
+@dataclass(frozen=True)
 class PublishWorkload:
     """The parameters of a publishing workload.
 
@@ -208,9 +217,7 @@ class BenchmarkTarget(abc.ABC):
         """Return how many messages of a stream are committed and stored."""
 
     @abc.abstractmethod
-    def publisher(
-        self, stream: str, load: PublishWorkload, share: PublisherLoadShare
-    ) -> tuple[socket.socket, Publisher]:
+    def publisher(self, stream: str, load: PublishWorkload, share: PublisherLoadShare) -> ConnectedPublisher:
         """Connect a publisher. This blocks for a moment. Raises BenchError and OSError."""
 
     @abc.abstractmethod
@@ -234,7 +241,7 @@ def nats_publisher(
     inbox: str,
     headers: bool = False,
     acks: str = "envelope",
-) -> tuple[socket.socket, NatsPublisher]:
+) -> ConnectedPublisher:
     """Connect a publisher to a NATS server. This blocks for a moment.
 
     Args:
@@ -258,7 +265,7 @@ def nats_publisher(
         raise BenchError(
             f"NATS takes messages of at most {limit} bytes, not of {size}; choose a smaller --size"
         )
-    return connection, NatsPublisher(
+    publisher = NatsPublisher(
         template.data,
         messages=share.messages,
         window=load.window,
@@ -270,3 +277,4 @@ def nats_publisher(
         phase_ns=share.phase_ns,
         acks=acks,
     )
+    return ConnectedPublisher(connection, publisher, f"NATS server {address_text(address)}")
