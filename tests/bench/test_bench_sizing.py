@@ -120,7 +120,7 @@ def test_stream_has_the_events_and_is_removed_after_a_signal(tmp_path, cluster, 
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (["--replicas", 4], "needs as many servers, but the cluster has 3"),
+        (["--replicas", 4], "only 3 are available; start those that `liftbridge cluster status`"),
         (["--keys", 1, "--size", 2_000_000, "--messages", 1], "the message is larger than"),
         (["--nats", "127.0.0.1:1"], "cannot publish through NATS at 127.0.0.1:1"),
     ],

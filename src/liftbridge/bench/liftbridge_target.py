@@ -170,7 +170,11 @@ def _check_cluster(
 ) -> None:
     """Raise BenchError if the cluster is too small, and point out what the run would not measure."""
     if replicas is not None and replicas > len(members):
-        raise BenchError(f"--replicas {replicas} needs as many servers, but the cluster has {len(members)}")
+        raise BenchError(
+            f"--replicas {replicas} needs as many servers, but only {len(members)} "
+            f"{'is' if len(members) == 1 else 'are'} available; start those that `liftbridge cluster status` "
+            "shows as missing, or lower --replicas"
+        )
     if not verbose or len(members) == 1:
         return
     if replicas is None:
