@@ -14,7 +14,7 @@ from servers import NO_FAILOVER, Servers
 from test_bench_commands import bench
 from test_bench_delivery import run_of
 
-from liftbridge.bench import failures, main, messages
+from liftbridge.bench import events, failures, main, messages
 from liftbridge.bench.target import PublishWorkload
 from liftbridge.client import sync
 from liftbridge.protocol.keys import partition_of_key
@@ -121,7 +121,8 @@ def test_stream_has_the_events_and_is_removed_after_a_signal(tmp_path, cluster, 
     ("arguments", "text"),
     [
         (["--replicas", 4], "only 3 are available; start those that `liftbridge cluster status`"),
-        (["--keys", 1, "--size", 2_000_000, "--messages", 1], "the message is larger than"),
+        (["--keys", 1, "--size", 2_000_000, "--messages", 1], "; choose a smaller --size"),
+        (["--keys", 1, "--size", 5_000_000, "--messages", 1], "; choose a smaller --size"),
         (["--nats", "127.0.0.1:1"], "cannot publish through NATS at 127.0.0.1:1"),
     ],
 )
@@ -241,3 +242,32 @@ def test_contradictory_options_fail_before_the_run(arguments, text, capsys):
 def test_new_flags_make_no_abbreviation_ambiguous():
     options = main.parser().parse_args(["mixed", "--rep", "2", "--c", "-"])
     assert (options.repeat, options.csv) == (2, "-")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
+def test_payloads_do_not_depend_on_how_the_file_was_saved(tmp_path, encoding):
+    (tmp_path / "events").write_bytes("caf\u00e9\r\n \t\r\n\r\n a\u2028b \r\n".encode(encoding))
+    options = main.parser().parse_args(["mixed", "--payloads", str(tmp_path / "events")])
+    load = events.applied(options, PublishWorkload(10, 100))
+    assert load.payloads == ("caf\u00e9".encode(), " a\u2028b ".encode())
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        (b"caf\xe9", "events: line 3 is not UTF-8"),
+        (b"x" * 2_000_000, r"line 3 of events \(2,000,000 bytes"),
+    ],
+    ids=["encoding", "size"],
+)
+def test_unusable_payload_is_found_before_the_run(tmp_path, cluster, line, text):
+    (tmp_path / "events").write_bytes(b"a\n\n" + line)
+    _, err = bench("mixed", "--payloads", "events", "--server", cluster[0], cwd=tmp_path, status=1)
+    assert re.search(text, err)
+    assert "created stream" not in err
+
+
+def test_payload_that_the_server_refuses_is_named(tmp_path, cluster):
+    (tmp_path / "events").write_bytes(b"a\n\n" + b"x" * 1_048_550)
+    _, err = bench("mixed", "--payloads", "events", "--server", cluster[0], cwd=tmp_path, status=1)
+    assert "shorten line 3 of events (1,048,550 bytes)" in err

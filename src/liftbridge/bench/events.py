@@ -16,13 +16,15 @@ from liftbridge.bench import common
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.messages import STAMP_BYTES
 from liftbridge.bench.target import PublishWorkload
-from liftbridge.util.user_text import path_in
+from liftbridge.util.user_text import TextDecodingError, decode, path_in
 
 DEFAULT_KEYS = 100_000
 # Each subscriber has a connection and a thread for each partition.
 MAX_SUBSCRIPTIONS = 10_000
 # Each publisher keeps an encoded copy of all payloads.
 MAX_FILE_BYTES = 64 << 20
+# The default limit of a message with its envelope. Servers do not tell clients their actual limit.
+MAX_MESSAGE_BYTES = 1 << 20
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -65,8 +67,17 @@ def applied(options: argparse.Namespace, load: PublishWorkload) -> PublishWorklo
     )
     if options.payloads is None:
         return load
-    payloads = _read_payloads(options.payloads)[: load.messages]
-    return replace(load, payloads=payloads, size=STAMP_BYTES + round(sum(map(len, payloads)) / len(payloads)))
+    lines = _read_payloads(options.payloads)[: load.messages]
+    number, longest = max(lines, key=lambda line: len(line[1]))
+    largest = f"line {number} of {options.payloads} ({len(longest):,} bytes)"
+    if STAMP_BYTES + len(longest) >= MAX_MESSAGE_BYTES:
+        raise BenchError(
+            f"{largest} does not fit into a message of {MAX_MESSAGE_BYTES >> 20} MiB; shorten or remove it. "
+            "If the servers accept larger messages, measure them with --size instead of --payloads"
+        )
+    payloads = tuple(payload for _, payload in lines)
+    size = STAMP_BYTES + round(sum(map(len, payloads)) / len(payloads))
+    return replace(load, payloads=payloads, size=size, largest_payload=largest)
 
 
 def settings_of(load: PublishWorkload) -> dict[str, int]:
@@ -75,7 +86,8 @@ def settings_of(load: PublishWorkload) -> dict[str, int]:
     return {name: count for name, count in counts.items() if count}
 
 
-def _read_payloads(path: Path) -> tuple[bytes, ...]:
+def _read_payloads(path: Path) -> list[tuple[int, bytes]]:
+    """Return the lines that are not blank, in UTF-8 and with their line numbers."""
     try:
         with path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
@@ -83,7 +95,12 @@ def _read_payloads(path: Path) -> tuple[bytes, ...]:
         raise unreadable_file_error(path, error) from error
     if len(data) > MAX_FILE_BYTES:
         raise BenchError(f"{path} is larger than {MAX_FILE_BYTES >> 20} MiB; take a sample with `head`")
-    if not (payloads := tuple(line for line in data.splitlines() if line)):
+    try:
+        lines = decode(data).split("\n")
+    except TextDecodingError as error:
+        raise BenchError(f"{path}: {error}") from error
+    payloads = [(number, line.encode()) for number, line in enumerate(lines, 1) if line.strip()]
+    if not payloads:
         raise BenchError(f"{path} has no payloads; write one on each line")
     return payloads
 

@@ -105,6 +105,9 @@ def _running(member: ConnectedPublisher, load: PublishWorkload) -> Callable[[], 
             publisher.run(member.connection.fileno(), SILENCE_MS)
         except RefusedError as refused:
             failure = explain(refused, publisher)
+            if failure.reason == "MESSAGE_TOO_LARGE" or failure.code == "TOO_LARGE":
+                step = f"shorten {load.largest_payload}" if load.payloads else "choose a smaller --size"
+                raise failed(f"{failure.text}; {step}, or raise that limit") from refused
             raise failed(failure.with_advice() if failure.code else failure.text) from refused
         except TimeoutError as error:
             waiting = publisher.sent - publisher.acks.acked

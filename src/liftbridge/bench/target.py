@@ -55,8 +55,9 @@ class PublishWorkload:
         keys: the number of keys, which the messages use in rotation; 0 for none.
         headers: the headers of each message.
         payloads: the values, which the messages use in rotation; empty for generated ones.
+        largest_payload: the file, line and size of the largest of them, for error messages.
 
-    The last four need `via="batches"`.
+    The last five need `via="batches"`.
     """
 
     messages: int
@@ -71,6 +72,7 @@ class PublishWorkload:
     keys: int = 0
     headers: tuple[tuple[str, bytes], ...] = ()
     payloads: tuple[bytes, ...] = ()
+    largest_payload: str = ""
 
     @property
     def acked(self) -> bool:
