@@ -18,7 +18,8 @@ KEYS = ("p50", "p90", "p99", "p99_9", "p99_99", "max")
 def run_of(tmp_path, *arguments: object) -> "tuple[dict, dict]":
     """The only result of a run, and its figures."""
     out, err = bench(*arguments, "--repeat", 1, "--json", cwd=tmp_path)
-    assert err == ""
+    # Whether a run reaches its --rate depends on the machine.
+    assert [line for line in err.splitlines() if "messages/s of --rate" not in line] == []
     (result,) = json.loads(out)["results"]
     (run,) = result["runs"]
     assert list(tmp_path.iterdir()) == []

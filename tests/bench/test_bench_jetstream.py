@@ -191,7 +191,8 @@ async def test_missing_server_is_reported_as_cause():
 def against(tmp_path, *arguments: object) -> "list[dict]":
     """The results of a comparison with JetStream, ours first; the ratios must be those of the medians."""
     out, err = bench(*arguments, "--against", "jetstream", "--repeat", soak(1, 2), "--json", cwd=tmp_path)
-    assert err == ""
+    # Whether a run reaches its --rate depends on the machine.
+    assert [line for line in err.splitlines() if "messages/s of --rate" not in line] == []
     report = json.loads(out)
     assert [result["settings"]["target"] for result in report["results"]] == ["liftbridge", "jetstream"]
     ours, theirs = (result["summary"]["messages_per_second"]["median"] for result in report["results"])

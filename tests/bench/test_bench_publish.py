@@ -48,7 +48,8 @@ def test_every_message_is_acked_once(tmp_path, running_server, arguments, messag
         arguments += running_server
     out, err = bench(*arguments, cwd=tmp_path)
     report = json.loads(out)
-    assert err == ""
+    # Whether a run reaches its --rate depends on the machine.
+    assert [line for line in err.splitlines() if "messages/s of --rate" not in line] == []
     assert [result["settings"]["sync"] for result in report["results"]] == (
         ["never", "always"] if "both" in arguments else [SYNC_UNKNOWN]
     )

@@ -271,3 +271,26 @@ def test_payload_that_the_server_refuses_is_named(tmp_path, cluster):
     (tmp_path / "events").write_bytes(b"a\n\n" + b"x" * 1_048_550)
     _, err = bench("mixed", "--payloads", "events", "--server", cluster[0], cwd=tmp_path, status=1)
     assert "shorten line 3 of events (1,048,550 bytes)" in err
+
+
+@pytest.mark.parametrize(
+    ("quota", "limit", "arguments"),
+    [
+        ("quotas.client.publish.messages", 100, ["mixed", "--rate", 5000]),
+        ("quotas.stream.publish.bytes", 25_000, ["publish"]),
+    ],
+)
+def test_quota_that_slows_the_run_is_named(tmp_path, quota, limit, arguments):
+    with Server(tmp_path / "server", {quota: limit}) as server:
+        load = ["--via", "batches", "--window", 20, "--messages", 250, "--repeat", 1, "--json"]
+        out, err = bench(*arguments, *load, "--server", server.address, cwd=tmp_path)
+    assert json.loads(out)["results"][0]["runs"][0]["acks"] == 250
+    assert f"per second ({quota})" in err
+    assert ("of the 5,000 messages/s of --rate" in err) == ("--rate" in arguments)
+
+
+def test_missed_rate_is_reported_without_access_to_the_status(tmp_path, secured):
+    arguments = ["--via", "batches", "--rate", 100_000_000, *SMALL, *login(secured, "writer")]
+    _, err = bench("publish", *arguments, cwd=tmp_path)
+    assert "of the 100,000,000 messages/s of --rate" in err
+    assert "a quota may be the cause" in err

@@ -58,6 +58,9 @@ class LiftbridgeTarget(BenchmarkTarget):
     async def stored(self, stream: str) -> tuple[int, int]:
         return await self._api.stored(stream)
 
+    async def reached_quotas(self) -> list[str] | None:
+        return [] if self.server.remote is None else await self._api.reached_quotas()
+
     def _rotated(self, first: int) -> list[tuple[str, int]]:
         addresses = self.server.addresses
         first %= len(addresses)

@@ -10,9 +10,10 @@ import argparse
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from statistics import median
 from typing import TypeVar
 
-from liftbridge.bench import common, latency, running
+from liftbridge.bench import common, latency, running, streams
 from liftbridge.bench._load import LatencyHistogram
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_target import jetstream
@@ -30,6 +31,9 @@ class BenchmarkRunResult:
 
 
 T = TypeVar("T")
+
+# A result below this share of `--rate` gets a warning.
+MIN_RATE_SHARE = 0.9
 
 OTHERS = {"jetstream": jetstream}
 """The servers that a workload can run against, by their names on the command line."""
@@ -80,6 +84,7 @@ async def measure(
                         await once(target, ready, f"{label}, run {number} of {options.repeat}", False)
                     )
             for target, disk, runs in zip(started, disks, zip(*rounds, strict=True), strict=True):
+                await _warn_if_slowed(target, runs, getattr(options, "rate", 0.0))
                 setting = {"target": target.name, "sync": target.server.sync, **settings}
                 setting["replicas"] = target.replicas
                 if target.via is not None:
@@ -88,6 +93,29 @@ async def measure(
                     WorkloadResult(setting, figures, [run.figures for run in runs], disk, _curves(runs))
                 )
     return results
+
+
+async def _warn_if_slowed(target: BenchmarkTarget, runs: Sequence[BenchmarkRunResult], rate: float) -> None:
+    """Warn if the runs stayed clearly below `rate`, and if the cluster reports that a quota was reached."""
+    quotas = await target.reached_quotas()
+    # With subscribers, `messages_per_second` counts deliveries.
+    figure = "published_per_second" if "published_per_second" in runs[0].figures else "messages_per_second"
+    achieved = median(run.figures[figure] or 0 for run in runs)
+    if achieved < MIN_RATE_SHARE * rate:
+        streams.say(
+            f"warning: {target.name} reached only {achieved:,.0f} of the {rate:,.0f} messages/s of --rate, "
+            "so latencies include the backlog; lower --rate to measure them without it"
+        )
+        if quotas is None:
+            streams.say(
+                "warning: a quota may be the cause, but the cluster's status could not be read; that needs "
+                "`Status` on `*` in the policy"
+            )
+    for quota in quotas or ():
+        streams.say(
+            f"warning: the cluster reports that {quota}; if that is this benchmark, raise the quota to "
+            "measure the cluster itself"
+        )
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

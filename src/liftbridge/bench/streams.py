@@ -18,6 +18,8 @@ from liftbridge.admin.errors import explain
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.server import ServerUnderTest
 
+_PREFIX = "bench-"
+
 
 class StreamAdminClient:
     """A client for the stream RPCs that benchmarks use. If `verbose`, it reports each temporary stream."""
@@ -84,6 +86,18 @@ class StreamAdminClient:
         """Return the advertised addresses of the cluster's servers."""
         return [(each.host, each.port) for each in (await self._client.metadata()).brokers.values()]
 
+    async def reached_quotas(self) -> list[str] | None:
+        """Describe the quotas that clients or benchmark streams have exceeded in the last ten seconds.
+
+        Returns None if the status is not available, for example because the policy does not allow it.
+        """
+        try:
+            status = await self._client.cluster.status()
+        except lc.LiftbridgeError:
+            return None
+        reached = (quota for broker in status.brokers for quota in broker.quotas)
+        return sorted({str(each) for each in reached if not each.stream or each.stream.startswith(_PREFIX)})
+
     async def leaders(self, stream: str) -> dict[int, tuple[str, int]]:
         """Return the advertised address of the leader of each partition that has one."""
         metadata = await self._client.metadata([stream])
@@ -102,7 +116,7 @@ def say(text: str) -> None:
 
 def _new_name() -> str:
     # The name is short because every delivered message contains it.
-    return f"bench-{secrets.token_hex(4)}"
+    return f"{_PREFIX}{secrets.token_hex(4)}"
 
 
 @asynccontextmanager

@@ -218,6 +218,10 @@ class BenchmarkTarget(abc.ABC):
     async def stored(self, stream: str) -> tuple[int, int]:
         """Return how many messages of a stream are committed and stored."""
 
+    async def reached_quotas(self) -> list[str] | None:
+        """Describe the quotas that may have slowed the last run. Returns None if the server does not tell."""
+        return []
+
     @abc.abstractmethod
     def publisher(self, stream: str, load: PublishWorkload, share: PublisherLoadShare) -> ConnectedPublisher:
         """Connect a publisher. This blocks for a moment. Raises BenchError and OSError."""
