@@ -14,7 +14,8 @@ from servers import NO_FAILOVER, Servers
 from test_bench_commands import bench
 from test_bench_delivery import run_of
 
-from liftbridge.bench import events, failures, main, messages
+from liftbridge.bench import events, failures, main, messages, running
+from liftbridge.bench.errors import BenchError
 from liftbridge.bench.target import PublishWorkload
 from liftbridge.client import sync
 from liftbridge.protocol.keys import partition_of_key
@@ -294,3 +295,28 @@ def test_missed_rate_is_reported_without_access_to_the_status(tmp_path, secured)
     _, err = bench("publish", *arguments, cwd=tmp_path)
     assert "of the 100,000,000 messages/s of --rate" in err
     assert "a quota may be the cause" in err
+
+
+@pytest.mark.parametrize(
+    ("workload", "alternative"),
+    [
+        ("publish", "--via batches"),
+        ("mixed", "--via batches"),
+        ("subscribe", "--batches"),
+        ("ingest", "liftbridge-bench publish --via batches"),
+    ],
+)
+def test_context_needs_the_address_of_nats(tmp_path, monkeypatch, capsys, workload, alternative):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    assert main.main([workload, "--context", "staging"]) == 1
+    assert f"--nats HOST:PORT, or publish over gRPC with `{alternative}`" in capsys.readouterr().err
+
+
+def test_only_loopback_servers_imply_a_local_nats():
+    def check(*arguments):
+        running.check_nats(main.parser().parse_args(["publish", *arguments]), "nats")
+
+    check("--server", "localhost,127.0.0.1:9293", "--server", "[::1]:9294")
+    check("--server", "broker.invalid", "--nats", "nats.invalid")
+    with pytest.raises(BenchError, match="--nats HOST:PORT"):
+        check("--server", "localhost,broker.invalid")

@@ -44,7 +44,8 @@ def add_arguments(
         group, "--server", "gRPC address of a server; may be repeated", default_timeout=REQUEST_TIMEOUT
     )
     group.add_argument(
-        "--nats", default="127.0.0.1:4222", help="their NATS server, host:port (127.0.0.1:4222)"
+        "--nats",
+        help=f"their NATS server, host:port ({running.LOCAL_NATS} if --server is a loopback address)",
     )
     group.add_argument(
         "--server-pid",

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import argparse
 
-from liftbridge.bench import common, delivery, events, latency, publish, rounds, subscribe
+from liftbridge.bench import common, delivery, events, latency, publish, rounds, running, subscribe
 from liftbridge.bench.report import BenchmarkMetricSpec, WorkloadResult
 from liftbridge.bench.target import BenchmarkTarget
 
@@ -54,6 +54,7 @@ async def follow(
     """Run publishers and subscribers concurrently, for this workload and `mixed`. Raises BenchError."""
     rounds.check(options)
     load = events.applied(options, publish.load_of(options, stamped=True))
+    running.check_nats(options, load.via)
 
     async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.BenchmarkRunResult:
         this = load.only(load.messages // publish.WARM_UP_SHARE) if warm_up else load

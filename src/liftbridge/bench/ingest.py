@@ -22,7 +22,7 @@ import time
 
 import trio
 
-from liftbridge.bench import common, publish, rounds
+from liftbridge.bench import common, publish, rounds, running
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.publishing import PublishResult, publishers
 from liftbridge.bench.report import BenchmarkMetricSpec, WorkloadResult
@@ -69,6 +69,7 @@ async def run(options: argparse.Namespace) -> list[WorkloadResult]:
         policy="none",
         rate=options.rate,
     )
+    running.check_nats(options, load.via, "liftbridge-bench publish --via batches")
 
     async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.BenchmarkRunResult:
         if warm_up:

@@ -16,7 +16,7 @@ import time
 
 import trio
 
-from liftbridge.bench import common, latency, rounds
+from liftbridge.bench import common, latency, rounds, running
 from liftbridge.bench.cpu import CpuMeter, cpu_figures
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.messages import POLICIES
@@ -144,6 +144,7 @@ async def run(options: argparse.Namespace) -> list[WorkloadResult]:
 async def measure(options: argparse.Namespace, targets: rounds.Targets | None = None) -> list[WorkloadResult]:
     """Run the publish workload. `targets` is passed to `rounds.measure`."""
     load = load_of(options)
+    running.check_nats(options, load.via)
 
     async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.BenchmarkRunResult:
         return await run_once(target, load.only(load.messages // WARM_UP_SHARE) if warm_up else load, label)

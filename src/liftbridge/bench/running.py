@@ -14,9 +14,11 @@ from liftbridge.admin import connection
 from liftbridge.admin.context_file import ConnectionContext
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.server import ServerUnderTest, address, address_text
+from liftbridge.protocol.credentials import is_loopback
 
 SYNC_UNKNOWN = "as the running server has it"
 DEFAULT_PORT = 9292
+LOCAL_NATS = "127.0.0.1:4222"
 
 REQUEST_TIMEOUT = 60.0  # in seconds; creating thousands of partitions takes longer than other requests
 
@@ -32,6 +34,23 @@ def check(options: argparse.Namespace) -> None:
         raise BenchError("the connection flags are for a running server; name it with --server or --context")
 
 
+def check_nats(options: argparse.Namespace, via: str, alternative: str = "--via batches") -> None:
+    """Raise BenchError if a load needs NATS, and there is no reason to expect that on this machine.
+
+    `alternative` is the option with which the workload publishes over gRPC instead.
+    """
+    if via not in ("nats", "plain") or options.nats is not None:
+        return
+    servers = (item.strip() for each in options.server or () for item in each.split(","))
+    if options.context is not None or not all(
+        is_loopback(address(each, DEFAULT_PORT)[0]) for each in servers
+    ):
+        raise BenchError(
+            "this workload publishes through NATS; name the cluster's NATS server with --nats HOST:PORT, or "
+            f"publish over gRPC with `{alternative}`"
+        )
+
+
 def cluster(options: argparse.Namespace) -> ServerUnderTest:
     """Return the servers that the options name, without connecting. Raises BenchError and CommandError."""
     # Unlike `liftbridge`, this command also accepts URLs and hosts without a port.
@@ -42,7 +61,7 @@ def cluster(options: argparse.Namespace) -> ServerUnderTest:
     pids = options.server_pid or []
     if len(pids) > len(target.servers):
         raise BenchError("there are more process ids than servers; give one --server for each --server-pid")
-    nats = address(options.nats, 4222)
+    nats = address(LOCAL_NATS if options.nats is None else options.nats, 4222)
     first, *others = (
         ServerUnderTest(address(server, DEFAULT_PORT), nats, SYNC_UNKNOWN, pid)
         for server, pid in zip_longest(target.servers, pids)

@@ -17,7 +17,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import trio
 
-from liftbridge.bench import common, delivery, publish, replay, rounds
+from liftbridge.bench import common, delivery, publish, replay, rounds, running
 from liftbridge.bench.cpu import CpuMeter, cpu_figures
 from liftbridge.bench.jetstream_subscriber import KINDS
 from liftbridge.bench.report import BenchmarkMetricSpec, WorkloadResult
@@ -78,6 +78,7 @@ def add_subscriber_arguments(
 async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     rounds.check(options)
     via = "batches" if options.batches else "nats"
+    running.check_nats(options, via, "--batches")
     load = PublishWorkload(
         options.messages, options.size, publishers=options.publishers, window=FILL_WINDOW, via=via
     )
