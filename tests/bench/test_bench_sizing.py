@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from collections import Counter
+from pathlib import Path
 
 import pytest
 from harness import Nats, Server, run_command
@@ -320,3 +321,19 @@ def test_only_loopback_servers_imply_a_local_nats():
     check("--server", "broker.invalid", "--nats", "nats.invalid")
     with pytest.raises(BenchError, match="--nats HOST:PORT"):
         check("--server", "localhost,broker.invalid")
+
+
+def test_policy_of_the_manual_is_sufficient(tmp_path):
+    manual = (Path(__file__).parents[2] / "docs/operations/sizing.md").read_text()
+    files = Files(tmp_path)
+    files.model.write_text(re.sub(r"(?m)^m = .*", re.search(r"(?m)^m = .*", manual)[0], MODEL))
+    files.write_policy(*re.findall(r"p, bench, [^`\n]+", manual))
+    files.put("bench", files.add_token("bench"))
+    (files.directory / "bench").chmod(0o600)
+    with Server(
+        tmp_path / "server", files.config(**{"tls.client.authz.tokens": str(files.tokens)})
+    ) as server:
+        arguments = [*SMALL, *login((server, files.directory), "bench")]
+        _, err = bench("mixed", "--partitions", 2, "--rate", 100_000_000, *arguments, cwd=tmp_path)
+        bench("subscribe", "--batches", *arguments, cwd=tmp_path)
+    assert "could not be read" not in err
