@@ -208,6 +208,14 @@ async def test_leader_gets_heartbeats_from_an_idle_follower():
         assert lead.followed_at <= trio.current_time()
 
 
+async def test_leader_gets_an_echo_before_the_first_heartbeat(monkeypatch):
+    monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 3600)
+    async with pair() as (follow, lead, _, _):
+        await declare(follow, lead)
+        while lead.followed_at == NEVER:
+            await trio.sleep(0.01)
+
+
 async def test_echo_counts_only_after_the_partitions_that_were_forgotten_before_it():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)

@@ -7,14 +7,14 @@ from harness import Server
 from operating import Operator
 
 FAIL_ONCE_AFTER_A_SYNC = """
-from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 
-def synced(role, offset, original=LeaderRole.synced, errors=[KeyError()]):
-    if errors and offset and role._replica.stream.name == "broken":
+def on_synced(replica, offset, original=ReplicaLog._on_synced, errors=[KeyError()]):
+    if errors and offset and replica.stream.name == "broken":
         raise errors.pop()
-    original(role, offset)
+    original(replica, offset)
 
-LeaderRole.synced = synced
+ReplicaLog._on_synced = on_synced
 """
 
 

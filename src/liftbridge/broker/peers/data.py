@@ -56,6 +56,7 @@ class LinkToFollower(LeaderLinkEnd, InlineLink):
         InlineLink.__init__(self, messages, other, read_cycle)
         LeaderLinkEnd.__init__(self, self.output, other.server_id, window, link_limits.QUANTUM)
         self._sends_clock = level >= 1
+        self._due.set()  # a new leader may need the first echo for its lease
 
     def _add_periodic_records(self) -> None:
         now = trio.current_time()
