@@ -1,8 +1,8 @@
 """Bugs that bring back how servers once failed when they were stale, cut off or stuck.
 
-They measure the search: the matrix or a random run must find each. Only heartbeats name a test, because they
-matter behind a proxy, which the virtual cluster lacks. Where a fix has added several guards against one
-fault, the bug removes them all.
+They measure the search: the matrix or a random run must find each. Three name a test instead. Heartbeats
+matter behind a proxy, which the virtual cluster lacks, and the two false refusals need a NATS publisher that
+reads every ack. Where a fix has added several guards against one fault, the bug removes them all.
 """
 
 from planted_bug import Bug, Edit
@@ -10,6 +10,8 @@ from planted_bug import Bug, Edit
 _CLEANER = "broker/partitions/maintenance/cleaner.py"
 _FITNESS = "broker/cluster/fitness.py"
 _SILENCE_TESTS = "tests/client/connections/test_client_silence.py"
+_SUBJECT_TESTS = "tests/virtual/test_virtual_shared_subjects.py"
+_DISK_TESTS = "tests/virtual/test_virtual_disk_faults.py"
 
 REVERTED_FIXES = (
     # Stale metadata destroys nothing.
@@ -140,6 +142,7 @@ REVERTED_FIXES = (
     Bug(
         "deposed-leader-refuses",
         [Edit("broker/partitions/replica/replica_log.py", "if self.followed_at == math.inf:", "if True:")],
+        [f"{_SUBJECT_TESTS}::test_woken_leader_refuses_nothing_that_its_successor_has_stored"],
     ),
     Bug(
         "deposed-leader-describes-queue",
@@ -154,6 +157,7 @@ REVERTED_FIXES = (
                 "(Reason.UNKNOWN, cause)",
             )
         ],
+        [f"{_DISK_TESTS}::test_nats_publisher_is_told_that_the_outcome_of_a_failed_sync_is_unknown"],
     ),
     Bug(
         "stale-server-denies-stream",

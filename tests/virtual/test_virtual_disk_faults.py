@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 import trio
 from virtual_cluster.disk import LOGS
+from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
     STREAM,
@@ -23,6 +24,7 @@ from virtual_cluster.steps import (
 from virtual_cluster.world import world
 
 from liftbridge.client import LiftbridgeError, PublishError, UnknownOutcomeError
+from liftbridge.proto import api_pb2
 
 
 @pytest.mark.parametrize(
@@ -74,6 +76,17 @@ async def test_refused_message_is_not_stored_when_syncs_fail(cluster, leader):
     stored = set(await read_all(cluster, *cluster.others(leader)))
     assert not stored & set(refused), f"of the refused messages {refused}, {stored & set(refused)} are stored"
     assert stored >= set(acked)
+
+
+@scenario
+async def test_nats_publisher_is_told_that_the_outcome_of_a_failed_sync_is_unknown(cluster):
+    await cluster.form()
+    leader = await prepare(cluster)
+    async with nats_subscriber(cluster, "acks") as nats:
+        cluster.disks[leader].fail()
+        await nats.publish(STREAM, api_pb2.Message(value=b"11", ackInbox="acks", ackPolicy="ALL"))
+        with within(15, "the message is answered"):
+            assert api_pb2.Ack.FromString(await nats.receive()).reasonCode == "OUTCOME_UNKNOWN"
 
 
 @pytest.mark.parametrize("whose", ["controller", "leader", "all"])

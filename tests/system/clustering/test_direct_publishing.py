@@ -44,7 +44,10 @@ def test_next_leader_drops_the_copies_of_the_last_one(three):
         assert leader.stop() == 0
         successor = three.leader_of(name)
         publish(successor.api(), name, b"new leader", ackPolicy=api_pb2.ALL)
-        nats.publish(name, copy, b"end")
+        # The successor also knows the copy by its producer number, so a second one has nothing but the mark.
+        mark = api_pb2.Message.FromString(copy[8:]).copyOf
+        unnumbered = copy[: copy.index(mark)] + mark[:20].ljust(len(mark), b"\0")
+        nats.publish(name, copy, unnumbered + api_pb2.Message(value=b"copy").SerializeToString(), b"end")
     assert values(successor.api(), name, len(sent) + 2) == [*sent, b"new leader", b"end"]
 
 
