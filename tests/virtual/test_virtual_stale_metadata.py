@@ -1,12 +1,17 @@
 """A server that starts from a snapshot or wakes from a pause destroys nothing because of old metadata."""
 
+import shutil
 from datetime import timedelta
+from functools import partial
 
 import pytest
 import trio
+from virtual_cluster.calls import isr, poll_for, rpc
+from virtual_cluster.disk import LOGS
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
     FREQUENT_SNAPSHOTS,
+    KEY,
     STREAM,
     move,
     numbers,
@@ -18,6 +23,7 @@ from virtual_cluster.steps import (
     take_snapshot,
     wait_healthy,
 )
+from virtual_cluster.world import world
 
 # Delays the election of a controller, which would bring the current metadata.
 SLOW_ELECTION = {"clustering.session.timeout": "12s"}
@@ -158,3 +164,63 @@ async def test_restarted_server_keeps_stream_that_was_created_again(cluster):
 
     await restart_alone_and_then_all(cluster, "s3")
     assert await read_all(cluster) == numbers(11, 20)
+
+
+def first_segment(cluster, name):
+    (segment,) = (
+        path
+        for path in cluster.directories[name].glob(f"streams/*/0/{0:020}.log")
+        if KEY in path.read_bytes()
+    )
+    return segment
+
+
+@pytest.mark.parametrize("step", ["its log is deleted", "erased messages are removed"])
+@scenario
+async def test_restarted_server_postpones_what_its_snapshot_asks_for(cluster, step):
+    """The snapshot of s3 says that it is out of sync, and has yet to erase a message."""
+    await cluster.form(FREQUENT_SNAPSHOTS)
+    await prepare(cluster, "s1")
+    cluster.disks["s3"].hang(only=LOGS)
+    async with cluster.client("s1") as client:
+        await publish(client, [11], timeout=30)
+        await poll_for({"s1", "s2"}, lambda: isr("s1", STREAM, 0))
+        await rpc("s1", "DeleteMessages", stream=STREAM, offsets=[0])
+        await take_snapshot(cluster, client, "s3")
+    cluster.kill(*cluster.names)
+    cluster.disks["s3"].repair()
+    if step == "its log is deleted":  # a segment under a wrong name makes the log unreadable
+        segment = first_segment(cluster, "s3")
+        shutil.copy(segment, segment.with_name(f"{10**9:020}.log"))
+
+    start = len(world.lines)
+    cluster.start("s3")
+    await trio.sleep(10)
+    assert not [line for line in world.lines[start:] if step in line]
+    for name in cluster.others("s3"):
+        cluster.start(name)
+    await assert_all_replicas_have(cluster, numbers(2, 11))
+
+
+@scenario
+async def test_lagging_server_keeps_replica_that_has_returned(cluster):
+    """A server learns that its replica has moved away only when the cluster has already given it back."""
+    await cluster.form()
+    leader = await prepare(cluster, "controller", min_isr=1)
+    partner, lagging = cluster.others(leader)
+    directory = first_segment(cluster, lagging).parent
+    start = len(world.lines)
+    cluster.disks[lagging].delay_journal(1)
+    async with cluster.client(leader) as client, trio.open_nursery() as tasks:
+        # Other changes keep the journal busy, so that the server stays behind the cluster.
+        for step in range(12):
+            if replicas := {1: [leader, partner], 4: [leader, partner, lagging]}.get(step):
+                await rpc(leader, "ReassignPartitions", moves=[{"stream": STREAM, "replicas": replicas}])
+            tasks.start_soon(partial(client.cluster.edit_stream, STREAM, retention_max_bytes=10**9 + step))
+            await trio.sleep(0.4)
+    await trio.sleep(10)
+    cluster.disks[lagging].delay_journal(0)
+    await assert_all_replicas_have(cluster, numbers(1, 10))
+    lines = world.lines[start:]
+    assert any("has moved to other servers" in line for line in lines)
+    assert not [line for line in lines if "delete" in line and line.endswith(str(directory))]
