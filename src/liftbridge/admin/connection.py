@@ -99,9 +99,14 @@ def _timeout(text: str) -> float:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
+def servers_in_flags(options: argparse.Namespace) -> list[str]:
+    """Return the addresses of all server flags, each of which may list several. They are not validated."""
+    return [item.strip() for given in options.server or () for item in given.split(",")]
+
+
 def from_flags(options: argparse.Namespace) -> ConnectionContext:
     """Return the settings given by the flags of `add_flags`. Raises CommandError."""
-    servers = [item.strip() for given in options.server or () for item in given.split(",")]
+    servers = servers_in_flags(options)
     try:
         check_addresses(servers)
     except ValueError as error:

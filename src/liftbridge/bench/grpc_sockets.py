@@ -22,8 +22,8 @@ from pathlib import Path
 from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.bench import sockets
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.server import address_text
 from liftbridge.protocol.credentials import HEADER, credentials_in, is_loopback
+from liftbridge.util.addresses import address_text
 
 RELAY_BYTES = 1 << 18
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)

@@ -16,7 +16,7 @@ from functools import partial
 from liftbridge.bench import common, grpc_sockets, messages, replay, streams
 from liftbridge.bench._load import STREAM_ID, GrpcBatchPublisher, GrpcPublisher
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.server import ServerUnderTest, address_text
+from liftbridge.bench.server import ServerUnderTest
 from liftbridge.bench.target import (
     BenchmarkSubscriber,
     BenchmarkTarget,
@@ -26,6 +26,7 @@ from liftbridge.bench.target import (
     nats_publisher,
 )
 from liftbridge.protocol import http2
+from liftbridge.util.addresses import address_text
 
 # A publisher's HTTP/2 receive window. Acks are small, so the server never fills it.
 RECEIVE_WINDOW = 16 << 20

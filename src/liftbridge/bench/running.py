@@ -13,8 +13,9 @@ from itertools import zip_longest
 from liftbridge.admin import connection
 from liftbridge.admin.context_file import ConnectionContext
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.server import ServerUnderTest, address, address_text
+from liftbridge.bench.server import ServerUnderTest, address
 from liftbridge.protocol.credentials import is_loopback
+from liftbridge.util.addresses import address_text
 
 SYNC_UNKNOWN = "as the running server has it"
 DEFAULT_PORT = 9292
@@ -41,10 +42,8 @@ def check_nats(options: argparse.Namespace, via: str, alternative: str = "--via 
     """
     if via not in ("nats", "plain") or options.nats is not None:
         return
-    servers = (item.strip() for each in options.server or () for item in each.split(","))
-    if options.context is not None or not all(
-        is_loopback(address(each, DEFAULT_PORT)[0]) for each in servers
-    ):
+    hosts = (address(each, DEFAULT_PORT)[0] for each in connection.servers_in_flags(options))
+    if options.context is not None or not all(map(is_loopback, hosts)):
         raise BenchError(
             "this workload publishes through NATS; name the cluster's NATS server with --nats HOST:PORT, or "
             f"publish over gRPC with `{alternative}`"
@@ -54,8 +53,7 @@ def check_nats(options: argparse.Namespace, via: str, alternative: str = "--via 
 def cluster(options: argparse.Namespace) -> ServerUnderTest:
     """Return the servers that the options name, without connecting. Raises BenchError and CommandError."""
     # Unlike `liftbridge`, this command also accepts URLs and hosts without a port.
-    given = [item.strip() for each in options.server or () for item in each.split(",")]
-    complete = [address_text(address(item, DEFAULT_PORT)) for item in given]
+    complete = [address_text(address(item, DEFAULT_PORT)) for item in connection.servers_in_flags(options)]
     flags = connection.from_flags(argparse.Namespace(**vars(options) | {"server": complete}))
     target = connection.resolve_target(options.context, flags, os.environ, REQUEST_TIMEOUT)
     pids = options.server_pid or []

@@ -24,6 +24,7 @@ from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.process import ServerProcess
 from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, WRITE_DEADLINE_SECONDS
+from liftbridge.util.addresses import address_text
 from liftbridge.util.launcher import COMMAND, ServerReadinessListener, ServerReadyNotification
 from liftbridge.util.processes import OWN_GROUP
 
@@ -97,12 +98,6 @@ def address(text: str, default_port: int) -> tuple[str, int]:
     if not host:
         raise BenchError(f"{text!r} is not a valid address; write host:port")
     return host, default_port if port is None else port
-
-
-def address_text(host_and_port: tuple[str, int]) -> str:
-    """Return `host:port`, with an IPv6 address in brackets."""
-    host, port = host_and_port
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 @asynccontextmanager

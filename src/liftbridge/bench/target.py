@@ -21,9 +21,10 @@ from liftbridge.bench._load import (
 )
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.messages import MessageTemplate, key
-from liftbridge.bench.server import ServerUnderTest, address_text
+from liftbridge.bench.server import ServerUnderTest
 from liftbridge.bench.sockets import connect_nats, receive_in_thread
 from liftbridge.protocol.keys import partition_of_key
+from liftbridge.util.addresses import address_text
 
 Publisher: TypeAlias = NatsPublisher | GrpcPublisher
 

@@ -16,6 +16,7 @@ from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.services import ServerStartError
 from liftbridge.net.listening import open_listeners
 from liftbridge.net.rpc import RpcLimits
+from liftbridge.util.addresses import address_text
 
 logger = logging.getLogger("liftbridge")
 
@@ -39,7 +40,7 @@ async def listen(config: ServerConfig) -> tuple[list[trio.SocketListener], str]:
 
 def cannot_listen(error: OSError, host: str, port: int, setting: str) -> ServerStartError:
     """Return the startup error for a failed bind. `setting` names the flag or key that sets the address."""
-    shown = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    shown = address_text((host, port))
     return ServerStartError(
         f"cannot listen on {shown}: {error.strerror or error}; {bind_advice(error, setting)}"
     )

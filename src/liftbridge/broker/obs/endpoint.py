@@ -21,6 +21,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.net.listening import open_listeners
 from liftbridge.net.sockets import BROKEN
+from liftbridge.util.addresses import address_text
 from liftbridge.util.containment import contained, run_contained
 from liftbridge.util.prometheus import CONTENT_TYPE, exposition
 
@@ -80,7 +81,7 @@ class MonitoringEndpoint:
     async def _write_url(self, file: trio.Path) -> None:
         host, port = self.address
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        address = address_text((host, port))
         try:
             await file.write_text(f"{self._access.scheme}://{address}/readyz\n")
         except OSError as error:

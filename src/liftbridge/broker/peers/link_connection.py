@@ -22,6 +22,7 @@ from liftbridge.net.rpc import Http2MessageStream, RpcLimits
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
+from liftbridge.util.addresses import address_text
 
 from . import link_limits
 from .model import HandshakeError, LinkError, LinkRefusalReason, PeerLinkKind
@@ -90,7 +91,7 @@ class LinkConnection:
         cls, host: str, port: int, tls: ssl.SSLContext | None, kind: PeerLinkKind, read_cycle: ReadCycle
     ) -> LinkConnection:
         """Connect to a server. Raises LinkError and HandshakeError."""
-        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        address = address_text((host, port))
         failed = f"cannot connect to {address}"
         try:
             with trio.fail_after(link_limits.CONNECT_SECONDS), ExitStack() as on_failure:

@@ -37,7 +37,7 @@ class ReplicaRoleCallbacks(Protocol):
 
 
 class FollowerListener(Protocol):
-    """What a follower's fetcher tells of its progress, while that has a standby (`replica/intake.py`)."""
+    """Callbacks for a follower's progress. They run only while `standby` is set (`replica/intake.py`)."""
 
     @property
     def standby(self) -> object: ...

@@ -15,9 +15,9 @@ from liftbridge.admin.connection import (
     DEFAULT_SERVER,
     ConnectionTarget,
     add_flags,
+    from_flags,
     resolve_target,
 )
-from liftbridge.admin.connection import from_flags as from_flags
 from liftbridge.admin.deferred import anyio, lc, trio
 from liftbridge.admin.errors import ExitStatus, contains_exception, explain
 from liftbridge.admin.formatting import as_json, plain

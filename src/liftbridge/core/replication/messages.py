@@ -1,4 +1,4 @@
-"""The messages between the leader and the followers of one partition, and what they need to know of a log.
+"""The messages between the leader and the followers of one partition, and their view of a log.
 
 The classes are defined in `native/replication/messages.pxi`, because each batch creates some of them.
 """

@@ -126,7 +126,7 @@ class NatsIntake:
     def __init__(self, replica: ReplicaLog, registry: IntakeRegistry, *, is_first: bool) -> None:
         self.replica = replica
         self.state = IntakeState.IDLE
-        self.is_storing = False  # whether that is STORING; an attribute, because each batch needs it
+        self.is_storing = False  # caches `state is STORING`, which each batch checks
         self.coverage = Coverage(replica, registry.gaps)
         self.standby: Standby | None = None
         self.is_first = is_first
