@@ -83,6 +83,7 @@ def _events(messages: int, settings: Settings, partitions: int) -> Workload:
 WORKLOADS = {
     "events, 3 replicas, only we sync, 12 partitions": _events(120_000, THREE_DEFAULT, 12),
     "events, 3 replicas, only we sync, 100 partitions": _events(60_000, THREE_DEFAULT, 100),
+    "events, 3 replicas, both sync, 12 partitions": _events(60_000, THREE_DURABLE, 12),
     "events, 1 server, 12 partitions": _events(300_000, ONE, 12),
     "events, 1 server, 100 partitions": _events(200_000, ONE, 100),
     "publish 256 bytes": Workload(Load("pipeline", 400_000), ONE, PUBLISHERS),
