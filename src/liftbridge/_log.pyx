@@ -1478,7 +1478,8 @@ cdef class LogSegment:
         with nogil:
             window_at(w, position, stop - position)
         if w.error or w.reason != NULL:  # the actual read will hit the same error and report it
-            w.error, w.reason = 0, NULL
+            w.error = 0
+            w.reason = NULL
             return last
         while last > first:
             cost += window_cost(w, self.index[last].position, stop)
@@ -1646,7 +1647,8 @@ cdef class LogSegment:
         try:
             for _, hole_end, start, stop, _ in self.holes:
                 if position <= start and hole_end < offset:
-                    position, w.expected = stop, hole_end
+                    position = stop
+                    w.expected = hole_end
             while position < self.end:
                 if window_batch(&w, position, &info) == NULL or not window_follows(&w, position, &info):
                     _raise_for(&w, self.path)

@@ -31,7 +31,8 @@ DEFAULT_TIMEOUT = 10.0
 ENV_PREFIX = "LIFTBRIDGE_CLIENT_"
 
 
-_YES, _NO = ("1", "true", "yes", "on"), ("0", "false", "no", "off")
+_YES = ("1", "true", "yes", "on")
+_NO = ("0", "false", "no", "off")
 
 
 @dataclass(frozen=True)

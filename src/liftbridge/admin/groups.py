@@ -94,7 +94,8 @@ async def _members_of_groups(client: lc.Client) -> dict[str, dict[str, list[str]
     groups: dict[str, dict[str, list[str]]] = {}
     async for found in events(client, "earliest", "latest"):
         for event in found:
-            group, consumer = str(event.detail.get("group_id")), str(event.detail.get("consumer_id"))
+            group = str(event.detail.get("group_id"))
+            consumer = str(event.detail.get("consumer_id"))
             if event.op == "join-consumer-group":
                 streams = event.detail["streams"]
                 assert isinstance(streams, list)

@@ -141,7 +141,8 @@ def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
         for problem in broker.problems:
             by_text[problem.cause, str(problem)][broker.id] = problem
     for (cause, text), by_server in by_text.items():
-        servers, problems = list(by_server), list(by_server.values())
+        servers = list(by_server)
+        problems = list(by_server.values())
         yield HealthFinding(
             f"server:{cause}:{text}",
             "warn" if all(map(_is_working, problems)) else "bad",
@@ -238,7 +239,8 @@ def _failing_partitions(count: int, reports: Sequence[_Report]) -> Iterator[Heal
     summary = _phrase(count, "does", "do", "not store messages or cannot be read")
     failures = _by_cause(each for each in reports if _is_failure(*each))
     for cause, group in failures.items():
-        stores, reads = all(each.stores for _, each in group), all(each.reads for _, each in group)
+        stores = all(each.stores for _, each in group)
+        reads = all(each.reads for _, each in group)
         what = "cannot be read" if stores else "cannot store messages" if reads else "cannot store or be read"
         finding = _merged(f"failing:{cause}", "bad", group, what, what)
         yield replace(finding, summary=summary, pending=count)
@@ -310,8 +312,10 @@ def _by_cause(reports: Iterable[_Report]) -> dict[str, list[_Report]]:
 
 def _merged(key: str, level: str, reports: Sequence[_Report], *words: str) -> HealthFinding:
     """Return one finding for reports with the same cause. Its title is the `_phrase` of `words`."""
-    partitions, problems = _named(each for each, _ in reports), [each for _, each in reports]
-    title, detail = _phrase(len(partitions), *words), _sentence(problems[0].reason)
+    partitions = _named(each for each, _ in reports)
+    problems = [each for _, each in reports]
+    title = _phrase(len(partitions), *words)
+    detail = _sentence(problems[0].reason)
     advice = _sentence(problems[0].advice) or "This resolves itself once the cause is removed."
     return HealthFinding(key, level, title, detail, advice, since=_earliest(problems), partitions=partitions)
 
@@ -386,7 +390,9 @@ def _operations_in_progress(status: ClusterStatus) -> Iterator[HealthFinding]:
                 pending=1,
             )
     if status.moving or status.rebalancing:
-        title, detail, end = f"{counted(status.moving, 'partition')} moving", "", None
+        title = f"{counted(status.moving, 'partition')} moving"
+        detail = ""
+        end = None
         lines = [_phrase(status.moving, "is", "are", "moving.")] if status.moving else []
         if status.rebalancing:
             detail = "More moves may start until the cluster is balanced."
@@ -405,7 +411,8 @@ def _upgrade(status: ClusterStatus) -> Iterator[HealthFinding]:
             detail = f"{listed(behind)} {'runs' if len(behind) == 1 else 'run'} an older version than others."
             yield HealthFinding("upgrade", "note", title, detail, lines=(f"{title}: {detail}",))
     elif not upgrade.finished:
-        title, detail = "The upgrade is not finished", " ".join(describe_upgrade(upgrade)).replace("`", "")
+        title = "The upgrade is not finished"
+        detail = " ".join(describe_upgrade(upgrade)).replace("`", "")
         finish = None if upgrade.outdated else CommandLine("cluster upgrade finish")
         lines = (f"{describe_versions(status.brokers)}.", *describe_upgrade(upgrade))
         yield HealthFinding("upgrade", "note", title, detail, command=finish, lines=lines)

@@ -81,7 +81,8 @@ class ClusterRecovery:
     """
 
     def __init__(self, data: DataDirectory, note: Callable[[str], None]) -> None:
-        self._data, self.server_id = data, data.server_id
+        self._data = data
+        self.server_id = data.server_id
         self._files = ReplicaDirectoryManager(data.path / "streams", data.server_id)
         try:
             old_id, self.state = read_stored_state(data.path)
@@ -101,7 +102,8 @@ class ClusterRecovery:
         self._read = StoredConsumerState(data.path, self.state, note).read_offsets(self.losses)
 
     def _find_losses(self) -> Iterator[tuple[PartitionKey, tuple[str, str]]]:
-        refill, rebooted = expected_refill(self._data), power_may_be_lost(self._data.path)
+        refill = expected_refill(self._data)
+        rebooted = power_may_be_lost(self._data.path)
         for stream in self.state.streams.values():
             for partition in stream.partitions:
                 where = stream.stream_id, partition.id
@@ -118,14 +120,16 @@ class ClusterRecovery:
 
     def _lacks_committed(self, where: PartitionKey) -> bool:
         """Whether files are missing at the start of a log, or its last segment is damaged or too short."""
-        directory, entry = self._files.directory(*where), self._data.manifest.get(where)
+        directory = self._files.directory(*where)
+        entry = self._data.manifest.get(where)
         last = int(segment_files(directory)[-1].stem)
         items = LogInspector(directory, promised=entry, first_offset=last - 1).items()
         return any(isinstance(item, InspectionFinding) and item.damage for item in items)
 
     def apply(self) -> Path:
         """Replace the metadata. Returns the directory with the old metadata."""
-        data, node_id = self._data, new_node_id()
+        data = self._data
+        node_id = new_node_id()
         state = recovered_state(self.state, self.server_id, self.cluster_id, node_id, self._read)
         old = swap_metadata(data, lambda new: create_journal_from(new, state, self.cluster_id, node_id))
         # Servers refuse the directory until the last step, because its identity names the old cluster.

@@ -94,7 +94,8 @@ def unix_time(text: str) -> Timestamp:
     found = _UNIX.fullmatch(text)
     if found is None:
         raise ValueError(f"{text!r} is not a Unix time: write @ and seconds, such as @1772366400")
-    number, fraction = int(found[1]), found[2]
+    number = int(found[1])
+    fraction = found[2]
     units = ((10**17, NANOSECOND), (10**14, MICROSECOND), (10**11, MILLISECOND))
     unit = next((unit for least, unit in units if number >= least), SECOND)
     nanoseconds = number * unit + int((fraction or "0").ljust(9, "0"))

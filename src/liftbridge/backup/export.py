@@ -140,7 +140,8 @@ class StreamExporter:
 
     def _note_unreadable(self, name: str, number: int, error: object) -> None:
         # A dead-letter stream is included automatically, so the user may lack permission to read it.
-        reason, denied = str(error), name in self._added and isinstance(error, lc.PermissionDeniedError)
+        reason = str(error)
+        denied = name in self._added and isinstance(error, lc.PermissionDeniedError)
         gap = self.gaps.setdefault(name, backup_pb2.Gap(stream=name, reason=reason, denied=denied))
         gap.partitions.append(number)
         self._reporter.note(
@@ -184,7 +185,8 @@ class StreamExporter:
         await self._write(backup_pb2.Block(stream=exported.description))
         for block in state_blocks(name, exported.items):
             await self._write(block)
-        dead, has_queues = name + DEAD_LETTER_SUFFIX, exported.has("queue")
+        dead = name + DEAD_LETTER_SUFFIX
+        has_queues = exported.has("queue")
         if dead in self._names:
             return
         # If the stream has work queues, fetch fresh metadata. The dead-letter stream is created on demand,
@@ -263,12 +265,15 @@ class StreamExporter:
         self, name: str, number: int, found: lc.PartitionContents, advance: Advance
     ) -> None:
         end = backup_pb2.PartitionEnd(stream=name, partition=number, next_offset=found.high_watermark + 1)
-        pending, size, left = list[bytes](), 0, found.high_watermark + 1 - found.first_offset
+        pending = list[bytes]()
+        size = 0
+        left = found.high_watermark + 1 - found.first_offset
 
         async def write() -> None:
             # Each block is a new object, because a reused protobuf message never frees its old content.
             block = backup_pb2.Block()
-            block.messages.stream, block.messages.partition = name, number
+            block.messages.stream = name
+            block.messages.partition = number
             block.messages.messages.extend(pending)
             end.messages += len(pending)
             end.next_offset = max(end.next_offset, offset_of(pending[-1]) + 1)

@@ -48,7 +48,8 @@ _DECOMPRESS_COMMANDS = {
 
 _VERSION = struct.Struct("<I")
 _BLOCK = struct.Struct("<IIB")
-_NONE, _ZSTD = 0, 1
+_NONE = 0
+_ZSTD = 1
 
 
 class BackupFileError(BackupError):
@@ -70,11 +71,13 @@ class BackupWriter:
 
     def write(self, block: backup_pb2.Block) -> None:
         """Append a block. Raises OSError."""
-        content, codec = block.SerializeToString(deterministic=True), _NONE
+        content = block.SerializeToString(deterministic=True)
+        codec = _NONE
         if len(content) > MIN_COMPRESSED_BYTES:
             packed = self._compressor.compress(content)
             if len(packed) < len(content):
-                content, codec = packed, _ZSTD
+                content = packed
+                codec = _ZSTD
         checksum = zlib.crc32(content, zlib.crc32(bytes([codec])))
         self._file.write(_BLOCK.pack(len(content), checksum, codec))
         self._file.write(content)

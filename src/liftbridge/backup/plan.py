@@ -132,7 +132,8 @@ class RestorePlanner:
 
     async def read(self, next_block: NextBlock) -> backup_pb2.Block:
         """Read the metadata blocks of the backup, choose the streams, and return the next block."""
-        named, sources = list[str](), dict[str, ExportedStream]()
+        named = list[str]()
+        sources = dict[str, ExportedStream]()
         while True:
             block = await next_block()
             if block.HasField("header"):
@@ -168,13 +169,15 @@ class RestorePlanner:
                 text = "--subject would make all streams record the same messages; choose one with --stream"
                 raise BackupError(text, BackupFailureKind.USAGE)
         for name in sorted(sources.keys() & parents.keys(), key=lambda each: each.split(".")):
-            source, of = sources[name], self.streams.get(parents[name] or "")
+            source = sources[name]
+            of = self.streams.get(parents[name] or "")
             if of is None:
                 new = choices.name or name
                 subjects = choices.subjects or ([new] if choices.name else subjects_of(source.description))
                 self.streams[name] = PlannedStream(source, new, subjects, choices.settings)
             else:
-                new, subjects = of.name + DEAD_LETTER_SUFFIX, subjects_of(source.description)
+                new = of.name + DEAD_LETTER_SUFFIX
+                subjects = subjects_of(source.description)
                 if new != name and not has_server_subject(name, subjects[0]):
                     subjects = [new]
                 self.streams[name] = PlannedStream(source, new, subjects, inherited(choices.settings), of)
@@ -261,7 +264,8 @@ class RestorePlanner:
             try:
                 refusal = await self._ask_target(client, planned)
             except lc.UnsupportedError:
-                self.stores_state, refusal = False, "its servers run an older version"
+                self.stores_state = False
+                refusal = "its servers run an older version"
                 if has_server_subject(planned.name, planned.subjects[0]):
                     # Older servers refuse the internal subject of a dead-letter stream, so use the stream's
                     # name as its subject.

@@ -46,7 +46,9 @@ class RepartitioningExporter(StreamExporter):
         consumers: bool,
     ) -> None:
         super().__init__(client, [name], write, reporter, "copy")
-        self._name, self._partitions, self._consumers = name, partitions, consumers
+        self._name = name
+        self._partitions = partitions
+        self._consumers = consumers
         self._has_suffixes = True
         self._subjects: list[list[str]] = []  # their tokens, if partition 0 also records them with a suffix
         self._pending = defaultdict[int, list[bytes]](list)
@@ -60,7 +62,8 @@ class RepartitioningExporter(StreamExporter):
                 f"stream {info.name} are not copied; `liftbridge group reset` can start a group at a time"
             )
         description = exported.description
-        definition, settings = definition_of(description), settings_in_effect(description)
+        definition = definition_of(description)
+        settings = settings_in_effect(description)
         is_readonly = len(description.readonly) == definition.partitions
         self._has_suffixes = not settings.key_from_subject
         if settings.nats_zero_suffix and definition.partitions > 1:

@@ -47,7 +47,8 @@ CLEANUP_TIMEOUT = 30.0
 # How long the restore waits for a restarting server. Giving up would discard what may be hours of work.
 RESTART_TIMEOUT = 120.0
 # An upper bound for the bytes of a request besides its messages, and for the framing of each message.
-_REQUEST_OVERHEAD, _MESSAGE_OVERHEAD = 320, 6
+_REQUEST_OVERHEAD = 320
+_MESSAGE_OVERHEAD = 6
 
 
 @dataclass
@@ -110,7 +111,8 @@ class RestoreDryRun:
             if (stream := self.streams.get(block.messages.stream)) is not None:
                 await self._take_messages(stream, block.messages.partition, block.messages.messages)
             elif (stream := self.streams.get(block.partition_end.stream)) is not None:
-                number, end = block.partition_end.partition, block.partition_end.next_offset
+                number = block.partition_end.partition
+                end = block.partition_end.next_offset
                 await self._end_partition(stream, number, stream.selection.cuts.get(number, end))
             block = await next_block()
         for gap in block.end.gaps:
@@ -132,7 +134,8 @@ class RestoreDryRun:
     def _requests(self, stream: RestoredStream, number: int, messages: list[bytes]) -> Iterator[list[bytes]]:
         """Split messages into requests that the target accepts, between appends if possible."""
         limit = self.plan.max_request_bytes
-        begin, size = 0, _REQUEST_OVERHEAD
+        begin = 0
+        size = _REQUEST_OVERHEAD
         for index, message in enumerate(messages) if limit is not None else ():
             assert limit is not None
             if _REQUEST_OVERHEAD + len(message) > limit:
@@ -148,9 +151,11 @@ class RestoreDryRun:
                     len(each) + _MESSAGE_OVERHEAD for each in messages[end : index + 1]
                 )
                 if rest > limit:  # the append alone is larger than a request
-                    end, rest = index, _REQUEST_OVERHEAD + len(message) + _MESSAGE_OVERHEAD
+                    end = index
+                    rest = _REQUEST_OVERHEAD + len(message) + _MESSAGE_OVERHEAD
                 yield messages[begin:end]
-                begin, size = end, rest
+                begin = end
+                size = rest
         if messages:
             yield messages[begin:]
 
@@ -284,7 +289,8 @@ class StreamRestorer(RestoreDryRun):
 
     def _final_state(self, stream: RestoredStream) -> list[State]:
         """Return the stream's state, clamped to the ends of partitions that were restored in part."""
-        items, numbers = stream.plan.source.items, range(stream.plan.definition.partitions)
+        items = stream.plan.source.items
+        numbers = range(stream.plan.definition.partitions)
         ends = {number: stream.partitions[number].next_offset or 0 for number in numbers}
         # A cursor may legitimately point past the end of its partition, so it is clamped only if `until` has
         # cut the partition short. All other state is clamped to the restored end.
@@ -344,7 +350,8 @@ class StreamRestorer(RestoreDryRun):
 
     async def _read(self, name: str, number: int, end: int, advance: Advance) -> tuple[int, int]:
         """Return the number and the checksum of the messages in a partition."""
-        count, checksum = 0, 0
+        count = 0
+        checksum = 0
         try:
             async with self._client.subscribe(
                 name, number, start="earliest", stop=end - 1, resume=True

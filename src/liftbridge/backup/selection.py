@@ -44,7 +44,9 @@ class RestoreMessageFilter:
         """Filter the next messages of a partition. Returns those to store, and those that readers get."""
         if self._until is not None:
             messages = self._up_to(self._until, partition, messages)
-        now, stored, readable = time.time_ns(), [], []
+        now = time.time_ns()
+        stored = []
+        readable = []
         for each in messages:
             if not 0 < expiry_of(each) <= now:
                 stored.append(each)

@@ -15,7 +15,8 @@ cdef class BatchResponseParser(AckResponseParser):
         if find_bytes(p, size, 2, &field) or (
             find_bytes(p, size, 8, &field) and find_bytes(field.data, field.value, 3, &field)
         ):
-            self.refusal, self.refusal_size = field.data, field.value
+            self.refusal = field.data
+            self.refusal_size = field.value
             return REFUSED
         if not find_bytes(p, size, 4, &offsets):
             return OK if find_bytes(p, size, 1011, &field) else BAD_PROTOBUF  # `delay`
@@ -130,7 +131,8 @@ cdef class RecordCounter(SubscribeMessageCounter):
     cdef bint stamped
 
     def __cinit__(self):
-        self.stamped, self.whole = self.whole, True
+        self.stamped = self.whole
+        self.whole = True
 
     cdef int take_message(self, const uint8_t* p, size_t size) noexcept nogil:
         cdef const uint8_t* end = p + size

@@ -49,7 +49,8 @@ class JetStreamSubscriber(BenchmarkSubscriber):
         return self._counter.answered
 
     def _receive(self, stream: str, messages: int, *, new: bool) -> SubscriberResult:
-        counter, fd = self._counter, self._connection.fileno()
+        counter = self._counter
+        fd = self._connection.fileno()
         name = f"bench-{secrets.token_hex(4)}"
         cpu = time.thread_time_ns()
         begin = time.monotonic_ns()

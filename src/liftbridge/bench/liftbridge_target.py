@@ -110,7 +110,8 @@ class LiftbridgeTarget(BenchmarkTarget):
             method = "PublishBatches"
         else:
             template = messages.request(stream, value, load.policy)
-            method, create = "Publish" if unary else "PublishAsync", GrpcPublisher
+            method = "Publish" if unary else "PublishAsync"
+            create = GrpcPublisher
         grpc = grpc_sockets.connect(self._publisher_addresses(), self.server.connection)
         headers = messages.headers(
             grpc.authority, method, messages.CALL_SECONDS if unary else None, grpc.fields

@@ -157,7 +157,8 @@ async def run_once(target: BenchmarkTarget, load: PublishWorkload, label: str) -
     async with target.stream() as stream, publishers(target, stream, load) as source:
         cpu = CpuMeter(target.server.pids)
         published = await watched(source, load, label)
-        end_ns, stored = published.end_ns, load.messages
+        end_ns = published.end_ns
+        stored = load.messages
         if load.policy == "none":
             stored, committed_ns = await wait_stored(target, stream, load.messages, label)
             end_ns = max(end_ns, committed_ns)
@@ -203,14 +204,16 @@ async def wait_stored(target: BenchmarkTarget, stream: str, messages: int, label
     Returns the number of committed messages, and when that count was first seen, in monotonic ns.
     """
     start = time.monotonic_ns()
-    stored, changed = 0, start
+    stored = 0
+    changed = start
     idle_since = trio.current_time()
     with ProgressBar(messages, label) as bar:
         while stored < messages:
             count, _ = await target.stored(stream)
             now = time.monotonic_ns()
             if count > stored:
-                stored, changed = count, now
+                stored = count
+                changed = now
                 bar.update(stored)
                 idle_since = trio.current_time()
             elif trio.current_time() - idle_since > IDLE_SECONDS:

@@ -81,7 +81,8 @@ class PublisherGroup:
         return published
 
     def _check(self, published: PublishResult, offset_sum: int) -> None:
-        messages, first = self._load.messages, self._target.first_offset
+        messages = self._load.messages
+        first = self._target.first_offset
         if not self._load.acked:
             return
         if published.acks != messages or published.latency.total != messages:

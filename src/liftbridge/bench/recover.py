@@ -83,7 +83,8 @@ async def _run_once(root: Path, number: int, stream: str, messages: int, options
     empty = root / f"empty-{number}"
     empty.mkdir()
     async with server.run(empty, "never") as process:
-        empty_seconds, empty_cpu = process.start_seconds, cpu_seconds(process.server.pid)
+        empty_seconds = process.start_seconds
+        empty_cpu = cpu_seconds(process.server.pid)
     full = root / "full"
     logs = sum(path.stat().st_size for path in (full / "data" / "streams").rglob("*.log"))
     if options.scan:

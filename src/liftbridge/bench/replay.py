@@ -77,11 +77,13 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
             stream=stream, partition=self._partition, startPosition=api_pb2.NEW_ONLY
         )
         if not new:
-            request.startPosition, request.stopPosition = api_pb2.EARLIEST, api_pb2.STOP_LATEST
+            request.startPosition = api_pb2.EARLIEST
+            request.stopPosition = api_pb2.STOP_LATEST
         return self._count(request, messages, ends=not new)
 
     def _count(self, request: api_pb2.SubscribeRequest, messages: int, *, ends: bool) -> SubscriberResult:
-        counter, expected = self._counter, messages + 1
+        counter = self._counter
+        expected = messages + 1
         fd = self._connection.fileno()
         timeout_ms = min(MAX_TIMEOUT_MS, SILENCE_MS + int(self._idle_seconds * 1000))
         cpu = time.thread_time_ns()

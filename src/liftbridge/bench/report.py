@@ -78,7 +78,8 @@ def _ratios(first: WorkloadResult, other: WorkloadResult) -> dict[str, float]:
     """Divide the median of `first` by that of `other`, for each figure that both results have."""
     found = {}
     for figure in first.figures:
-        ours, theirs = first.summary(figure.key), other.summary(figure.key)
+        ours = first.summary(figure.key)
+        theirs = other.summary(figure.key)
         if ours is not None and theirs is not None and theirs["median"]:
             found[figure.key] = ours["median"] / theirs["median"]
     return found

@@ -92,9 +92,11 @@ def address(text: str, default_port: int) -> tuple[str, int]:
     """Return host and port of `host`, `host:port`, `[ipv6]:port` or a URL with one. Raises BenchError."""
     try:
         parts = urlsplit(text if "://" in text else f"//{text}")
-        host, port = parts.hostname, parts.port
+        host = parts.hostname
+        port = parts.port
     except ValueError:
-        host, port = None, None
+        host = None
+        port = None
     if not host:
         raise BenchError(f"{text!r} is not a valid address; write host:port")
     return host, default_port if port is None else port
@@ -159,7 +161,8 @@ class LiftbridgeProcess(ServerProcess):
         if ready is None:
             raise self.start_error(seconds)
         self.start_seconds = time.monotonic() - self._started
-        grpc, nats = (ready.host, ready.port), address(ready.nats[0], 4222)
+        grpc = (ready.host, ready.port)
+        nats = address(ready.nats[0], 4222)
         self.server = ServerUnderTest(
             grpc, nats, self._sync, self.pid, _nats_pid(self.directory), self.directory
         )

@@ -181,7 +181,8 @@ class ServiceRegistry:
         while not self.stopping:
             await trio.sleep(WAIT_CHECK_INTERVAL)
             waiting = self._waiting()
-            before, seen = seen, "" if waiting is None or waiting.logs_waits else waiting.wait
+            before = seen
+            seen = "" if waiting is None or waiting.logs_waits else waiting.wait
             if not seen:
                 logged = ""
             elif seen == before != logged:

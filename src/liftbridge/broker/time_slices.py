@@ -49,7 +49,8 @@ class BurstLogger:
                 self._logger.info(
                     "%d more partitions have changed their roles; log level debug lists them", more
                 )
-            self._since, self._count = now, 0
+            self._since = now
+            self._count = 0
         self._count += 1
         self._logger.log(logging.INFO if self._count <= LINES_PER_PERIOD else logging.DEBUG, text, *values)
 

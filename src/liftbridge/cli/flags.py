@@ -189,7 +189,8 @@ def _parse(argv: Sequence[str]) -> dict[str, object]:
         match = _FLAG_TOKEN.fullmatch(token)
         if match is None:
             raise FlagError(f"unexpected argument {hide_users(token)!r}")
-        form, attached = match[1], match[2]
+        form = match[1]
+        attached = match[2]
         flag = _BY_FORM.get(form)
         if flag is None:
             raise FlagError(f"unknown flag {token.split('=')[0]}", _suggest_flag(form))

@@ -654,7 +654,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             )
         else:
             found = Subscription(self._router, wanted, self._options, on_gap)
-        found._spans, found._on_caught_up = reading_of(self._options), on_caught_up
+        found._spans = reading_of(self._options)
+        found._on_caught_up = on_caught_up
         return found
 
     async def latest(

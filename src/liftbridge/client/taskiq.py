@@ -144,7 +144,8 @@ class _TaskiqDeliveryState:
 
     def watch_current_task(self) -> None:
         if self._task is None and (task := asyncio.current_task()) is not None:
-            self._task, self._running[task] = task, self
+            self._task = task
+            self._running[task] = self
             task.add_done_callback(self._on_task_done)
             if self._timeout < math.inf:
                 self._timer = task.get_loop().call_later(self._timeout, self._on_timeout, task)

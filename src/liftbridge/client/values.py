@@ -327,7 +327,8 @@ def message_of(raw: bytes) -> Message:
 
 def message_from(m: api_pb2.Message) -> Message:
     """Convert a protobuf message. This runs for each message, so it avoids the slower constructors."""
-    found, headers = m.headers, {}
+    found = m.headers
+    headers = {}
     for name in found:
         headers[name] = found[name]
     fields = m.offset, m.key, m.value, m.timestamp, m.stream, m.partition, m.subject, m.replySubject, headers

@@ -25,7 +25,8 @@ def collected_warnings() -> Iterator[list[str]]:
             warnings.append(record.getMessage())
         return True
 
-    logger, token = logging.getLogger("liftbridge.client"), _collecting.set(warnings)
+    logger = logging.getLogger("liftbridge.client")
+    token = _collecting.set(warnings)
     logger.addFilter(collect)
     try:
         yield warnings

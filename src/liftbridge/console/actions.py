@@ -96,13 +96,15 @@ async def _delete(client: lc.Client, given: ActionArguments) -> Document:
 
 
 async def _pause(client: lc.Client, given: ActionArguments) -> Document:
-    name, partitions = given.text("name"), given.integers("partitions")
+    name = given.text("name")
+    partitions = given.integers("partitions")
     await client.pause_stream(name, partitions)
     return {"done": f"{sentence_start(name, partitions)} paused"}
 
 
 async def _resume(client: lc.Client, given: ActionArguments) -> Document:
-    name, partitions = given.text("name"), given.integers("partitions")
+    name = given.text("name")
+    partitions = given.integers("partitions")
     known = (await client.stream(name)).partitions
     for number in partitions or sorted(known):
         if number in known and known[number].paused:
@@ -113,7 +115,9 @@ async def _resume(client: lc.Client, given: ActionArguments) -> Document:
 
 
 async def _readonly(client: lc.Client, given: ActionArguments) -> Document:
-    name, partitions, off = given.text("name"), given.integers("partitions"), given.switch("off")
+    name = given.text("name")
+    partitions = given.integers("partitions")
+    off = given.switch("off")
     await client.set_readonly(name, partitions, readonly=not off)
     return {"done": f"{sentence_start(name, partitions)} {'writable' if off else 'read-only'}"}
 
@@ -124,13 +128,15 @@ def _readonly_command(given: ActionArguments) -> CommandLine:
 
 
 async def _add_partitions(client: lc.Client, given: ActionArguments) -> Document:
-    name, count = given.text("name"), given.integer("partitions", minimum=1)
+    name = given.text("name")
+    count = given.integer("partitions", minimum=1)
     await client.cluster.add_partitions(name, count)
     return {"done": f"Stream {name} has {counted(count, 'partition')}"}
 
 
 async def _replicas(client: lc.Client, given: ActionArguments) -> Document:
-    name, count = given.text("name"), given.integer("replicas", minimum=1)
+    name = given.text("name")
+    count = given.integer("replicas", minimum=1)
     moves = await client.cluster.set_replication_factor(name, count)
     return {"done": f"{counted(len(moves), 'partition')} of {name} began to change"}
 
@@ -209,7 +215,8 @@ async def _erase_key(client: lc.Client, given: ActionArguments) -> Document:
 
 
 def _publish_command(given: ActionArguments) -> CommandLine:
-    key, partition = given.text("key", ""), given.integer("partition", -1, -1)
+    key = given.text("key", "")
+    partition = given.integer("partition", -1, -1)
     headers = [("--header", f"{name}={value}") for name, value in given.texts("headers").items()]
     if after := given.text("after", ""):
         words = given.text("stream"), given.text("key"), given.text("value", "")
@@ -225,7 +232,8 @@ def _publish_command(given: ActionArguments) -> CommandLine:
 
 
 async def _publish(client: lc.Client, given: ActionArguments) -> Document:
-    stream, key = given.text("stream"), given.text("key", "")
+    stream = given.text("stream")
+    key = given.text("key", "")
     partition = given.integer("partition", -1, -1)
     value = given.text("value", "").encode()
     headers = {name: text.encode() for name, text in given.texts("headers").items()}
@@ -339,13 +347,15 @@ def _server_command(action: str) -> Callable[[ActionArguments], CommandLine]:
 
 
 async def _drain(client: lc.Client, given: ActionArguments) -> Document:
-    server, end = given.text("server"), given.switch("end")
+    server = given.text("server")
+    end = given.switch("end")
     await client.cluster.drain(server, end=end)
     return {"done": f"{server} may lead again" if end else f"{server} hands its leaderships to others"}
 
 
 async def _remove(client: lc.Client, given: ActionArguments) -> Document:
-    server, end = given.text("server"), given.switch("end")
+    server = given.text("server")
+    end = given.switch("end")
     await client.cluster.remove(server, end=end)
     return {"done": f"{server} stays" if end else f"The replicas of {server} began to move"}
 

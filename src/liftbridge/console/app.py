@@ -109,7 +109,8 @@ def make_app(
                 yield
             tasks.cancel_scope.cancel()
 
-    live, queues = LiveTailSessionRegistry(), WorkQueueCache(poller)
+    live = LiveTailSessionRegistry()
+    queues = WorkQueueCache(poller)
     pages = ApiHandlers(poller, settings, live, queues)
     inner = Starlette(
         routes=[*pages.routes(), Mount("/", StaticFiles(directory=STATIC, html=True))],
@@ -183,7 +184,8 @@ class ApiHandlers:
         if self._settings.login is None:
             raise ApiError(404, "this console has no login")
         document = await json_body(request)
-        name, password = str(document.get("name", "")), str(document.get("password", ""))
+        name = str(document.get("name", ""))
+        password = str(document.get("password", ""))
         secret = await self._settings.login.login(name, password)
         return self._with_cookie(request, self._settings.login, secret)
 
@@ -278,7 +280,8 @@ class ApiHandlers:
 
     async def _search_of(self, request: Request, count: int, maximum: int) -> MessageQuery:
         stream, partitions = await self._partitions_of(request)
-        after, start = text_param(request, "behind", ""), text_param(request, "start", "latest")
+        after = text_param(request, "behind", "")
+        start = text_param(request, "start", "latest")
         return MessageQuery(
             stream,
             partitions,
@@ -302,7 +305,8 @@ class ApiHandlers:
 
     async def message(self, request: Request) -> Response:
         """Return the untruncated message at an offset, or the next message if that one was removed."""
-        stream, partition = text_param(request, "stream"), int_param(request, "partition")
+        stream = text_param(request, "stream")
+        partition = int_param(request, "partition")
         found = await read_message(self._poller.client, stream, partition, int_param(request, "offset"))
         return json_response(message_document(found))
 
@@ -333,7 +337,8 @@ class ApiHandlers:
     async def decode(self, request: Request) -> Response:
         """Decode a value to JSON with a Protobuf descriptor set."""
         document = await json_body(request)
-        descriptors, value = _base64(document, "descriptors"), _base64(document, "value")
+        descriptors = _base64(document, "descriptors")
+        value = _base64(document, "value")
         name = str(document.get("type", ""))
         return json_response({"value": await anyio.to_thread.run_sync(decoded, descriptors, name, value)})
 
@@ -353,11 +358,13 @@ class ApiHandlers:
         )
 
     async def queue(self, request: Request) -> Response:
-        stream, group = text_param(request, "stream"), text_param(request, "group")
+        stream = text_param(request, "stream")
+        group = text_param(request, "group")
         return json_response(await self._queues.document(stream, group, **_page_range(request)))
 
     async def dead_jobs(self, request: Request) -> Response:
-        stream, group = text_param(request, "stream"), text_param(request, "group")
+        stream = text_param(request, "stream")
+        group = text_param(request, "group")
         count = int_param(request, "count", 50, 1, MAX_DEAD_JOBS)
         return json_response(await dead_jobs_document(self._poller.client, stream, group, count))
 

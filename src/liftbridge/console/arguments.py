@@ -76,7 +76,8 @@ class ActionArguments:
 
 def setting(name: str, text: str) -> object:
     """Parse the value of a stream setting. Raises ApiError."""
-    about, words = OFFERED_SETTINGS.get(name), _label(name)
+    about = OFFERED_SETTINGS.get(name)
+    words = _label(name)
     if about is None:
         raise ApiError(400, f"streams have no setting {name[:60]!r}")
     if about.kind == "duration":

@@ -32,7 +32,8 @@ class CachedValue(Generic[T]):
     async def get(self, *, fresh: bool = False) -> T:
         """Return the value, fetching it first if it is stale or `fresh` is set."""
         async with self._lock:
-            begun, invalidations = anyio.current_time(), self._invalidations
+            begun = anyio.current_time()
+            invalidations = self._invalidations
             if fresh or begun >= self._stale_at:
                 self._value = await self._fetch()
                 if invalidations == self._invalidations:

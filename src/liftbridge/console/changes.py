@@ -93,7 +93,8 @@ def _of_server(before: BrokerStatus, now: BrokerStatus) -> Iterator[ClusterChang
 
 def _of_addresses(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[ClusterChangeEvent]:
     """Yield server changes from the metadata alone, which is all that the original Go server provides."""
-    old, new = before.metadata.brokers.keys(), now.metadata.brokers.keys()
+    old = before.metadata.brokers.keys()
+    new = now.metadata.brokers.keys()
     for name in new - old:
         yield ClusterChangeEvent("server-joined", f"{name} is there", "good", name)
     for name in old - new:

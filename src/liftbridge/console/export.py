@@ -62,7 +62,8 @@ class ExportResponse:
     async def _send(self, send: Send, **more: object) -> None:
         async with self._sending:
             line = {"text": "".join(self._piece), "count": self._count, "scanned": self._scanned, **more}
-            self._piece, self._sent = [], self._size
+            self._piece = []
+            self._sent = self._size
             body = json.dumps(line, separators=(",", ":"), ensure_ascii=False).encode() + b"\n"
             await send({"type": "http.response.body", "body": body, "more_body": True})
 

@@ -21,7 +21,8 @@ def health_document(
     poller: ClusterPoller, connection: Sequence[str], notes: Sequence[HealthFinding] = ()
 ) -> dict[str, object]:
     """Return the health summary shown on every page. The level is `unknown` if the status is unavailable."""
-    fault, snapshot = poller.late, poller.snapshot
+    fault = poller.late
+    snapshot = poller.snapshot
     findings = [finding_document(each, connection) for each in (*poller.findings, *notes)]
     level = level_of(poller.findings)
     if level == "good" and (snapshot is None or snapshot.status is None):

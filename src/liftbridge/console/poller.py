@@ -30,7 +30,8 @@ from liftbridge.console.history import KeyedTimeSeries, TimeSeries
 from liftbridge.console.responses import ApiError, to_api_error
 from liftbridge.console.snapshot import ClusterSnapshot, take_partial_snapshot, take_snapshot
 
-INTERVAL, MAX_INTERVAL = 2.0, 10.0
+INTERVAL = 2.0
+MAX_INTERVAL = 10.0
 IDLE_INTERVAL = 30.0
 INTERVAL_FACTOR = 10
 """The polling interval is this multiple of a poll's duration, between INTERVAL and MAX_INTERVAL."""
@@ -198,14 +199,16 @@ class ClusterPoller:
             _logger.warning("the cluster answers again")
             self.changes.add(ClusterChangeEvent("cluster-back", "The cluster answers again", "good"))
             self.fault = None
-        before, self.snapshot = self.snapshot, snapshot
+        before = self.snapshot
+        self.snapshot = snapshot
         found = shown_findings(snapshot)
         keys = {each.key for each in found}
         self._since = {key: since for key, since in self._since.items() if key in keys}
         for key in keys:
             self._since.setdefault(key, snapshot.time)
         dated = (each if each.since else replace(each, since=self._since[each.key]) for each in found)
-        earlier, self.findings = self.findings, tuple(dated)
+        earlier = self.findings
+        self.findings = tuple(dated)
         if before is not None and not before.partial:
             # The first poll runs against cold caches, so its duration is not representative.
             self._took = snapshot.took

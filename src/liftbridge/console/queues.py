@@ -68,7 +68,8 @@ class WorkQueueCache:
 
     async def list_document(self, search: str, first: int, count: int) -> dict[str, object]:
         """Return a page of the queue list, sorted by descending number of waiting jobs."""
-        found, words = await self._queues.get(), search.lower().split()
+        found = await self._queues.get()
+        words = search.lower().split()
         rows = [queue for name, queue in found.items() if all(w in "\n".join(name).lower() for w in words)]
         rows.sort(key=lambda queue: -queue.waiting)
         return {"found": len(rows), "all": len(found), "rows": [_row(each) for each in rows[first:][:count]]}

@@ -96,7 +96,8 @@ class LiveMessageFeed:
         left_out = self._wanted - len(self._messages)
         taken = {"messages": list(self._messages), "left_out": left_out, "problems": self._problems}
         self._messages.clear()
-        self._problems, self._wanted = [], 0
+        self._problems = []
+        self._wanted = 0
         self._updated = anyio.Event()
         return taken
 

@@ -25,12 +25,15 @@ def joined(ranges: Iterable[tuple[int, int]]) -> OffsetRanges:
 
 def without(ranges: Iterable[tuple[int, int]], removed: Iterable[tuple[int, int]]) -> OffsetRanges:
     """Return the offsets of `ranges` that are not in `removed`."""
-    cuts, left = joined(removed), []
+    cuts = joined(removed)
+    left = []
     for first, next_offset in joined(ranges):
-        place, at = first, bisect_right(cuts, first, key=lambda cut: cut[1])
+        place = first
+        at = bisect_right(cuts, first, key=lambda cut: cut[1])
         while at < len(cuts) and cuts[at][0] < next_offset:
             left.append((place, cuts[at][0]))
-            place, at = cuts[at][1], at + 1
+            place = cuts[at][1]
+            at = at + 1
         left.append((place, next_offset))
     return joined(left)
 

@@ -27,9 +27,11 @@ _META = struct.Struct("<IIIIQQQQQQ")
 _BRANCH = struct.Struct("<IIQ")
 _LEAF = struct.Struct("<IIII")
 _BUCKET = struct.Struct("<QQ")
-_KIND_BRANCH, _KIND_LEAF = 1, 2
+_KIND_BRANCH = 1
+_KIND_LEAF = 2
 _IS_BUCKET = 1
-_MAGIC, _VERSION = 0xED0CDAED, 2
+_MAGIC = 0xED0CDAED
+_VERSION = 2
 _PAGE_SIZES = tuple(1 << power for power in range(10, 17))
 
 

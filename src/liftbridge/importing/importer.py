@@ -173,7 +173,8 @@ class DataDirectoryImporter:
                     f"{source.path} has files of {_shown(sorted(unknown))}, which the cluster does not know. "
                     "They are of deleted streams or of another cluster, and are not imported"
                 )
-        copies, missing = {}, []
+        copies = {}
+        missing = []
         for name, stream in streams.by_name.items():
             for partition in stream.partitions:
                 found = self._best(name, partition, sources)
@@ -207,7 +208,8 @@ class DataDirectoryImporter:
 
     def _copy_all(self, jobs: Sequence[_PartitionCopyJob], unfinished: ImportProgress) -> ImportTotals:
         imported = ImportTotals(partitions=len(jobs))
-        total, done = sum(job.size for job in jobs), 0
+        total = sum(job.size for job in jobs)
+        done = 0
         for job in jobs:
             copied = unfinished.partitions.get(job.name) or PartitionImportProgress()
             if not copied.ended:
@@ -226,7 +228,8 @@ class DataDirectoryImporter:
         self, job: _PartitionCopyJob, before: PartitionImportProgress, imported: ImportTotals
     ) -> Iterator[PartitionImportProgress]:
         """Copy and verify a partition, and yield its progress at intervals."""
-        stream, number = job.stream, job.partition
+        stream = job.stream
+        number = job.partition
         directory = self._files.directory(stream.stream_id, number)
         log = Log.open(
             directory,

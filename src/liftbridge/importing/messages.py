@@ -75,7 +75,8 @@ class PartitionImporter:
         Resumes at segment number `first`; the earlier segments held `count` messages. Periodically yields the
         number of a segment before which everything is on disk. Raises DataImportError, LogError, OSError.
         """
-        log, messages = self._log, self._messages
+        log = self._log
+        messages = self._messages
         if not self._segments:
             return
         if log.next_offset == 0 and self._segments[0].base_offset:
@@ -111,7 +112,8 @@ class PartitionImporter:
         self._messages.limit = limit if segment.limit is None else min(limit, segment.limit)
         with segment.path.open("rb", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
-            position, window = 0, WINDOW_BYTES
+            position = 0
+            window = WINDOW_BYTES
             while position < size:
                 data = os.pread(file.fileno(), window, position)
                 taken, problem = self._copy_window(segment, position, data)
@@ -134,7 +136,9 @@ class PartitionImporter:
 
         Returns the number of bytes consumed, and a description of the damage that stopped the copy, or "".
         """
-        log, builder, at = self._log, self._builder, 0
+        log = self._log
+        builder = self._builder
+        at = 0
         while True:
             count = self._messages.count
             try:

@@ -140,7 +140,8 @@ class CompactionRun:
     ) -> CompactionResult:
         """Compact the offsets below `limit_offset` if that is due, as in `LogMaintenance.compact`. Blocks."""
         state = read_state(self.log.directory)
-        clean, limit = self._clean_offset(state), self._limit(now_ns, limit_offset)
+        clean = self._clean_offset(state)
+        limit = self._limit(now_ns, limit_offset)
         has_deletions = bool(self.sealed) and state.deletions_end > self.sealed[0].base_offset
         state = state._replace(offset=clean, deletions_end=state.deletions_end if has_deletions else 0)
         if has_deletions:
@@ -386,7 +387,8 @@ class CompactionRun:
 
         The returned segment already refers to `path`, the name that the file will get.
         """
-        base_offset, end_offset = group[0].sealed.base_offset, group[-1].sealed.next_offset
+        base_offset = group[0].sealed.base_offset
+        end_offset = group[-1].sealed.next_offset
         codec, key_slots = self.log.codecs.fresh()
         fd = os.open(cleaned, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
         segment = LogSegment(

@@ -68,7 +68,8 @@ def read_state(directory: Path) -> CompactionState:
         content = (directory / STATE_NAME).read_bytes()
     except FileNotFoundError:
         return CompactionState()
-    body, checksum = content[: -_CHECKSUM.size], content[-_CHECKSUM.size :]
+    body = content[: -_CHECKSUM.size]
+    checksum = content[-_CHECKSUM.size :]
     if not body.startswith(_MAGIC) or checksum != _CHECKSUM.pack(crc32c(body)):
         return CompactionState()
     segments = tuple(map(CompactedSegment._make, _SEGMENT.iter_unpack(body[_BODY.size :])))

@@ -35,7 +35,8 @@ class _MessageCounter:
         count = 0
         segments = self._log.segments
         for each in (*segments.sealed, SealedSegment.of(segments.active, PassThroughCodecFactory())):
-            first, end = max(offset, each.base_offset), min(self._limit, each.next_offset)
+            first = max(offset, each.base_offset)
+            end = min(self._limit, each.next_offset)
             if first < end:
                 count += self._count_segment(each, first, end)
         return count
@@ -52,7 +53,8 @@ class _MessageCounter:
 
     def _read(self, offset: int, end: int, expected: int) -> int:
         """Count messages by reading them. `expected` is the estimate for the range."""
-        begin, count = offset, 0
+        begin = offset
+        count = 0
         while offset < end:
             if self._read_budget <= 0:
                 return count + expected * (end - offset) // (end - begin)

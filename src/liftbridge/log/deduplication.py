@@ -42,8 +42,11 @@ def load_deduplication(state: LogState) -> list[DamagedLogRange]:
 
     Blocks. Returns the damage that the index files have hidden from recovery.
     """
-    segments, deduplication, window = state.segments, state.deduplication, state.options.dedup_window_ns
-    now, newest = time.time_ns(), segments.active.last_timestamp
+    segments = state.segments
+    deduplication = state.deduplication
+    window = state.options.dedup_window_ns
+    now = time.time_ns()
+    newest = segments.active.last_timestamp
     ids_since = min(now - window, newest) if window else INT64_MAX
     # The period to load normally ends at the newest timestamp. If the clock was set back, that timestamp is
     # in the future and more recent messages have lower ones, so the period ends at the current time instead.
@@ -90,7 +93,8 @@ def load_deduplication(state: LogState) -> list[DamagedLogRange]:
 
 def ids_of(state: LogState, copied: Iterable[ReplicaBatchRange]) -> DeduplicationState:
     """Return the unexpired message ids of batches that another replica has sent for a repair."""
-    ids, opener = DeduplicationState(), state.codecs.plain()
+    ids = DeduplicationState()
+    opener = state.codecs.plain()
     ids.configure(state.options.dedup_window_ns, state.options.dedup_max_bytes)
     for each in copied:
         if each.batches is not None:

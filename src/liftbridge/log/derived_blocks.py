@@ -40,7 +40,9 @@ class DerivedBlock:
     place: Mapping[str, int]
 
     def encode(self, content: bytes) -> bytes:
-        attributes, body, codec = _NO_BATCH, content, self.segment.codec
+        attributes = _NO_BATCH
+        body = content
+        codec = self.segment.codec
         if codec is not None and codec.encrypted:
             attributes, body = codec.encode(content, attributes=attributes, **self.place)
         block = _HEAD.pack(self.magic, len(body), len(content), attributes) + body

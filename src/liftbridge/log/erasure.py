@@ -96,7 +96,8 @@ def unerased_keys(log: LogState, end: int) -> ErasedKeys | None:
 
 def erase_keys(log: LogState, keys: ErasedKeys, compaction: Callable[[int], CompactionRun]) -> ErasureResult:
     """Erase the records of these keys, like `erase_records`. `damaged` gets the first offsets of segments."""
-    done, last = ErasureResult(), max(offset for offset, *_ in keys.entries)
+    done = ErasureResult()
+    last = max(offset for offset, *_ in keys.entries)
     run = compaction(last)
     for sealed in takewhile(lambda each: each.base_offset <= last, run.sealed):
         try:
@@ -128,7 +129,9 @@ def sealed_early(log: LogState, segments: SegmentSnapshot) -> int:
     Retention keeps these segments. Otherwise erasing one message could remove all other messages of a stream
     with a low retention limit.
     """
-    erased, size, count = log.erased, segments.active.end, 0
+    erased = log.erased
+    size = segments.active.end
+    count = 0
     for sealed in reversed(segments.sealed):
         size += sealed.size
         has_erased = bisect_left(erased, sealed.base_offset) < bisect_left(erased, sealed.next_offset)

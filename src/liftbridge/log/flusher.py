@@ -137,7 +137,8 @@ class GroupCommitFlusher(FlushScheduler):
     def _raise_unexpected_error(self) -> None:
         """Re-raise an unexpected exception from a sync or a callback, if one was recorded."""
         if self._unexpected_error is not None:
-            error, self._unexpected_error = self._unexpected_error, None
+            error = self._unexpected_error
+            self._unexpected_error = None
             raise error
 
     def _now(self) -> float:

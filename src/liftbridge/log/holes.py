@@ -27,10 +27,13 @@ class LogHoles:
     def __init__(self, state: LogState, found: RecoveredLog) -> None:
         self._state = state
         self._damage = tuple(found.damage)
-        entry, active, holes = found.promised, found.active, self.ranges
+        entry = found.promised
+        active = found.active
+        holes = self.ranges
         if not holes and (not entry.epochs or entry.epochs[-1][0] <= active.last_epoch):
             return
-        known, timestamp = list(entry.epochs), entry.timestamp
+        known = list(entry.epochs)
+        timestamp = entry.timestamp
         unknown = without(holes, [(known[0][1], entry.committed)] if known else [])
         for base, summary in sorted(found.indexed.items()):
             timestamp = max(timestamp, summary.last_timestamp)
@@ -80,7 +83,8 @@ class LogHoles:
     @property
     def epochs(self) -> Epochs:
         """The leader epochs of the log, including those in its holes."""
-        stored, promise = self._stored_epochs, self._state.promise
+        stored = self._stored_epochs
+        promise = self._state.promise
         if not promise.hidden_epochs and not promise.unrecorded:
             return stored
         return with_holes(stored, promise.hidden_epochs, self.unrecorded, self._state.segments.start)
@@ -88,7 +92,8 @@ class LogHoles:
     @property
     def epoch_ends(self) -> Epochs:
         """Each leader epoch with the offset up to which it is known to reach."""
-        epochs, end = self.epochs, self._state.segments.active.next_offset
+        epochs = self.epochs
+        end = self._state.segments.active.next_offset
         if (unrecorded := self.unrecorded) and unrecorded[-1][1] == end:
             # Unless a later epoch has begun since, the last one may have ended anywhere in this hole.
             end = end if epochs and epochs[-1][1] >= unrecorded[-1][0] else unrecorded[-1][0]
@@ -104,13 +109,18 @@ class LogHoles:
 
     def promise(self, committed: int, synced: int, *, trusted: bool) -> ManifestEntry:
         """Return the log's entry for the manifest, if the offsets below `committed` are committed."""
-        segments, promise = self._state.segments, self._state.promise
-        entry, active = promise.entry, segments.active
-        start, epochs, accepted = entry.start, entry.epochs, entry.accepted
+        segments = self._state.segments
+        promise = self._state.promise
+        entry = promise.entry
+        active = segments.active
+        start = entry.start
+        epochs = entry.epochs
+        accepted = entry.accepted
         if start == UNKNOWN_START and not self.doubtful_end:
             start = segments.start
         if promise.unrecorded or accepted or not epochs or epochs[-1][0] != active.last_epoch:
-            accepted, unrecorded = overlap(accepted, self.ranges), self.unrecorded
+            accepted = overlap(accepted, self.ranges)
+            unrecorded = self.unrecorded
             # An epoch that seems to begin with an unrecorded hole may have begun later.
             last_start = min(committed, unrecorded[0][0] - 1) if unrecorded else committed
             committed = min(committed, last_start + 1)
@@ -135,7 +145,8 @@ class LogHoles:
         return bool(ranges := self.ranges) and ranges[-1][1] == self._state.segments.active.next_offset
 
     def _continue_after_holes(self, timestamp: int) -> None:
-        active, epoch = self._state.segments.active, max(dict(self.epochs), default=0)
+        active = self._state.segments.active
+        epoch = max(dict(self.epochs), default=0)
         if active.end == SEGMENT_HEADER_BYTES:
             active.follow(epoch, timestamp if self._ends_in_hole else 0)
         elif epoch > active.last_epoch:  # only the marker of that epoch is lost

@@ -85,7 +85,8 @@ def _base_of(path: Path) -> int:
 
 def _is_within(finding: InspectionFinding, ranges: OffsetRanges) -> bool:
     """Whether a finding names the offsets that it has lost, and all of them are in `ranges`."""
-    first, next_offset = finding.first_offset, finding.next_offset
+    first = finding.first_offset
+    next_offset = finding.next_offset
     if first is None or next_offset is None:
         return False
     return any(start <= first and next_offset <= end for start, end in ranges)
@@ -204,7 +205,9 @@ class LogInspector:
 
     def _compare_end(self, promised: ManifestEntry, *, has_files: bool) -> Iterator[InspectionFinding]:
         """Report the committed offsets that are missing at the end of the log."""
-        start, last, end = max(promised.start, 0), promised.committed - 1, self.next_offset
+        start = max(promised.start, 0)
+        last = promised.committed - 1
+        end = self.next_offset
         if has_files and end is None:
             return  # other findings say why the end is unknown
         missing = without([(start, promised.committed)], [(0, end or 0)])
@@ -277,7 +280,8 @@ class LogInspector:
             except LogFormatError as error:
                 problem = str(error)
             if header is not None and self.stream_id is None:
-                self.stream_id, self.partition = header.stream_id, header.partition
+                self.stream_id = header.stream_id
+                self.partition = header.partition
             return InspectedSegment(path, _base_of(path), file.size, header, problem)
 
     def _is_in_place(self, segment: InspectedSegment) -> bool:
@@ -289,13 +293,16 @@ class LogInspector:
         )
 
     def _misplaced(self, segment: InspectedSegment) -> InspectionFinding:
-        header, base, start = segment.header, segment.base_offset, self.start_offset
+        header = segment.header
+        base = segment.base_offset
+        start = self.start_offset
         assert header is not None
         # The range of lost offsets. It is set only if the file's name places it at the start or end of the
         # log.
         first = next_offset = None
         if start is None or base < start or base == self.next_offset:
-            first, next_offset = base, start if start is not None and base < start else None
+            first = base
+            next_offset = start if start is not None and base < start else None
         if (header.stream_id, header.partition) == (self.stream_id, self.partition):
             text = f"its header says that it begins at offset {header.base_offset}, but its name does not"
             advice = "rename it to match its header if that name is free, or else move it away"
@@ -381,9 +388,11 @@ class LogInspector:
         return InspectionFinding("overlap", True, segment.path, text, advice, None, None, base, base)
 
     def _bad_header(self, segment: InspectedSegment, next_offset: int | None) -> InspectionFinding:
-        base, problem = segment.base_offset, segment.problem or ""
+        base = segment.base_offset
+        problem = segment.problem or ""
         if segment.unknown_version:
-            kind, advice = "unknown-version", "read it with the version of this program that wrote it"
+            kind = "unknown-version"
+            advice = "read it with the version of this program that wrote it"
             return InspectionFinding(
                 kind, True, segment.path, problem, advice, 0, HEADER_BLOCK, base, next_offset
             )

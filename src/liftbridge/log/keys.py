@@ -33,7 +33,8 @@ from liftbridge.log.state import LogState
 from liftbridge.log.writer import LogWriter
 from liftbridge.util.quantities import INT64_MAX
 
-_MAGIC, _EXPIRING_MAGIC = b"LBKEYS01", b"LBKEYS02"
+_MAGIC = b"LBKEYS01"
+_EXPIRING_MAGIC = b"LBKEYS02"
 _IDENTITY = struct.Struct("<16sIqqqQQqI")
 _BLOCK_BYTES = 16 << 20
 
@@ -47,7 +48,8 @@ class KeyIndexer:
     __slots__ = ("_losses", "_merged", "_start", "_state", "_writer", "table")
 
     def __init__(self, state: LogState, writer: LogWriter) -> None:
-        self._state, self._writer = state, writer
+        self._state = state
+        self._writer = writer
         self.table = state.keys = KeyTable(state.stream_id.bytes)
         self._merged: tuple[SealedSegment, ...] | None = None  # the segments at the last refresh
         self._start = self._losses = 0
@@ -75,17 +77,22 @@ class KeyIndexer:
         """
         if not (everything or self.is_outdated()):
             return []
-        state, table = self._state, self.table
+        state = self._state
+        table = self.table
         with state.lock:
             state.check_usable()
-            segments, losses, is_complete = state.segments, table.losses, table.complete_from == 0
+            segments = state.segments
+            losses = table.losses
+            is_complete = table.complete_from == 0
             may_expire = bool((state.attributes | segments.active.attributes) & ATTRIBUTE_EXPIRY)
             lacks_expiries = table.lacks_expiries and may_expire
             active = None if is_complete and not lacks_expiries else self._writer.open_active()
             table.lacks_expiries = False
         if self._start < segments.start:
             table.remove(0, segments.start)
-        known, damaged, complete_from = set(self._merged or ()), [], 0
+        known = set(self._merged or ())
+        damaged = []
+        complete_from = 0
         for sealed in reversed(segments.sealed):  # a removed record gives way before an older one is merged
             if sealed in known and is_complete and not (everything or lacks_expiries):
                 continue
@@ -104,7 +111,9 @@ class KeyIndexer:
             with state.lock:
                 if table.losses == losses:
                     table.complete_from = complete_from
-        self._merged, self._start, self._losses = segments.sealed, segments.start, losses
+        self._merged = segments.sealed
+        self._start = segments.start
+        self._losses = losses
         return [] if active is None else damaged
 
     def undo(self, offset: int) -> None:
@@ -149,7 +158,9 @@ class KeyIndexer:
     def _load(self, segment: LogSegment) -> bytes:
         """Return the content of a segment's file. Raises OSError and ValueError."""
         with keys_path(segment.path).open("rb") as file:
-            pieces, position, size = list[bytes](), 0, file.seek(0, 2)
+            pieces = list[bytes]()
+            position = 0
+            size = file.seek(0, 2)
             while position < size:
                 block = self._block(segment, len(pieces))
                 piece, position = block.read(file.fileno(), position, 2 * _BLOCK_BYTES)

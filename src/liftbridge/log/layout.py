@@ -40,8 +40,12 @@ _BATCH = struct.Struct("<4sIIHHqIIQqqqihHII")
 
 CODEC_MASK = 0x07
 CODECS = {0: "none", 1: "lz4", 2: "zstd"}
-ENCRYPTED, CONTROL, HAS_TOMBSTONES, HAS_EXPIRY = 0x08, 0x10, 0x20, 0x40
-HAS_IDS, HAS_NUMBERS = 0x80, 0x100
+ENCRYPTED = 0x08
+CONTROL = 0x10
+HAS_TOMBSTONES = 0x20
+HAS_EXPIRY = 0x40
+HAS_IDS = 0x80
+HAS_NUMBERS = 0x100
 _ATTRIBUTES = CODEC_MASK | ENCRYPTED | CONTROL | HAS_TOMBSTONES | HAS_EXPIRY | HAS_IDS | HAS_NUMBERS
 _LZ4_MAX_RATIO = 255  # the best compression ratio that LZ4 can reach
 _SEALED_EXTRA = 12 + 16  # nonce and tag of an encrypted body
@@ -54,11 +58,20 @@ _RECORD_LINK = struct.Struct("<Q")
 _RECORD_NUMBER = struct.Struct("<QQ")
 _PLACE_BITS = 40
 _RECORD_MIN = _RECORD.size + 2  # the smallest record has only a timestamp: one tag byte and one value byte
-HAS_KEY, HAS_VALUE, HAS_EXPIRES, HAS_NUMBER, HAS_LINK = 1, 2, 4, 8, 16
-_FIELD_TIMESTAMP, _FIELD_SUBJECT, _FIELD_REPLY = 0x20, 0x3A, 0x42
-_FIELD_KEY, _FIELD_VALUE, _FIELD_HEADERS = 0x12, 0x1A, 0x4A
+HAS_KEY = 1
+HAS_VALUE = 2
+HAS_EXPIRES = 4
+HAS_NUMBER = 8
+HAS_LINK = 16
+_FIELD_TIMESTAMP = 0x20
+_FIELD_SUBJECT = 0x3A
+_FIELD_REPLY = 0x42
+_FIELD_KEY = 0x12
+_FIELD_VALUE = 0x1A
+_FIELD_HEADERS = 0x4A
 _FIELD_CONTINUED = b"\x90\x46\x01"  # with its value
-_ENTRY_NAME, _ENTRY_VALUE = 0x0A, 0x12
+_ENTRY_NAME = 0x0A
+_ENTRY_VALUE = 0x12
 
 _INDEX_MAGIC = b"LBINDEX2"
 _INDEX = struct.Struct("<8s16sqqQQIIQQqqQqQ")
@@ -202,7 +215,8 @@ def check_checksum(data: bytes) -> None:
 def check_batch_header(header: BatchHeader) -> None:
     """Check that the fields of a header are consistent. Raises LogFormatError."""
     body = header.length - BATCH_HEADER
-    codec, sealed = header.attributes & CODEC_MASK, _SEALED_EXTRA if header.encrypted else 0
+    codec = header.attributes & CODEC_MASK
+    sealed = _SEALED_EXTRA if header.encrypted else 0
     if header.version != BATCH_VERSION:
         raise LogFormatError("the batch's header version is unknown")
     if header.attributes & ~_ATTRIBUTES or codec not in CODECS:
@@ -278,7 +292,8 @@ class ParsedLogRecord:
 
 def parse_records(header: BatchHeader, body: bytes) -> Iterator[ParsedLogRecord]:
     """Yield the records of a checked batch. Raises LogFormatError at the first invalid one."""
-    at, last_delta = 0, -1
+    at = 0
+    last_delta = -1
     for number in range(header.count):
         size, delta = _record_bounds(body, at)
         if not last_delta < delta <= header.last_delta:
@@ -290,7 +305,8 @@ def parse_records(header: BatchHeader, body: bytes) -> Iterator[ParsedLogRecord]
         if record.timestamp > header.max_timestamp:
             raise LogFormatError(f"the timestamp of record {number} in the batch is impossible")
         yield record
-        at, last_delta = at + size, delta
+        at = at + size
+        last_delta = delta
     if at != len(body):
         raise LogFormatError("bytes are left over after the last record of the batch")
 

@@ -103,7 +103,8 @@ class Log(LogOffsets):
         MissingKeyError, LogError, OSError.
         """
         codecs = SegmentCodecFactory(stream_id, partition, options, keyring)
-        shared, key = shared or SharedLogResources(), (stream_id, partition)
+        shared = shared or SharedLogResources()
+        key = (stream_id, partition)
         entry = shared.manifest.get(key) or ManifestEntry(trusted=shared.manifest.is_intact)
         recover_files = partial(
             recover,
@@ -179,7 +180,8 @@ class Log(LogOffsets):
         try:
             if state.promise.is_frozen:
                 return False
-            before, committed = state.promise.entry, min(committed, self.next_offset)
+            before = state.promise.entry
+            committed = min(committed, self.next_offset)
             entry = self._holes.promise(committed, self.synced_offset, trusted=trusted)
             state.promise.update(entry)
             return entry.synced < entry.committed and entry != before

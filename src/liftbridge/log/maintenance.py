@@ -125,7 +125,8 @@ class LogMaintenance:
         return bool(count_excess(self._state.options, self._state.segments)) or self._active_exceeds_limits()
 
     def _active_exceeds_limits(self) -> bool:
-        options, active = self._state.options, self._state.segments.active
+        options = self._state.options
+        active = self._state.segments.active
         return exceeds(options, *amounts(active)) and is_oversized(options, active)
 
     def retain(self, now_ns: int, limit_offset: int, *, lead_ns: int = 0) -> int:
@@ -200,7 +201,8 @@ class LogMaintenance:
 
     def _shorten(self, sealed: SealedSegment, offset: int) -> None:
         """Replace an intact first segment with a copy that starts at the batch containing `offset`."""
-        state, old = self._state, self._state.shared.open_segments.get(sealed)
+        state = self._state
+        old = self._state.shared.open_segments.get(sealed)
         try:
             position, start = old.boundary(offset)
         except CorruptBatchError:
@@ -322,7 +324,9 @@ class LogMaintenance:
                     self._index_keys(everything=True)
 
     def _truncate(self, offset: int) -> int:
-        state, writer, keys = self._state, self._writer, self._keys
+        state = self._state
+        writer = self._writer
+        keys = self._keys
         with writer.sync_lock, state.lock:
             state.check_usable()
             active = writer.open_active()
@@ -346,7 +350,8 @@ class LogMaintenance:
                 raise
             except OSError as error:
                 # Some files may be gone and others not. Only recovery can decide what that means.
-                state.failed, state.promise.is_frozen = error, True
+                state.failed = error
+                state.promise.is_frozen = True
                 raise
             writer.replace_segments(tuple(sealed), fresh)
             self._holes.truncated(fresh.next_offset)
@@ -360,7 +365,8 @@ class LogMaintenance:
         After a crash, the log is unchanged, truncated, or empty at its old start or at `offset`. Raises
         OSError, LogFailedError, LogClosedError.
         """
-        state, writer = self._state, self._writer
+        state = self._state
+        writer = self._writer
         with self._lock:
             self._delete_removed()  # what a failed retention has left would become part of the new log
         self.truncate(state.segments.start)
@@ -369,7 +375,8 @@ class LogMaintenance:
             try:
                 fresh = begin_anew(state, offset)
             except OSError as error:
-                state.failed, state.promise.is_frozen = error, True
+                state.failed = error
+                state.promise.is_frozen = True
                 raise
             state.deduplication.note_removed(offset, fresh.created)
             writer.replace_segments((), fresh)
@@ -407,7 +414,8 @@ class LogMaintenance:
 
     def _compaction(self, throttle: DiskBandwidthThrottle, check_usable: Callable[[], None]) -> CompactionRun:
         """Sync the sealed segments, and return a compaction run over them."""
-        state, writer = self._state, self._writer
+        state = self._state
+        writer = self._writer
         writer.sync_sealed()
         with writer.sync_lock, state.lock:  # wait for any index write of these segments
             state.check_usable()
@@ -515,7 +523,8 @@ class LogMaintenance:
 
         Raises CorruptBatchError while one of their segments is damaged, and the errors of `erase`.
         """
-        state, kept = self._state, list[Path]()
+        state = self._state
+        kept = list[Path]()
         with self._preempting_compaction():
             while first < min(next_offset, state.segments.active.next_offset):
                 offsets, first = self._reader.offsets_in(first, next_offset)
@@ -575,7 +584,8 @@ class LogMaintenance:
         All replicas have compacted those offsets, so the files may be old copies. They could have values
         whose deletions are in a hole here, and removed everywhere else.
         """
-        state, kept = self._state, None
+        state = self._state
+        kept = None
         with self._preempting_compaction():
             if state.compacted_end >= limit:
                 return [], None
@@ -622,7 +632,8 @@ class LogMaintenance:
             return left
 
     def _fill(self, offset: int, copied: Sequence[ReplicaBatchRange]) -> list[DamagedLogRange]:
-        state, writer = self._state, self._writer
+        state = self._state
+        writer = self._writer
         active = self._seal(offset)
         writer.sync_sealed()
         with writer.sync_lock:  # wait for any index write of the segment

@@ -146,7 +146,8 @@ class Manifest:
     def put(self, key: LogKey, entry: ManifestEntry) -> None:
         """Set an entry. It is durable after the next `flush`."""
         with self._lock:
-            before, self._entries[key] = self._entries.get(key), entry
+            before = self._entries.get(key)
+            self._entries[key] = entry
             if before is None or before[3:] != entry[3:]:
                 self._changed[key] = _COMPLETE
             elif before != entry:
@@ -187,7 +188,8 @@ class Manifest:
             if self.path is None or not (self.needs_flush or revision):
                 return
             self.revision = revision or self.revision
-            size, self._size = self._size, 0
+            size = self._size
+            self._size = 0
             if size - self._first_size > max(MAX_APPENDED_BYTES, self._first_size) or not (
                 size and self._append(self.path, size)
             ):
@@ -231,7 +233,8 @@ class Manifest:
 
     def _replace(self, path: Path) -> None:
         with self._lock:
-            entries, self._changed = dict(self._entries), {}
+            entries = dict(self._entries)
+            self._changed = {}
         journal = self.journal
         content = _encode_header(journal) + self._next_frame((_COMPLETE, *each) for each in entries.items())
         replace_file(path, content, sync=sync_data, clean_up_on=(OSError,))
@@ -266,7 +269,8 @@ def read_manifest(path: Path) -> ManifestContent:
     magic, end, checksum = _HEADER.unpack_from(data.ljust(_HEADER.size))
     if magic != _MAGIC or crc32c(end) != checksum or len(data) <= _HEADER.size:
         return ManifestContent(is_damaged=True)
-    content, position = ManifestContent(journal=JournalEnd(*_JOURNAL_END.unpack(end))), _HEADER.size
+    content = ManifestContent(journal=JournalEnd(*_JOURNAL_END.unpack(end)))
+    position = _HEADER.size
     while position < len(data) and not content.is_damaged:
         start = position + _FRAME.size
         length, checksum = _FRAME.unpack(data[position:start].ljust(_FRAME.size, b"\0"))
@@ -299,7 +303,8 @@ def _apply_frame(content: ManifestContent, body: bytes) -> bool:
     try:
         while position < len(body):
             kind, stream_id, partition, committed, synced, timestamp = _ENTRY.unpack_from(body, position)
-            key, position = (uuid.UUID(bytes=stream_id), partition), position + _ENTRY.size
+            key = (uuid.UUID(bytes=stream_id), partition)
+            position = position + _ENTRY.size
             if kind == _REMOVED:
                 entries.pop(key, None)
             elif kind == _PROGRESS:

@@ -25,7 +25,8 @@ def read_number(path: Path, magic: bytes) -> int | None:
         content = path.read_bytes()
     except FileNotFoundError:
         return None
-    body, checksum = content[: _BODY.size], content[_BODY.size :]
+    body = content[: _BODY.size]
+    checksum = content[_BODY.size :]
     if len(body) < _BODY.size or checksum != _CHECKSUM.pack(crc32c(body)):
         return None
     found, number = _BODY.unpack(body)

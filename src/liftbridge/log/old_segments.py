@@ -41,7 +41,8 @@ def reject_old_segments(directory: Path, sealed: Sequence[SealedSegment]) -> lis
 
     Returns a description of each file that was set aside. If there is any, recover the log again.
     """
-    state, rejected = read_state(directory), []
+    state = read_state(directory)
+    rejected = []
     compacted = {(each.base_offset, each.created): each for each in state.segments}
     old = [each for each in sealed if _is_older(each, compacted.get((each.base_offset, each.created)))]
     for each in old:

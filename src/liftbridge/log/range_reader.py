@@ -38,7 +38,9 @@ def read_range(log: Log, first: int, next_offset: int, max_bytes: int) -> list[R
     `max_bytes`, except that the first may be larger. Raises OSError or LogError.
     """
     pieces: list[RepairDataChunk] = []
-    place, epoch, size = first, 0, 0
+    place = first
+    epoch = 0
+    size = 0
     while size < max_bytes and (place < next_offset or not pieces):
         try:
             payload, _ = log.reader.read_batches(place, epoch, max_bytes - size)
@@ -117,5 +119,6 @@ def _within(payload: bytes, first: int, end_offset: int, last: int) -> tuple[Rep
                 return RepairDataChunk(first, end_offset, payload[start:end]), last
             start = end + size  # skip a gap marker that begins before the range
         end += size
-        place, last = next_offset, epoch
+        place = next_offset
+        last = epoch
     return RepairDataChunk(first, place if batches.number else end_offset, payload[start:end]), last

@@ -204,11 +204,13 @@ class SegmentRepairOperation:
 
         Returns what is still damaged in the segments that were read.
         """
-        sealed, left = self.sealed, []
+        sealed = self.sealed
+        left = []
         if front is not None:
             if start < sealed.next_offset:
                 front.add_final_hole(sealed.next_offset, front.end, MISSING)
-            sealed, left = self.install(sealed, [front]), damage_of(front)
+            sealed = self.install(sealed, [front])
+            left = damage_of(front)
         if added is not None:
             if added.next_offset < sealed.next_offset:
                 added.add_final_hole(sealed.next_offset, added.end, MISSING)
@@ -256,8 +258,10 @@ class SegmentRepairOperation:
         if old is None:
             codec, slots = self.log.codecs.fresh()
         else:
-            codec, slots = old.codec, key_slots(old)
-        first, now = int(path.stem), time.time_ns()
+            codec = old.codec
+            slots = key_slots(old)
+        first = int(path.stem)
+        now = time.time_ns()
         header = self.log.header(first, min(self.sealed.created, now), end)
         fd = os.open(cleaned_path(path), os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
         segment = LogSegment(fd, path, first, end_offset=end, codec=codec, **vars(before))

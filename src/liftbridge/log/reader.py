@@ -76,7 +76,8 @@ class LogReader(ActiveSegmentReader):
 
     def __init__(self, state: LogState, writer: LogWriter) -> None:
         super().__init__(state, writer)
-        self._clock, self._open_segments = state.shared.clock, state.shared.open_segments
+        self._clock = state.shared.clock
+        self._open_segments = state.shared.open_segments
         self.opening = threading.Lock()
         self._summaries = ChunkSummaryStore(state, self.opening)
 
@@ -118,7 +119,8 @@ class LogReader(ActiveSegmentReader):
         This server's clock is not enough where that deletes a key for good: a watcher relies on the tombstone
         that follows a skipped record, and a copy stores a placeholder instead of the value.
         """
-        options, clock = self._state.options, self._clock
+        options = self._state.options
+        clock = self._clock
         if options.compact and segment.attributes & ATTRIBUTE_EXPIRY:
             is_copy = only is not None and only.keeps_placeholders
             if is_copy or options.deletes_expired_keys:
@@ -191,7 +193,8 @@ class LogReader(ActiveSegmentReader):
             offset = max(offset, segments.start)
             if offset >= min(limit, segments.active.next_offset):
                 return b"", offset
-            end, erased = limit, self._state.erased
+            end = limit
+            erased = self._state.erased
             if erased and offset <= erased[-1]:
                 end = min(limit, erased[bisect_left(erased, offset)])
                 if end == offset:
@@ -238,7 +241,8 @@ class LogReader(ActiveSegmentReader):
             offset = min(offset, segments.active.next_offset - 1)
             if offset < max(floor, segments.start):
                 return b"", offset
-            lowest, erased = floor, self._state.erased
+            lowest = floor
+            erased = self._state.erased
             if erased and offset >= erased[0]:
                 lowest = max(floor, erased[bisect_right(erased, offset) - 1] + 1)
                 if lowest > offset:
@@ -383,9 +387,11 @@ class LogReader(ActiveSegmentReader):
 
         This scans the log, for one of `parts` shares of the keys. Blocks. Raises OSError, LogError.
         """
-        state, offset = self._state, offsets.start
+        state = self._state
+        offset = offsets.start
         table = KeyTable(state.stream_id.bytes, part, parts)
-        table.tracks_expiry, table.complete_from = True, 0
+        table.tracks_expiry = True
+        table.complete_from = 0
         table.hide(offset, state.erased, state.erased_keys)
         while offset < min(offsets.stop, (segments := state.segments).active.next_offset):
             segment = self._open_segment_at(segments, max(offset, segments.start), nowait=False)
@@ -454,7 +460,8 @@ class LogReader(ActiveSegmentReader):
     def damage_at(self, offset: int) -> list[DamagedLogRange]:
         """Read the segment with this offset, and return its damage. Blocks. Raises OSError, LogError."""
         while True:
-            replacements, segments = self._state.replacements, self._state.segments
+            replacements = self._state.replacements
+            segments = self._state.segments
             if not segments.start <= offset < segments.active.next_offset:
                 return []
             sealed = segments.holder(offset)
@@ -546,11 +553,13 @@ def _scan_incrementally(
         segment, header = open_segment(sealed.path, os.O_RDONLY, sealed.codecs, before)
     except FileNotFoundError:
         return False
-    end, size = sealed.summary.end, READ_CHUNK_BYTES
+    end = sealed.summary.end
+    size = READ_CHUNK_BYTES
     if header is None or sealed.damaged or segment.size < end:
         return False
     while segment.end < end:
-        start, stop = segment.end, min(end, segment.end + size)
+        start = segment.end
+        stop = min(end, segment.end + size)
         segment.scan(stop, stop == end)
         spend(segment.end - start)
         if segment.end > start:

@@ -150,14 +150,17 @@ def recover(
     Raises LogIdentityMismatchError if the files belong to another stream; LogDamagedError if two files have
     the same offsets, or if a newer version has written them; LogError if a key is missing; OSError.
     """
-    cut, indexed = 0, dict[int, SegmentSummary]()
+    cut = 0
+    indexed = dict[int, SegmentSummary]()
     while True:
         recovery = _LogRecovery(directory, stream_id, partition, codecs, deep, store_promise)
-        recovery.truncated_bytes, recovery.indexed = cut, indexed
+        recovery.truncated_bytes = cut
+        recovery.indexed = indexed
         found = recovery.run(promised or ManifestEntry(), replicated, create=create, power_lost=power_lost)
         if found is not None:
             return found
-        cut, create = recovery.truncated_bytes, True  # the truncation may have removed all files
+        cut = recovery.truncated_bytes
+        create = True  # the truncation may have removed all files
 
 
 def has_log_files(directory: Path) -> bool:
@@ -465,7 +468,8 @@ class _LogRecovery:
 
     def _open_all_sealed(self, paths: list[Path]) -> list[Path]:
         """Open all files except the last. Returns the files that belong to the log."""
-        kept, later = paths[:1], paths[:0:-1]
+        kept = paths[:1]
+        later = paths[:0:-1]
         while later:
             segment, size, good = self._open(kept[-1], os.O_RDONLY)
             while len(later) > 1 and int(later[-2].stem) <= segment.end_offset:
@@ -527,12 +531,14 @@ class _LogRecovery:
         beyond = segment.next_offset > next_offset or (segment.next_offset == next_offset and reason)
         if beyond and self._truncation_was_interrupted(path, next_offset):
             segment = self._finish_truncation(segment, size, next_offset)
-            size, reason = segment.end, ""
+            size = segment.end
+            reason = ""
         elif segment.next_offset > next_offset:
             # The file overlaps the next one, so it must be an outdated copy. Cut off the overlap.
             last = segment.next_offset - 1
             segment = self._finish_truncation(segment, size, next_offset)
-            size, reason = segment.end, ""
+            size = segment.end
+            reason = ""
             why = (
                 f"it is an earlier copy with offsets up to {last}, and the next file begins at {next_offset}"
             )
@@ -648,6 +654,7 @@ class _LogRecovery:
         self.sealed.append(self._sealed(segment, good))
         if not self.sealed[-1].damaged and segment.end < synced_end:
             # The file has all its offsets, so it needs only a new index.
-            end, why = segment.next_offset, "an epoch marker is missing at its end"
+            end = segment.next_offset
+            why = "an epoch marker is missing at its end"
             self.damage.append(DamagedLogRange(segment.path, segment.end, end, end, why))
             self.unindexed.append(detached(segment))

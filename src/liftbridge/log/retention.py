@@ -54,7 +54,8 @@ class RetentionPlanner:
 
     def retained_start(self, now_ns: int, lead_ns: int) -> int:
         """Return the start offset that retention calls for at `now_ns`. Blocks. Raises OSError, LogError."""
-        segments, options = self._state.segments, self._state.options
+        segments = self._state.segments
+        options = self._state.options
         sealed = segments.sealed
         count = self._count_expired(sealed, now_ns - lead_ns)
         if options.retention_max_age_ns:
@@ -73,7 +74,8 @@ class RetentionPlanner:
 
     def _count_old(self, segments: SegmentSnapshot, now_ns: int, lead_ns: int, max_age_ns: int) -> int:
         corrected = self._state.shared.clock.corrected
-        oldest, newest_created = now_ns - max_age_ns, now_ns - min(max_age_ns, MIN_SEGMENT_LIFE_NS)
+        oldest = now_ns - max_age_ns
+        newest_created = now_ns - min(max_age_ns, MIN_SEGMENT_LIFE_NS)
         created = segments.active.created
         for number in range(len(segments.sealed), 0, -1):
             last = segments.sealed[number - 1]
@@ -90,8 +92,10 @@ class RetentionPlanner:
 
     def _count_expired(self, sealed: Sequence[SealedSegment], now_ns: int) -> int:
         if self._expiries_basis != (basis := (self._state.shared.clock.history, self._state.options.compact)):
-            self._expiries_basis, self._expiries = basis, {}
-        known, self._expiries = self._expiries, {}
+            self._expiries_basis = basis
+            self._expiries = {}
+        known = self._expiries
+        self._expiries = {}
         for number, each in enumerate(sealed):
             if not each.summary.attributes & ATTRIBUTE_EXPIRY:
                 return number

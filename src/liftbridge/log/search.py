@@ -116,13 +116,15 @@ class FilteredLogReader:
 
     def _next_admitted(self, offset: int) -> range:
         """Return the next offset range that may match. If there is none, skip to the last offset checked."""
-        known, admitted = self._forecast.known, self._forecast.admitted
+        known = self._forecast.known
+        admitted = self._forecast.admitted
         at = bisect_right(admitted, offset, key=lambda part: part.stop)
         return range(max(offset, admitted[at].start), admitted[at].stop) if at < len(admitted) else known[-1:]
 
     def _last_admitted(self, offset: int) -> int:
         """Return the highest offset up to `offset` that may match, or else the lowest offset checked."""
-        known, admitted = self._forecast.known, self._forecast.admitted
+        known = self._forecast.known
+        admitted = self._forecast.admitted
         at = bisect_right(admitted, offset, key=lambda part: part.start)
         return min(offset, admitted[at - 1][-1]) if at else known.start
 
@@ -131,13 +133,17 @@ def _follow_links(
     reader: LogReader, table: KeyTable, keys: Collection[bytes], wanted: range
 ) -> CandidateOffsetRanges:
     """Return the ranges that have records of these keys, in as much of the end of `wanted` as links cover."""
-    first, left, pairs = wanted.start, min(len(wanted) // _RECORDS_PER_LINK + len(keys), _MAX_LINKS), []
+    first = wanted.start
+    left = min(len(wanted) // _RECORDS_PER_LINK + len(keys), _MAX_LINKS)
+    pairs = []
     for key in keys:
-        only, offset = RecordFilter(keys=[key]), table.newest(key)
+        only = RecordFilter(keys=[key])
+        offset = table.newest(key)
         if offset == UNKNOWN_OFFSET:
             return CandidateOffsetRanges()
         while offset >= first:
-            frames, left = b"", left - 1
+            frames = b""
+            left = left - 1
             with suppress(CorruptBatchError):  # the read that gets there reports it
                 if left >= 0:
                     frames, before = reader.read_frames_reverse(

@@ -117,7 +117,8 @@ class BufferedFile:
         return self._data[start : start + length]
 
     def _fill(self, position: int, length: int) -> None:
-        self._start, self._data = position, b""  # frees memory before the next read
+        self._start = position
+        self._data = b""  # frees memory before the next read
         parts: list[bytes] = []
         while length > 0:
             part = os.pread(self._fd, length, position)
@@ -239,7 +240,10 @@ class SegmentScan:
         return batch
 
     def _read_batch(self) -> InspectedBatch | None:
-        path, position, sum_state, body = self.segment.path, self.position, "good", None
+        path = self.segment.path
+        position = self.position
+        sum_state = "good"
+        body = None
         try:
             header = layout.parse_batch_header(self.file.at(position, BATCH_HEADER))
         except LogFormatError:
@@ -270,7 +274,8 @@ class SegmentScan:
         return "good"
 
     def _accept(self, batch: InspectedBatch) -> Iterator[InspectionFinding]:
-        header, expected = batch.header, self.chain.next_offset
+        header = batch.header
+        expected = self.chain.next_offset
         if not self.sparse and expected is not None and header.base_offset > expected:
             self.damaged = True
             text = f"the batches before byte {self.position} are missing"
@@ -348,7 +353,8 @@ class SegmentScan:
 
     def _tail(self, problem: str, expected: int) -> Iterator[InspectionFinding]:
         """Classify invalid bytes at the end of the file as an incomplete write or as damage."""
-        start, self.position = self.position, self.file.size
+        start = self.position
+        self.position = self.file.size
         self.data_end = start
         zeros = self.file.zeros_from(start)
         index = self._index.content
@@ -454,7 +460,8 @@ class _SegmentIndexChecker:
 
     def compare(self, batch: InspectedBatch, before: int | None) -> None:
         """Check the index entries up to an intact batch. `before` is the largest earlier timestamp."""
-        header, content = batch.header, self.content
+        header = batch.header
+        content = self.content
         if content is None or batch.position >= content.end:
             return
         if self._entry is not None and self._entry.position <= batch.position:
@@ -491,7 +498,8 @@ class _SegmentIndexChecker:
 
         `end` is the end of the data. `next_offsets` are the valid values for the offset after the segment.
         """
-        index, content = self.index, self.content
+        index = self.index
+        content = self.content
         state = index.state
         if state == "damaged":
             text = "the index is damaged; it is ignored"
@@ -522,7 +530,8 @@ class _SegmentIndexChecker:
             return "it has a different batch count"
         if self._first_timestamp is not None and content.first_timestamp != self._first_timestamp:
             return "it has a different first timestamp"
-        stated, last = (content.last_timestamp, content.last_epoch), self._last
+        stated = (content.last_timestamp, content.last_epoch)
+        last = self._last
         if last is not None and stated != (last.max_timestamp, last.epoch):
             return "it describes a different last batch"
         unchained = self.sparse and content.last_crc == -1  # a sparse segment's index need not store a CRC

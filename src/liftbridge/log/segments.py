@@ -191,7 +191,8 @@ def open_segment(
 
 def rescan_active(active: LogSegment) -> LogSegment:
     """Rescan the active segment's file, and return a new `LogSegment` that lists its damaged ranges."""
-    end, next_offset = active.end, active.next_offset
+    end = active.end
+    next_offset = active.next_offset
     scanned = LogSegment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)
     if _is_another_file(SegmentHeader.decode(scanned.read(0, SEGMENT_HEADER_BYTES)), active.created):
         scanned.add_final_hole(next_offset, end, _REPLACED_REASON)

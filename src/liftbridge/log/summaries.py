@@ -95,13 +95,16 @@ class ChunkSummaryStore:
         as a possible match, so that the following read reports any damage or disk error. With `nowait`, may
         raise BlockingIOError.
         """
-        low, high = max(wanted.start, segment.base_offset), min(wanted.stop, segment.next_offset)
+        low = max(wanted.start, segment.base_offset)
+        high = min(wanted.stop, segment.next_offset)
         if low >= high or segment.holes or not segment.count or segment.fileno() < 0:
             return CandidateOffsetRanges.of(range(low, high), [(low, high)])
-        offset, pairs = high - 1 if reverse else low, list[tuple[int, int]]()
+        offset = high - 1 if reverse else low
+        pairs = list[tuple[int, int]]()
         for attempt in range(_CHUNKS_AT_ONCE):
             chunk = _SegmentChunk(*chunk_at(segment, offset, CHUNK_BYTES))
-            found, is_worthwhile = None, self._is_worthwhile(segment, chunk)
+            found = None
+            is_worthwhile = self._is_worthwhile(segment, chunk)
             if is_worthwhile:
                 if nowait:
                     raise BlockingIOError(f"the summary of {segment.path} has to be read from disk")

@@ -61,7 +61,8 @@ class LogTruncationOperation:
         Returns the remaining sealed segments and the new active one, all of them on disk. Raises
         CorruptBatchError or OSError. After an OSError, only recovery can restore a consistent state.
         """
-        log, active = self.log, self.log.segments.active
+        log = self.log
+        active = self.log.segments.active
         files = [*log.segments.sealed, SealedSegment.of(active, log.codecs)]
         holder = next(each for each in reversed(files) if each.base_offset <= offset)
         truncate_state(log.directory, holder.base_offset)
@@ -88,7 +89,8 @@ class LogTruncationOperation:
         The log must be synced. Returns None if that is no message. Raises CorruptBatchError or OSError, and
         leaves the log unchanged.
         """
-        log, active = self.log, self.log.segments.active
+        log = self.log
+        active = self.log.segments.active
         files = [*log.segments.sealed, SealedSegment.of(active, log.codecs)]
         count, position, start, _ = self._find_cut(files, offset)
         removed = [each.path for each in files[count:] if each.summary.count]
@@ -108,7 +110,8 @@ class LogTruncationOperation:
         Returns how many files remain, the position at which to truncate the last one, the new next offset,
         and whether the offsets just before it are lost.
         """
-        start, active = offset, self.log.segments.active
+        start = offset
+        active = self.log.segments.active
         for count in range(len(files), 0, -1):
             last = files[count - 1]
             if last.base_offset >= start and count > 1:

@@ -192,7 +192,8 @@ cdef class ArrowBatchBuilder:
 
     cdef _declare(self, column* c, declared):
         cdef column* entries
-        kind, children = declared.kind, tuple(declared.children)
+        kind = declared.kind
+        children = tuple(declared.children)
         c.source, kinds = _SOURCES[declared.source]
         if (
             kind not in kinds

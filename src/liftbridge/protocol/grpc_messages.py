@@ -28,7 +28,8 @@ EMPTY_MESSAGE = message_frame(b"")
 def split_messages(batch: bytes) -> list[bytes]:
     """Split length-prefixed messages."""
     messages: list[bytes] = []
-    position, size = 0, len(batch)
+    position = 0
+    size = len(batch)
     while position < size:
         _, length = PREFIX.unpack_from(batch, position)
         position += PREFIX_SIZE

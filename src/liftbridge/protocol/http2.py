@@ -107,7 +107,8 @@ class Http2FrameParser:
             self._rest += received
             data = self._rest
         unpack = _HEADER.unpack_from
-        position, size = 0, len(data)
+        position = 0
+        size = len(data)
         while size - position >= 9:
             high, low, kind, flags, stream_id = unpack(data, position)
             length = high << 8 | low

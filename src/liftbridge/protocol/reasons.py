@@ -145,7 +145,8 @@ class Reason(str, enum.Enum):
 
     def __new__(cls, name: str, code: str = "") -> Reason:
         member = str.__new__(cls, name)
-        member._value_, member._code = name, code or name
+        member._value_ = name
+        member._code = code or name
         return member
 
     @property

@@ -204,7 +204,8 @@ def change(path: Path, edit: Callable[[tuple[TokenEntry, ...]], tuple[TokenEntry
 
 def _rewritten(path: Path, old: Sequence[TokenEntry], new: Sequence[TokenEntry]) -> str:
     """Return the file's new text: the old lines without the removed entries, followed by the new entries."""
-    kept, lines = set(new), _lines(path) if path.exists() else []
+    kept = set(new)
+    lines = _lines(path) if path.exists() else []
     while lines and not lines[-1]:
         lines.pop()
     texts = [line for line in lines if not _is_entry(line) or _parse_entry(line.split()) in kept]

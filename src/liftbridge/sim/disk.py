@@ -109,7 +109,8 @@ class SimulatedDisk:
     def sync(self, done: Callable[[], None]) -> None:
         """Start syncing all files, and call `done` when all earlier writes are durable."""
         self._count_down_to_crash()
-        speed, random = self.speed, self._random.random
+        speed = self.speed
+        random = self._random.random
         if speed.slow and random() < speed.slow:
             duration = speed.sync_to + int(random() * max(0, speed.slow_to - speed.sync_to))
         else:
@@ -168,7 +169,8 @@ class SimulatedDisk:
         gone = set[str]()  # files whose replacement was lost
         last: _Write | None = None
         for write in self._unsynced:
-            kind, name = write[0], write[1]
+            kind = write[0]
+            name = write[1]
             if name in gone:
                 continue
             if random.random() < keep:
@@ -212,7 +214,8 @@ class SimulatedDisk:
         self.full = False
         self._synced += len(self._unsynced)
         self._unsynced.clear()
-        self._seen, self._medium = {}, {}
+        self._seen = {}
+        self._medium = {}
 
     def durable(self, name: str) -> Sequence[Any]:
         """Return the records of a file that would survive a power loss."""

@@ -66,7 +66,8 @@ class FaultScheduler(ABC, Generic[N]):
         self._mend()
         conditions = world.network.conditions
         conditions.loss = conditions.double = conditions.late = conditions.hold = 0.0
-        conditions.delay_from, conditions.delay_to = 200, 2_000
+        conditions.delay_from = 200
+        conditions.delay_to = 2_000
         for disk in world.disks:
             disk.full = False
             disk.speed.slow = 0.0
@@ -144,7 +145,8 @@ class FaultScheduler(ABC, Generic[N]):
 
     def _weather(self) -> None:
         """Draw new delays and fault rates for the whole network."""
-        random, conditions = self._random, self._world.network.conditions
+        random = self._random
+        conditions = self._world.network.conditions
         conditions.loss = random.choice(self.LOSS_RATES)
         conditions.double = random.choice(self.DUPLICATION_RATES)
         conditions.late = random.choice((0.0, 0.05, 0.3))
@@ -190,7 +192,8 @@ class FaultScheduler(ABC, Generic[N]):
 
     def _slow_link(self) -> None:
         numbers = self._host_numbers()
-        source, target = self._random.choice(numbers), self._random.choice(numbers)
+        source = self._random.choice(numbers)
+        target = self._random.choice(numbers)
         self._world.network.slow(source, target, self._random_below(self.MAX_LINK_DELAY))
 
     def _replay(self) -> None:

@@ -21,7 +21,8 @@ from typing import Any
 from liftbridge.sim.scheduler import EventScheduler
 
 _REPLAY_BUFFER_SIZE = 400  # recent messages kept for `replay`
-_ONCE, _TWICE = range(1), range(2)
+_ONCE = range(1)
+_TWICE = range(2)
 
 
 @dataclass
@@ -62,7 +63,8 @@ class SimulatedNetwork:
     def send(self, source: int, target: int, message: Any) -> None:
         """Send a message, which must not be changed afterwards."""
         self.sent += 1
-        conditions, random = self.conditions, self._random.random
+        conditions = self.conditions
+        random = self._random.random
         self._remembered.append((source, target, message))
         if (self._cut and (source, target) in self._cut) or (conditions.loss and random() < conditions.loss):
             self.lost += 1

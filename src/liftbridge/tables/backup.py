@@ -57,7 +57,8 @@ class BackupFileSource:
             raise TableError(str(error)) from error
 
     def _read_definition(self) -> api_pb2.CreateStreamRequest:
-        name, others = self._query.stream, []
+        name = self._query.stream
+        others = []
         with self._opened() as file:
             for block in read_blocks(file, str(self._path)):
                 if block.HasField("stream"):
@@ -78,7 +79,8 @@ class BackupFileSource:
         with self._opened() as file:
             size = os.fstat(file.fileno()).st_size
             for block in read_blocks(file, str(self._path)):
-                frames, number = bytearray(), block.messages.partition
+                frames = bytearray()
+                number = block.messages.partition
                 if block.messages.stream == query.stream and number in spans:
                     frames = frames_in_span(block.messages, spans[number], self._path)
                 elif block.partition_end.stream == query.stream:

@@ -48,7 +48,9 @@ class DataDirectorySource:
                 self._ranges[files] = range(first, min(stored.stop, query.last + 1))
 
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
-        query, total, before = self._query, sum(map(len, self._ranges.values())), 0
+        query = self._query
+        total = sum(map(len, self._ranges.values()))
+        before = 0
         for files, offsets in self._ranges.items():
             span = PartitionScanCursor(offsets.start, offsets.stop - 1, query.since, query.until)
             with _table_errors(files.directory):

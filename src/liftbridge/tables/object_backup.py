@@ -50,7 +50,8 @@ class ObjectBackupSource:
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         query = self._query
         wanted = [(each, self._objects(each)) for each in self._partitions]
-        total, done = sum(len(objects) for _, objects in wanted), 0
+        total = sum(len(objects) for _, objects in wanted)
+        done = 0
         with _table_errors():
             for partition, objects in wanted:
                 number = partition.partition

@@ -101,7 +101,8 @@ class Server:
         if ready is None:
             logged = log.read_text(errors="replace")
             raise RuntimeError(f"the Liftbridge server for tests does not start; its output:\n{logged}")
-        self.address, self.nats_url = f"{ready.host}:{ready.port}", ready.nats[0]
+        self.address = f"{ready.host}:{ready.port}"
+        self.nats_url = ready.nats[0]
 
     def _arguments(self) -> list[str]:
         nats = self._directory / "nats.conf"

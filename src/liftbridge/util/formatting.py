@@ -29,7 +29,8 @@ def counted(number: int, noun: str) -> str:
 
 def duration_text(value: timedelta) -> str:
     """Format a duration as command-line flags accept it, such as `1h30m`."""
-    rest, parts = value // timedelta(milliseconds=1), []
+    rest = value // timedelta(milliseconds=1)
+    parts = []
     for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)):
         number, rest = divmod(rest, length)
         if number:

@@ -73,7 +73,9 @@ def parse_duration(text: str, bare: int | None = None) -> int:
 
 
 def _sum_of_parts(body: str) -> int:
-    total, position, zero = 0, 0, True
+    total = 0
+    position = 0
+    zero = True
     while part := _PART.match(body, position):
         total += _times(part, _TIME_UNITS[part[3]])[0]
         zero = zero and not (part[1] + (part[2] or "")).strip("0")

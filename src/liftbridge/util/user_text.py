@@ -169,7 +169,8 @@ def path_in(value: str) -> Path:
 
 
 def _trimmed(value: str) -> str:
-    begin, end = 0, len(value)
+    begin = 0
+    end = len(value)
     while begin < end and (value[begin].isspace() or _UNSEEN.match(value[begin])):
         begin += 1
     while begin < end and (value[end - 1].isspace() or _UNSEEN.match(value[end - 1])):
@@ -179,7 +180,8 @@ def _trimmed(value: str) -> str:
 
 def _is_quoted(value: str) -> bool:
     """Return whether a value is enclosed in quotes and contains no others."""
-    opening, closing = value[0], value[-1]
+    opening = value[0]
+    closing = value[-1]
     if opening not in _OPENING or closing not in _CLOSING or (opening in "\"'`" and opening != closing):
         return False
     return opening not in value[1:-1] and closing not in value[1:-1]

@@ -42,7 +42,8 @@ def overrides(options: DevServerSettings, number: int = 1) -> dict[str, object]:
     """Return the configuration keys for the server with this 1-based number."""
     from liftbridge.broker.datadir.identity import STATE_FILE
 
-    first, index = number == 1, number - 1
+    first = number == 1
+    index = number - 1
     http = {} if options.http_port is None else {"http.listen": f"127.0.0.1:{options.http_port + index}"}
     place = directory(options.data_dir, number)
     # A server that already has state keeps its existing id.

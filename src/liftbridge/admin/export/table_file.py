@@ -140,7 +140,8 @@ def _write_rows(
 
     from liftbridge.admin.export.table_csv import SafeCsvWriter
 
-    form, rows = options.format, 0
+    form = options.format
+    rows = 0
     with pa.RecordBatchReader.from_stream(table) as batches:
         with gate.passing():
             if form == "parquet":
@@ -165,12 +166,14 @@ def _write_rows(
 
 def _row_groups(batches: Any, size: int) -> Iterator[list[Any]]:
     """Group record batches into about `size` bytes each, since small row groups make Parquet slow to read."""
-    group, collected = [], 0
+    group = []
+    collected = 0
     for batch in batches:
         group.append(batch)
         collected += batch.nbytes
         if collected >= size:
             yield group
-            group, collected = [], 0
+            group = []
+            collected = 0
     if group:
         yield group

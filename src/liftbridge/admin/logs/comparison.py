@@ -68,7 +68,8 @@ async def compare_partition(
     client: lc.Client, directory: Path, name: str, contents: PartitionContents
 ) -> LogComparisonResult:
     """Compare the log in `directory` with the same partition of the stream `name`."""
-    found, damaged = LogComparisonResult(), OffsetRanges()
+    found = LogComparisonResult()
+    damaged = OffsetRanges()
 
     def note_damage(finding: InspectionFinding) -> None:
         if finding.first_offset is not None and finding.next_offset is not None:
@@ -109,7 +110,8 @@ async def _messages(
     client: lc.Client, stream: str, partition: int, contents: PartitionContents, lost: OffsetRanges
 ) -> AsyncIterator[Message]:
     """Yield the committed messages of a partition, skipping damaged ranges and adding them to `lost`."""
-    offset, last = contents.first_offset, contents.high_watermark
+    offset = contents.first_offset
+    last = contents.high_watermark
     while 0 <= offset <= last:
         try:
             async with client.subscribe(stream, partition, start=offset, stop=last) as messages:

@@ -187,9 +187,11 @@ def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repai
         raise CommandError(
             f"{partition}: no segment header identifies the stream; restore one segment file from a copy"
         )
-    key, data_dir = (inspector.stream_id, inspector.partition), partition.absolute().parent.parent.parent
+    key = (inspector.stream_id, inspector.partition)
+    data_dir = partition.absolute().parent.parent.parent
     with _lock_data_directory(partition):
-        manifest, streams = load_manifest(data_dir), _stored_streams(data_dir)
+        manifest = load_manifest(data_dir)
+        streams = _stored_streams(data_dir)
         entry = manifest.get(key) if log_key(partition.absolute()) == key else None
         # Without the metadata, leave the decision to the server that the manifest belongs to.
         replicated = entry is not None

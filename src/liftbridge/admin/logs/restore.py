@@ -53,7 +53,8 @@ class LogRestorer:
         self._logs = {int(partition_directory(each).name): each.absolute() for each in partitions}
         self._directory = partition_directory(partitions[0]).parent
         self._data_dir = self._directory.parent.parent
-        self._offset, self._reporter = offset, reporter
+        self._offset = offset
+        self._reporter = reporter
         self._read: Mapping[PartitionKey, int] = {}
 
     async def run(self, client: lc.Client, choices: RestoreOptions, call_timeout: float | None) -> int:
@@ -72,7 +73,8 @@ class LogRestorer:
             each.next_offset > 0 for each in (await client.cluster.contents([choices.name])).values()
         ):
             return await self._append(client, stream, choices.name)
-        description, sources = _description_of(stream, self._logs), [(stream, self._logs, self._offset)]
+        description = _description_of(stream, self._logs)
+        sources = [(stream, self._logs, self._offset)]
         blocks = list[Block]()
         if (dead := metadata.streams.get(stream.name + DEAD_LETTER_SUFFIX)) is not None:
             directory = self._directory.with_name(str(dead.stream_id)) / "0"
@@ -116,10 +118,8 @@ class LogRestorer:
         )
         count = 0
         for block in self._blocks((), [(source, self._logs, self._offset)]):
-            number, messages = (
-                block.messages.partition,
-                [*map(api_pb2.Message.FromString, block.messages.messages)],
-            )
+            number = block.messages.partition
+            messages = [*map(api_pb2.Message.FromString, block.messages.messages)]
             async with client.publisher(name) as publisher:
                 acks = await publisher.send_batch([_outgoing(each, number) for each in messages])
                 for message, ack in zip(messages, acks, strict=True):
@@ -162,7 +162,8 @@ class LogRestorer:
 
     def _infer_stream(self, name: str) -> StreamRecord:
         """Return a stream with one replica, whose subject and kind are those of the first message."""
-        subject, settings = name, StreamSettings()
+        subject = name
+        settings = StreamSettings()
         for number, log in self._logs.items():
             if first := next(read_records(LogInspector(log, live=True), lambda _: None), None):
                 subject = first.subject.decode(errors="replace").removesuffix(f".{number}" if number else "")
@@ -193,9 +194,11 @@ class LogRestorer:
         inspector = LogInspector(
             log, promised=promise_of(log), live=True, first_offset=max(offset, partition.purged)
         )
-        where, erased = {"stream": stream.name, "partition": partition.id}, set(partition.erasures.offsets)
+        where = {"stream": stream.name, "partition": partition.id}
+        erased = set(partition.erasures.offsets)
         erased_keys = ErasedKeys(map(ERASED_KEY.unpack, partition.erasures.keys))
-        pending, size = list[bytes](), 0
+        pending = list[bytes]()
+        size = 0
         for record in read_records(inspector, on_damage):
             if record.offset in erased or erased_keys.covers(record.key or b"", record.offset):
                 continue
@@ -213,7 +216,8 @@ class LogRestorer:
             size += len(pending[-1])
             if size >= BLOCK_BYTES and not record.continued:
                 yield Block(messages={**where, "messages": pending})
-                pending, size = [], 0
+                pending = []
+                size = 0
         yield Block(messages={**where, "messages": pending})
         read = self._read.get((stream.stream_id, partition.id), 0)
         end = max(inspector.next_offset or 0, partition.purged, partition.erasures.end, read)

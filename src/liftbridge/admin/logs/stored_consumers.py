@@ -54,7 +54,8 @@ class StoredConsumerState:
                 self._add_cursor(key, value)
 
     def _add_cursor(self, key: bytes, value: bytes) -> None:
-        name, position = parse_key(key), decode(value)
+        name = parse_key(key)
+        position = decode(value)
         if not value or name is None or name.stream not in self.metadata.streams:
             return
         if is_current(self.metadata, name.stream, position):

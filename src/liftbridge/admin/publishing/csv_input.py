@@ -68,7 +68,8 @@ class CsvReader:
         # The extra line shows an open quote as an error that is raised beyond the last line.
         texts = (each.decode() for each in [*lines, bytearray()])
         rows = csv.reader(texts, delimiter=separator, skipinitialspace=spaced, strict=True)
-        found, used = list[tuple[int, Any]](), 0
+        found = list[tuple[int, Any]]()
+        used = 0
         try:
             for row in rows:
                 if any(map(str.strip, row)) and (message := self._take(row)):
@@ -133,7 +134,8 @@ class CsvReader:
         )
         if self._key_column and key is None:
             raise ValueError(f"there is no column {wanted!r} for --key-column; the first row has {names}")
-        self._names, self._key_column = names, key
+        self._names = names
+        self._key_column = key
         self._is_table = set(names) >= _EXPORT_MARKS and "value_bytes" not in names
         if self._dialect.doubtful:
             self._warn(f"cells are split at {self._dialect.separator!r}; --separator names another separator")

@@ -102,10 +102,12 @@ class RecordSplitter:
         found: list[bytes] = []
         if others:
             found = [b"".join(self._rest), *others[:-1]]
-            self._rest, self._size = [others[-1]], len(others[-1])
+            self._rest = [others[-1]]
+            self._size = len(others[-1])
         if last and (self._size or self._end is None):
             found.append(b"".join(self._rest))
-        before, self._number = self._number, self._number + len(found)
+        before = self._number
+        self._number = self._number + len(found)
         return list(enumerate(found, before + 1))
 
 
@@ -270,7 +272,8 @@ def _message_of(document: Any, defaults: MessageDefaults) -> Outgoing:
     if not isinstance(headers, dict):
         raise ValueError("headers must be an object")  # noqa: TRY004
     found = {name: _header(name, value) for name, value in headers.items()}
-    value, key = _bytes(document, "value"), _bytes(document, "key")
+    value = _bytes(document, "value")
+    key = _bytes(document, "key")
     if value is None:
         raise ValueError("there is no value field in the JSON object")
     headers = {**found, **(defaults.headers or {})}

@@ -28,7 +28,9 @@ class JsonObject(dict[str, Any]):
 
     def text_of(self, name: str) -> str:
         """Return the source text of a member."""
-        decode, end, texts = json.JSONDecoder().raw_decode, 0, {}
+        decode = json.JSONDecoder().raw_decode
+        end = 0
+        texts = {}
         while before := _BEFORE_NAME.match(self.text, end):
             member, end = decode(self.text, before.end())
             colon = _COLON.match(self.text, end)
@@ -60,7 +62,8 @@ class JsonReader:
         try:
             text = self._decoder.decode(chunk, last)
         except UnicodeDecodeError as error:
-            text, wrong = error.object[: error.start].decode(), error
+            text = error.object[: error.start].decode()
+            wrong = error
         self._parts.append(text)
         self._size += len(text)
         if self._size < self._wanted and not last and wrong is None:
@@ -98,7 +101,8 @@ class JsonReader:
         if wrong is not None:
             found.append((self._line, wrong))
         rest = text[position:]
-        self._parts, self._size = [rest], len(rest)
+        self._parts = [rest]
+        self._size = len(rest)
         self._wanted = 2 * len(rest) if len(rest) > _LARGE_VALUE_SIZE else 0
         return found
 

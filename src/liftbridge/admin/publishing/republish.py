@@ -126,7 +126,9 @@ async def publish(client: lc.Client, plan: RepublishPlan) -> Ack:
 
     If the message is published on a subject, the ack may come from any stream that records that subject.
     """
-    value, key, headers = plan.message.value, plan.message.key, plan.message.headers
+    value = plan.message.value
+    key = plan.message.key
+    headers = plan.message.headers
     if plan.subject:
         ack = await client.publish_to_subject(plan.subject, value, key=key, headers=headers)
     else:

@@ -50,12 +50,14 @@ class Utf8Transcoder:
             wrong = f"{self._name}: it is not {self._encoding} throughout ({error.reason}); check --encoding"
             raise CommandError(wrong, ExitStatus.USAGE) from None
         if text and self._head is not None:
-            text, self._head = text.removeprefix("\ufeff"), None
+            text = text.removeprefix("\ufeff")
+            self._head = None
         return text.encode(errors="surrogatepass")
 
     def _find_mark(self, begin: bytes) -> bytes:
         """Detect the encoding from the first bytes, and return them without the byte order mark."""
-        self._encoding, self._head = "utf-8", None
+        self._encoding = "utf-8"
+        self._head = None
         for mark, encoding in BYTE_ORDER_MARKS:
             if begin.startswith(mark):
                 if encoding != "utf-8":

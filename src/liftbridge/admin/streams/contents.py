@@ -87,7 +87,8 @@ def partition_of(info: PartitionInfo, contents: Contents | None, key: tuple[str,
         return PartitionSummary(
             info, found.high_watermark, newest, found.stored, found.last_received, problem, found
         )
-    received, newest = info.received.latest, info.newest_offset
+    received = info.received.latest
+    newest = info.newest_offset
     if contents is not None and newest < 0:
         # Either the partition is empty, or the contacted server has no replica of it.
         return PartitionSummary(info, None, None, None, received, problem)
@@ -143,7 +144,8 @@ def problem_document(problem: Problem) -> dict[str, object]:
 
 async def find_dead_letters(client: lc.Client, name: str, done: lc.Erasure) -> list[int] | None:
     """Return the offsets of dead letters that hold copies of erased messages, or None if the search fails."""
-    dead, jobs = name + DEAD_LETTER_SUFFIX, {b"%d" % each for each in done.offsets}
+    dead = name + DEAD_LETTER_SUFFIX
+    jobs = {b"%d" % each for each in done.offsets}
     headers = {f"{DEAD_LETTER_HEADER}Partition": b"%d" % done.partition, f"{DEAD_LETTER_HEADER}Offset": None}
     if len(jobs) == 1:
         headers[f"{DEAD_LETTER_HEADER}Offset"] = next(iter(jobs))

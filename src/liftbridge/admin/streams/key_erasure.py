@@ -37,7 +37,8 @@ class KeyErasureReport:
     @property
     def notes(self) -> list[str]:
         """The other streams in which the key may have to be erased."""
-        notes, dead = [], plain(self.stream + DEAD_LETTER_SUFFIX)
+        notes = []
+        dead = plain(self.stream + DEAD_LETTER_SUFFIX)
         if self.has_dead_letters:
             notes.append(f"dead letters may have copies: erase the key in stream {dead} too")
         if not all(each.offsets for each in self.partitions):
@@ -48,7 +49,8 @@ class KeyErasureReport:
 
 async def erase_key(client: lc.Client, stream: str, key: bytes, *, wait: float = 60.0) -> KeyErasureReport:
     """Erase a key, and wait up to `wait` seconds for the replicas. Raises LiftbridgeError."""
-    done, dead = await client.cluster.erase_key(stream, key, wait=wait), stream + DEAD_LETTER_SUFFIX
+    done = await client.cluster.erase_key(stream, key, wait=wait)
+    dead = stream + DEAD_LETTER_SUFFIX
     try:
         has_dead_letters = dead in (await client.metadata([dead])).streams
     except lc.LiftbridgeError:

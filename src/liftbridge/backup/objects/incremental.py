@@ -140,7 +140,8 @@ class _PartitionBackupChunker:
 
     def _append(self, messages: Sequence[bytes], block: backup_pb2.Block) -> None:
         """Add some or all messages of a block to the object."""
-        stored, parse = self._object, api_pb2.Message.FromString
+        stored = self._object
+        parse = api_pb2.Message.FromString
         if not self._blocks:
             first = parse(messages[0])
             stored.first_offset = first.offset
@@ -151,7 +152,8 @@ class _PartitionBackupChunker:
         stored.messages += len(messages)
         stored.checksum = checksum_of(messages, stored.checksum)
         if len(messages) < len(block.messages.messages):
-            name, number = self._partition.stream, self._partition.partition
+            name = self._partition.stream
+            number = self._partition.partition
             block = backup_pb2.Block(messages={"stream": name, "partition": number, "messages": messages})
         self._blocks.append(block)
         self._size += sum(map(len, messages))
@@ -160,7 +162,8 @@ class _PartitionBackupChunker:
         """Finish the current object, and upload it unless the previous backup has an equal one."""
         if not self._blocks:
             return
-        new, blocks = self._object, self._blocks
+        new = self._object
+        blocks = self._blocks
         self._begin()
         if self._old and _content(self._old[0]) == _content(new):
             self._partition.objects.append(self._old[0])
@@ -204,7 +207,8 @@ class IncrementalBackup(StreamExporter):
             for number, old in self._old_partitions(name).items():
                 if number not in self.manifest.partitions.get(name, ()):
                     kept = self._new_partition(name, number, old.first_offset, old)
-                    kept.compacted, kept.erasures = old.compacted, old.erasures
+                    kept.compacted = old.compacted
+                    kept.erasures = old.erasures
                     kept.knows_expiry = old.knows_expiry
                     kept.objects.extend(filter(self._is_usable, old.objects))
 
@@ -278,7 +282,8 @@ class IncrementalBackup(StreamExporter):
             now = time.time_ns()
             kept = list(takewhile(lambda each: not 0 < each.expires <= now, objects))
             new.objects.extend(kept)
-            start, usable = kept[-1].last_offset + 1 if kept else found.first_offset, objects[len(kept) :]
+            start = kept[-1].last_offset + 1 if kept else found.first_offset
+            usable = objects[len(kept) :]
             advance(start - found.first_offset)
             found = replace(found, first_offset=start)
         self._cutter = _PartitionBackupChunker(new, usable, self._uploads)

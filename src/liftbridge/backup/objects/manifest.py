@@ -30,8 +30,10 @@ from liftbridge.backup.objects.store import ObjectStore
 from liftbridge.broker.stream_state.messages import checksum_of
 from liftbridge.proto import backup_pb2
 
-MANIFESTS, DATA = "backups", "data"
-_MANIFEST_MAGIC, _DATA_MAGIC = b"LBMANIFE", b"LBOBJECT"
+MANIFESTS = "backups"
+DATA = "data"
+_MANIFEST_MAGIC = b"LBMANIFE"
+_DATA_MAGIC = b"LBOBJECT"
 _MANIFEST_NAME = re.compile(rf"{MANIFESTS}/([0-9]{{10}})")
 _DATA_NAME = re.compile(rf"{DATA}/([0-9]{{10}})/[0-9a-f]{{32}}")
 _SUMMARY_BYTES = 4096
@@ -84,7 +86,8 @@ class BackupManifest:
     @classmethod
     def load(cls, store: ObjectStore, number: int) -> BackupManifest:
         """Download and parse a manifest. Raises ObjectMissingError and BackupFileError."""
-        manifest, name = cls(), manifest_name(number)
+        manifest = cls()
+        name = manifest_name(number)
         for block in read_blocks(io.BytesIO(store.get(name)), f"{store}/{name}", _MANIFEST_MAGIC):
             manifest.add(block)
         return manifest

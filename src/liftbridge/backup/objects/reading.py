@@ -205,10 +205,8 @@ def _trimmed(
 ) -> Iterator[list[backup_pb2.Block]]:
     """Yield the `contents` of `objects` without purged, erased or already yielded messages."""
     erased = manifest.erased.get((partition.stream, partition.partition), backup_pb2.Erasures())
-    first, keys = (
-        partition.first_offset,
-        ErasedKeys(map(ERASED_KEY.unpack, keys_at(erased.keys, erased.offsets))),
-    )
+    first = partition.first_offset
+    keys = ErasedKeys(map(ERASED_KEY.unpack, keys_at(erased.keys, erased.offsets)))
     for each in objects:
         blocks = next(contents)
         gone = {offset for offset in erased.offsets if each.first_offset <= offset <= each.last_offset}
@@ -240,7 +238,8 @@ def _joined(before: BackupManifest, after: BackupManifest, until: int) -> Backup
     deleted = {gap.stream for gap in after.gaps if gap.deleted}
     latest = set[str]()  # the streams whose state is taken from the later backup
     for name in sorted({**before.streams, **after.streams}):
-        old, new = before.streams.get(name), after.streams.get(name)
+        old = before.streams.get(name)
+        new = after.streams.get(name)
         if old is None:
             assert new is not None
             # Skip a stream that did not exist yet at `until`. Its creation time alone does not prove that,

@@ -225,13 +225,16 @@ class ObjectStore:
             elif "status code: 503" in str(error):
                 kind = _StorageBusyError
             elif isinstance(error, FileNotFoundError) and not _NO_BUCKET.search(str(error)):
-                kind, why, status = ObjectMissingError, "there is no such object", BackupFailureKind.NOT_FOUND
+                kind = ObjectMissingError
+                why = "there is no such object"
+                status = BackupFailureKind.NOT_FOUND
         # Raised outside the handler, so that the library's error does not become its `__context__`.
         raise kind(f"cannot {doing} {self}: {self._without_secrets(why)}", status)
 
     def _cause(self, text: str, *, deleting: bool) -> tuple[str, BackupFailureKind]:
         """Translate the library's error text into a cause with a remedy, and the kind of failure."""
-        provider, endpoint = self._provider, self._endpoint or "the storage"
+        provider = self._provider
+        endpoint = self._endpoint or "the storage"
         if _NO_CREDENTIALS.search(text):
             advice = f"set {provider.credentials}, or give this machine a role"
             profiles = "; profiles in ~/.aws are not read" if provider.prefix == "AWS_" else ""
@@ -282,7 +285,8 @@ class ObjectStore:
 
     def _refusal(self, text: str, status: int) -> tuple[str, BackupFailureKind]:
         """Return advice for an HTTP error response, as the end of a sentence, and the kind of failure."""
-        code, credentials = _tag("Code", text), self._provider.credentials
+        code = _tag("Code", text)
+        credentials = self._provider.credentials
         if code in _ADVICE:
             return f"; {_ADVICE[code][0]}", _ADVICE[code][1]
         if "Content-MD5" in text or "Object Lock" in text:

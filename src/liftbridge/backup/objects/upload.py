@@ -126,7 +126,8 @@ class BackupAttempt:
 
     async def make(self, names: Sequence[str], *, deletions: bool) -> BackupError | None:
         """Upload the objects and the manifest. Return the error that describes any gaps, or None."""
-        store, summary = self.store, self.summary
+        store = self.store
+        summary = self.summary
         base = await _blocking(self._base)
         await self._check_base(base, names)
         listed = await _blocking(store.list, DATA)
@@ -144,7 +145,8 @@ class BackupAttempt:
             )
             await backup.run()
         fault = backup.fault(deletions=deletions)
-        self.messages, self.saved = uploads.messages, backup.saved
+        self.messages = uploads.messages
+        self.saved = backup.saved
         self._summarize(backup.manifest, complete=fault is None)
         await _blocking(self._commit, backup.manifest)
         # Interrupted attempts may have left objects under this backup's number or the previous one. Both
@@ -193,8 +195,10 @@ class BackupAttempt:
 
     def _summarize(self, manifest: BackupManifest, *, complete: bool) -> None:
         summary = manifest.summary = self.summary
-        summary.created, summary.cluster_id = manifest.header.created, manifest.header.cluster_id
-        summary.complete, summary.streams = complete, len(self.saved)
+        summary.created = manifest.header.created
+        summary.cluster_id = manifest.header.cluster_id
+        summary.complete = complete
+        summary.streams = len(self.saved)
         for partition in manifest.all_partitions():
             for each in partition.objects:
                 summary.messages += min(each.messages, each.last_offset + 1 - partition.first_offset)
@@ -203,7 +207,8 @@ class BackupAttempt:
 
     def _commit(self, manifest: BackupManifest) -> None:
         """Create the manifest. Raises BackupError if another backup was faster."""
-        store, number = self.store, self.summary.number
+        store = self.store
+        number = self.summary.number
         if max(manifests.numbers(store), default=0) >= number:
             raise self._overtaken()
         try:
@@ -230,7 +235,8 @@ class BackupAttempt:
 
     def clean_up(self, lease: StorageLease, keep: int | None) -> list[int]:
         """Delete leftovers of interrupted attempts, and old backups. Return the deleted backups' numbers."""
-        store, number = self.store, self.summary.number
+        store = self.store
+        number = self.summary.number
         try:
             if keep is not None:
                 return prune(store, lease, keep, self._reporter.note)

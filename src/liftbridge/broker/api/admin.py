@@ -179,7 +179,8 @@ class ClusterAdmin:
         found = []
         streams: dict[uuid.UUID, list[int]] = {}
         for where, wanted_leader in wanted.items():
-            stream, partition = self._controller.state.stream_by_id(where[0]), self._partition(where)
+            stream = self._controller.state.stream_by_id(where[0])
+            partition = self._partition(where)
             if stream is None or partition is None:
                 continue
             reason = ""
@@ -205,7 +206,8 @@ class ClusterAdmin:
 
         If `leader` is empty, return why no broker can.
         """
-        partition, registry = self._partition(where), self._controller.state.registry
+        partition = self._partition(where)
+        registry = self._controller.state.registry
         if partition is None:
             return "the stream was deleted"
         if not leader:
@@ -367,7 +369,8 @@ class ClusterAdmin:
         """Start distributing replicas and leaderships evenly, unless `dry_run`. Returns the planned moves."""
         await self._controller.refresh()
         state = self._controller.state
-        streams, brokers = list(state.streams.values()), list(state.brokers.values())
+        streams = list(state.streams.values())
+        brokers = list(state.brokers.values())
         planned = await trio.to_thread.run_sync(plan, streams, brokers)
         moves = [
             PlannedReplicaMove(

@@ -428,7 +428,8 @@ class ApiServicer(PublishServicer):
     async def FetchKey(
         self, input_message: api_pb2.FetchKeyRequest, request: RpcRequest
     ) -> EncodedGrpcMessages:
-        name, state = input_message.stream, self._controller.state
+        name = input_message.stream
+        state = self._controller.state
         if name not in state.streams or not state.stream(name).settings.is_keyed:
             await self._catch_up()
         key_reads.check_keyed(state.stream(name))

@@ -126,7 +126,8 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def ReassignPartitions(
         self, input_message: cluster_pb2.ReassignPartitionsRequest, request: RpcRequest
     ) -> cluster_pb2.ReassignPartitionsResponse:
-        stream, moves = input_message.stream, list(map(_move_of, input_message.moves))
+        stream = input_message.stream
+        moves = list(map(_move_of, input_message.moves))
         if bool(moves) == bool(stream):
             raise invalid("give either moves, or a stream and its replication factor")
         if stream:
@@ -193,7 +194,8 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     ) -> cluster_pb2.RestoreMessagesResponse:
         if self._quotas is not None and input_message.messages:
             streams = self._controller.state.streams.keys() & {input_message.stream}
-            size, count = input_message.ByteSize(), len(input_message.messages)
+            size = input_message.ByteSize()
+            count = len(input_message.messages)
             await self._quotas.wait(request.context, size, streams, count)
         next_offset = await self._restoring.store(input_message)
         return cluster_pb2.RestoreMessagesResponse(next_offset=next_offset)

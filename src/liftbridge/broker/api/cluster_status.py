@@ -54,7 +54,8 @@ async def describe_cluster(
     upgrade: UpgradeManager,
 ) -> cluster_pb2.StatusResponse:
     """Build the cluster status. Without a controller, it shows the last metadata that this server knew."""
-    state, core = controller.state, controller.consensus.core
+    state = controller.state
+    core = controller.consensus.core
     controller_node = None
     with suppress(MetadataError):
         await controller.refresh(REFRESH_TIMEOUT)

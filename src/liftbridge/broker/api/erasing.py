@@ -94,7 +94,8 @@ class EraseHandler:
         elif request.offsets:
             raise invalid("specify either a key or offsets")
         await self._controller.refresh()
-        offsets, unsearched = sorted(set(request.offsets)), dict[str, str]()
+        offsets = sorted(set(request.offsets))
+        unsearched = dict[str, str]()
         if request.key:
             offsets, unsearched = await self._find_key(request, context.deadline)
         empty = set(offsets).intersection(self._resolve(request)[1].erasures.offsets)
@@ -254,7 +255,8 @@ class EraseHandler:
     ) -> internal_pb2.ErasurePlan:
         """Ask the leader to check the sorted `offsets`. Raises MetadataError unless all are committed."""
         stream, metadata = self._resolve(request)
-        state, where = self._controller.state, f"partition {metadata.id} of stream {stream.name!r}"
+        state = self._controller.state
+        where = f"partition {metadata.id} of stream {stream.name!r}"
         # Fail before sending any request if a server of the cluster is too old.
         operation = EraseMessagesOperation(stream.name, stream.stream_id, metadata.id, (), 0)
         check_level(operation, state.feature_level, state.brokers.values())
@@ -351,7 +353,8 @@ class EraseHandler:
         partition = self._replica(question)
         if partition is None or partition.leader_role is None or not partition.established:
             return internal_pb2.ErasurePlan()
-        log, floor = partition.log, partition.replica_log.start_offset
+        log = partition.log
+        floor = partition.replica_log.start_offset
         ids = filter(None, map(log.deduplication.id_at, question.offsets))
         plan = internal_pb2.ErasurePlan(
             leads=True,

@@ -139,9 +139,12 @@ def _read(log: Log, offset: int) -> _Response:
         copy.reason = error.reason
         return found
     if batch is None:
-        found.state, copy.state = "removed" if offset < log.start_offset else "empty", "absent"
+        found.state = "removed" if offset < log.start_offset else "empty"
+        copy.state = "absent"
         return found
-    found.state, copy.state, copy.digest = "stored" if frame else "expired", "stored", digests[8:]
+    found.state = "stored" if frame else "expired"
+    copy.state = "stored"
+    copy.digest = digests[8:]
     copy.file, copy.position, header = batch[0].name, batch[1], parse_batch_header(batch[2])
     if frame:
         message = api_pb2.Message.FromString(frame[PREFIX_SIZE:])
@@ -174,11 +177,13 @@ def _merge_responses(metadata: PartitionRecord, answers: Mapping[str, _Response]
         return is_silent, broker != metadata.leader, broker not in metadata.isr
 
     source = min(answers, key=rank)
-    best, digest = answers[source], answers[source].replicas[0].digest
+    best = answers[source]
+    digest = answers[source].replicas[0].digest
     response = _Response(partition=metadata.id, state=best.state, source=source)
     if rank(source)[0]:
         damaged = any(each.state == "damaged" for each in answers.values())
-        response.state, response.source = "damaged" if damaged else "unknown", ""
+        response.state = "damaged" if damaged else "unknown"
+        response.source = ""
     if offset in metadata.erasures.offsets:
         response.state = "erased"
     elif offset < metadata.purged:

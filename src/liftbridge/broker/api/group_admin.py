@@ -198,7 +198,8 @@ class GroupAdmin:
 
 def describe_members(entry: cluster_pb2.GroupDescription, group: ConsumerGroupRecord, only: str = "") -> None:
     """Add a group's members to its description. `only` restricts members and assignments to one stream."""
-    entry.coordinator, entry.epoch = group.coordinator, group.epoch
+    entry.coordinator = group.coordinator
+    entry.epoch = group.epoch
     for member in group.members.values():
         if not only or only in member.share:
             described = entry.members.add(consumer=member.consumer_id)

@@ -58,7 +58,8 @@ class StreamKeying:
         controller = self._controller
         await controller.refresh()
         controller.state.check(operation := edit(controller.state))
-        stream, checked = controller.state.stream(operation.name), dict[int, int]()
+        stream = controller.state.stream(operation.name)
+        checked = dict[int, int]()
         await controller.require_level(level_of(operation), "keyed streams")
         if stream.settings.is_keyed:
             await self._check(stream, checked)  # an interrupted edit without a fence may have missed a key
@@ -115,7 +116,8 @@ class StreamKeying:
 
     async def _check(self, stream: StreamRecord, checked: dict[int, int]) -> None:
         """Check the messages from the offsets in `checked` on, and advance these. Raises MetadataError."""
-        state, refusal = self._controller.state, f"stream {stream.name!r} fails the check for keyed streams"
+        state = self._controller.state
+        refusal = f"stream {stream.name!r} fails the check for keyed streams"
         left = set(range(len(stream.partitions))) if len(stream.partitions) > 1 else set()
 
         async def resume_paused(numbers: Iterable[int]) -> None:
@@ -154,15 +156,19 @@ class StreamKeying:
 
     async def _answer(self, question: internal_pb2.KeyCheckQuestion) -> internal_pb2.KeyCheckAnswer:
         await self._controller.consensus.wait_applied(question.applied)
-        stream_id, until = decode_stream_id(question.stream_id), trio.current_time() + SCAN_SECONDS
+        stream_id = decode_stream_id(question.stream_id)
+        until = trio.current_time() + SCAN_SECONDS
         answer = internal_pb2.KeyCheckAnswer()
         for check in question.partitions:
             partition = await self._streams.ready_leader(stream_id, check.partition)
             if partition is None or not partition.established:
                 continue  # the sender retries
             committed = partition.replica_log.high_watermark + 1
-            log, count, misplaced = partition.log, len(partition.stream.partitions), -1
-            check.offset, end = max(check.offset, partition.replica_log.start_offset), log.next_offset
+            log = partition.log
+            count = len(partition.stream.partitions)
+            misplaced = -1
+            check.offset = max(check.offset, partition.replica_log.start_offset)
+            end = log.next_offset
             try:
                 while check.offset < end and misplaced < 0 and trio.current_time() < until:
                     misplaced, check.offset = await trio.to_thread.run_sync(

@@ -87,7 +87,8 @@ class MetadataResponseBuilder:
         `authority` is the address that the client has dialled. Returns the response with its length prefix.
         """
         dialled = parse_authority(authority)
-        own, network = self._address_for(dialled), self._external.place_of(dialled)
+        own = self._address_for(dialled)
+        network = self._external.place_of(dialled)
         if not request.streams:
             if (own, network) not in self._everything:
                 if len(self._everything) >= MAX_SHARED_RESPONSES:
@@ -168,7 +169,8 @@ class MetadataResponseBuilder:
 
     async def _describe_streams(self, names: Sequence[str]) -> list[bytes]:
         """Return the encoded `StreamMetadata` entry of each named stream."""
-        entries, checked = [], 0
+        entries = []
+        checked = 0
         async with self._encoding:
             for name in names:
                 stream = self._state.streams.get(name)
@@ -377,7 +379,8 @@ def parse_authority(authority: str) -> Address | None:
     """Return the lower-case host and the port that a client dialled, or None if it sent no valid address."""
     try:
         parts = urlsplit(f"//{authority}")
-        host, port = parts.hostname, parts.port
+        host = parts.hostname
+        port = parts.port
     except ValueError:
         return None  # not every client sends an address
     return (host, port) if host and port else None

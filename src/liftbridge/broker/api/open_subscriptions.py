@@ -49,7 +49,8 @@ class _OpenSubscription:
     @property
     def lag(self) -> int:
         """The number of committed offsets that are still to be sent."""
-        replica_log, stop = self.partition.replica_log, self.wanted.stop
+        replica_log = self.partition.replica_log
+        stop = self.wanted.stop
         if not replica_log.is_open:
             return 0  # the call ends as soon as the client has read what was already sent
         if self.wanted.reverse:
@@ -75,10 +76,8 @@ class SubscriptionRegistry:
         context: CallContext,
     ) -> Iterator[None]:
         """Register a subscription for the duration of the block."""
-        name, entry = (
-            partition.stream.name,
-            _OpenSubscription(partition, wanted, consumer, context, time.time_ns()),
-        )
+        name = partition.stream.name
+        entry = _OpenSubscription(partition, wanted, consumer, context, time.time_ns())
         entries = self._by_stream.setdefault(name, set())
         entries.add(entry)
         try:

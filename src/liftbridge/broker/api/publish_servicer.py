@@ -234,7 +234,8 @@ class PublishServicer(api_grpc.APIServicer):
         self, owner: Owner, rpc: InlineUnaryCall, kind: PublishCallKind
     ) -> PublishCall[Owner] | None:
         """Open a pipeline call, or return None if the client must be authenticated first."""
-        authorizer, version = self._authorizer, self._publisher.routes.version
+        authorizer = self._authorizer
+        version = self._publisher.routes.version
         if authorizer is None and self._quotas.publishing is None:
             return self._publisher.open(owner, kind)
         caller = self._inline_callers.get(rpc.connection)
@@ -376,7 +377,8 @@ class PublishServicer(api_grpc.APIServicer):
         `PublishAsync`, and a stream name in that text could cause a false match.
         """
         error = api_pb2.PublishResponse.FromString(answer[PREFIX_SIZE:]).asyncError
-        status, text = _STATUS_OF_ERROR.get(error.code, Reason.UNKNOWN), error.message
+        status = _STATUS_OF_ERROR.get(error.code, Reason.UNKNOWN)
+        text = error.message
         # An error without a specific reason has the name of its code, which differs in a unary call.
         reason = Reason.__members__.get(error.reasonCode, status)
         if reason is reason.code:

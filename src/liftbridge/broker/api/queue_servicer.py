@@ -42,7 +42,8 @@ MAX_CREDIT = 10_000
 # The maximum length of each list of jobs in a request. It also bounds the queued notifications about jobs
 # that a worker has lost: if there are more than `2 * MAX_OFFSETS`, the worker's call fails.
 MAX_OFFSETS = 50_000
-MIN_LEASE_MS, MAX_LEASE_MS = 1000, 3_600_000
+MIN_LEASE_MS = 1000
+MAX_LEASE_MS = 3_600_000
 MAX_DELIVER = 1_000_000
 MAX_AFTER_MS = 10 * 366 * 86_400_000
 FIRST_REQUEST_TIMEOUT = 60.0
@@ -123,7 +124,8 @@ class QueueServicer(queue_grpc.QueueServicer):
     @forwarded
     async def Extend(self, input_message: pb.ExtendRequest, request: RpcRequest) -> pb.ExtendResponse:
         _check_worker(input_message)
-        stream, group = input_message.stream, input_message.group
+        stream = input_message.stream
+        group = input_message.group
         queue = await self._queues.get((stream, input_message.partition, group), create=False)
         if queue is None:
             raise rpc_error(Reason.QUEUE_NOT_FOUND, f"stream {shown(stream)} has no queue {shown(group)}")
@@ -197,7 +199,8 @@ def _take(queue: RunningQueue, sender: WorkResponseSender, data: bytes | bytearr
 
 def _handle(queue: RunningQueue, sender: WorkResponseSender, requests: list[pb.WorkRequest]) -> None:
     queue.check()
-    call, moment = sender.call, now()
+    call = sender.call
+    moment = now()
     try:
         for request in requests:
             if call.ended or sender.failed:
@@ -211,7 +214,9 @@ def _handle(queue: RunningQueue, sender: WorkResponseSender, requests: list[pb.W
 
 
 def _decode(data: bytes | bytearray | memoryview) -> list[pb.WorkRequest]:
-    requests, at, whole = [], 0, bytes(data)
+    requests = []
+    at = 0
+    whole = bytes(data)
     while at < len(whole):
         begin = at + PREFIX_SIZE
         at = begin + PREFIX.unpack_from(whole, at)[1]

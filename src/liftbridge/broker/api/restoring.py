@@ -120,7 +120,8 @@ class RestoreHandler:
         if page.problem and not request.partial:
             text = f"the cursors of stream {stream.name!r} cannot be read completely: {page.problem}"
             raise MetadataError(Reason.INTERNAL, text)
-        response.problem, response.last = page.problem, page.after
+        response.problem = page.problem
+        response.last = page.after
         return response
 
     # -- restoring ---------------------------------------------------------------------------------------
@@ -132,7 +133,8 @@ class RestoreHandler:
         """
         try:
             description = backup_pb2.Stream.FromString(request.description)
-            definition, subjects = definition_of(description), subjects_of(description)
+            definition = definition_of(description)
+            subjects = subjects_of(description)
             settings = carried_settings(
                 description,
                 requested_settings(request.settings),

@@ -50,8 +50,10 @@ _TOO_OLD = NoResponse("its version is too old", declined=True)
 
 def write_problem(entry: cluster_pb2.Problem, problem: PartitionHealthProblem) -> None:
     entry.cause = problem.cause.value
-    entry.reason, entry.advice = problem.reason, problem.advice
-    entry.stores, entry.reads = problem.stores, problem.reads
+    entry.reason = problem.reason
+    entry.advice = problem.advice
+    entry.stores = problem.stores
+    entry.reads = problem.reads
     entry.since = problem.since_ns
 
 
@@ -68,16 +70,15 @@ class ClusterHealthCollector:
     """The collector of problems and partition descriptions from this server and all others."""
 
     def __init__(self, services: ServiceRegistry) -> None:
-        self._services, self._access = services, services[AccessControlService]
+        self._services = services
+        self._access = services[AccessControlService]
         self._broker = services.data.server_id
         self._state = services[ClusterService].controller.state
         self._requests = services[ClusterService].cluster.requests
         self._confirmer = services[PartitionService].confirmer
         self._flusher = services[StorageService].flusher
-        self._streams, self._scrubber = (
-            services[PartitionService].streams,
-            services[PartitionService].scrubber,
-        )
+        self._streams = services[PartitionService].streams
+        self._scrubber = services[PartitionService].scrubber
         self._requests.serve(HEALTH, self._own_health)
         self._requests.serve(DESCRIBE, self._describe_own)
 
@@ -89,7 +90,8 @@ class ClusterHealthCollector:
         health.notices.extend(self._streams.standbys.notices())
         health.quotas.extend(self._services[QuotaService].reached())
         progress = self._scrubber.progress
-        health.stored_bytes, health.checked_bytes = progress.stored, progress.checked
+        health.stored_bytes = progress.stored
+        health.checked_bytes = progress.checked
         for each in self._services.problems():
             health.problems.add(**asdict(each), broker=self._broker)
         if kept := self._streams.remover.problem():
@@ -121,7 +123,8 @@ class ClusterHealthCollector:
         partition_id: int,
         problem: PartitionHealthProblem,
     ) -> None:
-        entry.stream, entry.partition = stream, partition_id
+        entry.stream = stream
+        entry.partition = partition_id
         write_problem(entry.problem, problem)
         entry.problem.broker = self._broker
 

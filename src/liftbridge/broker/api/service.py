@@ -72,9 +72,11 @@ class ApiService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._services = services
-        self._connections, self._cluster_service = services[ConnectionService], services[ClusterService]
+        self._connections = services[ConnectionService]
+        self._cluster_service = services[ClusterService]
         self._partitions = services[PartitionService]
-        cluster, controller = self._cluster_service.cluster, self._cluster_service.controller
+        cluster = self._cluster_service.cluster
+        controller = self._cluster_service.controller
         self._groups = ConsumerGroupManager(controller, services.config.groups)
         self._stream_admin = StreamAdmin(services)
         self._erasing = EraseHandler(services)
@@ -93,7 +95,9 @@ class ApiService(BaseServerService):
 
         Raises BootstrapError, InternalStreamError and ServerStartError.
         """
-        config, cluster_service, partitions = self._services.config, self._cluster_service, self._partitions
+        config = self._services.config
+        cluster_service = self._cluster_service
+        partitions = self._partitions
         await cluster_service.join(partitions.local, self._services[StorageService])
         publisher = InternalStreamPublisher(partitions.publisher, config.clustering.namespace)
         try:
@@ -125,10 +129,14 @@ class ApiService(BaseServerService):
 
     def _add_services(self, publisher: InternalStreamPublisher) -> None:
         """Create the components that depend on the internal streams, and register the gRPC servicers."""
-        config, partitions = self._services.config, self._partitions
+        config = self._services.config
+        partitions = self._partitions
         controller = self._cluster_service.controller
-        broker, state, streams = controller.broker, controller.state, partitions.streams
-        data, requests = self._services.data, self._cluster_service.cluster.requests
+        broker = controller.broker
+        state = controller.state
+        streams = partitions.streams
+        data = self._services.data
+        requests = self._cluster_service.cluster.requests
         internal = InternalPartitionAccessor(state, streams, partitions.pausing.ready)
         cursors = CursorStore(controller, internal, publisher, config.cursors.index_max_bytes, data.path)
         self.tasks.start_soon(retrying, "cursors", cursors.warm)

@@ -94,7 +94,8 @@ def warn_about_retention(config: ServerConfig, stream: StreamRecord) -> list[str
 
 
 def _warn_about_inherited_limits(stream: StreamRecord, log: LogOptions) -> list[str]:
-    own, remedies = stream.settings, {}
+    own = stream.settings
+    remedies = {}
     if log.retention_max_bytes and own.retention_max_bytes is None:
         remedies[f"limit of {log.retention_max_bytes:,} bytes"] = "--retention-max-bytes 0"
     if log.retention_max_messages and own.retention_max_messages is None:
@@ -151,11 +152,14 @@ class StreamAdmin:
 
         Waits for the leaders to subscribe to any new subjects, and warns if they do not or NATS refuses.
         """
-        added, removed = tuple(request.add_subjects), tuple(request.remove_subjects)
-        settings, reset = requested_settings(request.settings), requested_resets(request.reset)
+        added = tuple(request.add_subjects)
+        removed = tuple(request.remove_subjects)
+        settings = requested_settings(request.settings)
+        reset = requested_resets(request.reset)
         defaults = stored_defaults(self._config.streams).given()
         stored = {name: defaults[name] for name in reset if name in defaults and name not in settings.given()}
-        settings, reset = replace(settings, **stored), tuple(name for name in reset if name not in stored)
+        settings = replace(settings, **stored)
+        reset = tuple(name for name in reset if name not in stored)
 
         def operation(state: ClusterState) -> EditStreamOperation:
             stream = state.stream(request.stream)
@@ -326,7 +330,8 @@ class StreamAdmin:
             partition = await self._streams.ready_leader(stream_id, partition_id)
             if partition is None or partition.state is not ReplicaState.LEADING or not partition.established:
                 continue  # the sender retries
-            epoch, committed = partition.metadata.leader_epoch, partition.replica_log.high_watermark + 1
+            epoch = partition.metadata.leader_epoch
+            committed = partition.replica_log.high_watermark + 1
             try:
                 if question.by_time:
                     limit = await trio.to_thread.run_sync(partition.log.reader.offset_at_or_after, limit)

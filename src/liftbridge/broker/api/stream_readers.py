@@ -93,11 +93,9 @@ class DescribeReadersHandler:
             await self._controller.refresh()
         stream = self._state.stream(request.stream)
         partitions = frozenset(chosen_partitions(stream, request.partitions))
-        response, groups, cursors = (
-            _Response(),
-            _CursorPositions(of_groups=True),
-            _CursorPositions(of_groups=False),
-        )
+        response = _Response()
+        groups = _CursorPositions(of_groups=True)
+        cursors = _CursorPositions(of_groups=False)
         bounds: dict[StreamPartition, OffsetRange] = {}
 
         async def add_bounds() -> None:

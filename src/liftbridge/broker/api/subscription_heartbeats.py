@@ -36,7 +36,8 @@ class SubscriptionHeartbeats:
     __slots__ = ("_interval", "_request", "_scope", "_tasks", "confirmation")
 
     def __init__(self, request: RpcRequest, tasks: trio.Nursery) -> None:
-        self._request, self._tasks = request, tasks
+        self._request = request
+        self._tasks = tasks
         self._scope: trio.CancelScope | None = None
         self.confirmation: Metadata = ()
         header = metadata_value(request.context, HEARTBEAT_HEADER)

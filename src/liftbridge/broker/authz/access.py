@@ -94,7 +94,8 @@ class AccessControlService(BaseServerService):
             while True:
                 await self._asked.wait()
                 self._asked = trio.Event()
-                due, self._due = self._due, set()
+                due = self._due
+                self._due = set()
                 for files in due:
                     await trio.to_thread.run_sync(files.note_reading)
                 if not self._config.tls.enabled and self.authorizer is None:
@@ -107,7 +108,8 @@ class AccessControlService(BaseServerService):
                     self._reloaded()
 
     async def _reload_certificates(self, use_server_tls: UseTls, use_peer_tls: UseTls) -> None:
-        tls, clustering = self._config.tls, self._config.clustering
+        tls = self._config.tls
+        clustering = self._config.clustering
         try:
             context = await trio.to_thread.run_sync(server_ssl_context, tls)
             to_peers = await trio.to_thread.run_sync(peer_ssl_context, tls, clustering)

@@ -90,7 +90,8 @@ class AuditLog:
             self._end_period()
 
     def _end_period(self) -> None:
-        left_out, self._left_out = self._left_out, Counter()
+        left_out = self._left_out
+        self._left_out = Counter()
         self._lines = 0
         self._lines_of.clear()
         if left_out:

@@ -195,7 +195,8 @@ class RpcAuthorizer:
 
     def _objection(self, running: _AuthorizedCall) -> Status | None:
         """Return the status with which a subscription must end, or None if it is still allowed."""
-        client, peer = running.client, running.context.peer
+        client = running.client
+        peer = running.context.peer
         if self.client_of(running.context) != client:
             check, resource = running.needs[0]
             self.audit.denied(client, check.action, resource, peer, WRONG)
@@ -321,7 +322,8 @@ class RpcAuthorizer:
         peer = context.peer
 
         def ask(name: bytes) -> bytes | None:
-            client, resource = self.client_of(context), name.decode()
+            client = self.client_of(context)
+            resource = name.decode()
             if client and self._allows(client, _MAY_PUBLISH, resource):
                 self.audit.allowed(client, PUBLISH, resource, peer)
                 return None

@@ -95,7 +95,8 @@ class _ExpressionParser:
         self._functions = functions
         self._tokens: list[tuple[str, str]] = []
         for found in _TOKEN.finditer(text.strip()):
-            kind, token = found.lastgroup or "", found[found.lastgroup or 0]
+            kind = found.lastgroup or ""
+            token = found[found.lastgroup or 0]
             if kind == "bad":
                 raise MatcherError(
                     f"the character {token!r} is not known; use == != in && || ! ( ) , and quoted strings"
@@ -175,7 +176,8 @@ class _ExpressionParser:
                 right = self._single()
                 if left.is_text != right.is_text:
                     raise MatcherError(f"{left.source} and {right.source} cannot be compared")
-                equal, partials = _equal(left.value, right.value), partial.equal(left.partial, right.partial)
+                equal = _equal(left.value, right.value)
+                partials = partial.equal(left.partial, right.partial)
                 if operator == "!=":
                     return _ExpressionNode(_not(equal), partial.negated(partials), False, operator)
                 return _ExpressionNode(equal, partials, False, operator, literal=_literal(left, right))

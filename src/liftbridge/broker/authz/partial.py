@@ -88,7 +88,8 @@ def called(
     def evaluate(
         r: Sequence[str | UnknownFieldPlaceholder], p: tuple[str, ...]
     ) -> str | bool | UnknownFieldPlaceholder:
-        one, other = first(r, p), second(r, p)
+        one = first(r, p)
+        other = second(r, p)
         if isinstance(one, UnknownFieldPlaceholder) and other == "" and not regex:
             return _same(one, other)
         if isinstance(one, UnknownFieldPlaceholder) or isinstance(other, UnknownFieldPlaceholder):

@@ -126,7 +126,9 @@ class AuthorizationPolicy:
     def _decide(self, asked: tuple[str, str, str]) -> bool:
         request = tuple(unicodedata.normalize("NFC", field) for field in asked)
         allowed = False
-        matches, eft, effect = self._matcher.matches, self._eft, self._effect
+        matches = self._matcher.matches
+        eft = self._eft
+        effect = self._effect
         for rule in self._index.get(tuple(request[index] for index in self._literal_request), ()):
             if not matches(request, rule):
                 continue

@@ -170,7 +170,8 @@ class TokenAuthenticator:
 
 def _canonical(text: str) -> str:
     """Normalize the case and spacing of a `Bearer` authorization header. Returns "" for any other scheme."""
-    scheme, secret = text[: len(_SCHEME)], text[len(_SCHEME) :]
+    scheme = text[: len(_SCHEME)]
+    secret = text[len(_SCHEME) :]
     return _SCHEME + secret.strip(" ") if scheme.lower() == _SCHEME.lower() else ""
 
 

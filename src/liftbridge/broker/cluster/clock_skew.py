@@ -91,7 +91,8 @@ class ClockSkewMonitor:
         offsets: list[int] = []
 
         async def measure(server: str) -> None:
-            sent, since_boot = self._clock(), boot_clock()
+            sent = self._clock()
+            since_boot = boot_clock()
             other = await self._requests.ask(server, CLOCK, None, REQUEST_TIMEOUT)
             if not isinstance(other, NoResponse):
                 ahead[server] = min(max(other, sent), self._clock()) - other
@@ -102,9 +103,11 @@ class ClockSkewMonitor:
         async with trio.open_nursery() as nursery:
             for server in self._requests.linked():
                 nursery.start_soon(measure, server)
-        self.lead_ns, self.compared = max([0, *ahead.values()]), {self._requests.own, *ahead}
+        self.lead_ns = max([0, *ahead.values()])
+        self.compared = {self._requests.own, *ahead}
         self._slowest_offset = min(offsets, default=self._slowest_offset)
-        before, self.problem = self.problem, _problem(ahead)
+        before = self.problem
+        self.problem = _problem(ahead)
         if self.problem is not None and before is None:
             logger.warning("this server has a problem: %s", self.problem)
         elif self.problem is None and before is not None and ahead:

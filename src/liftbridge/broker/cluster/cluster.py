@@ -313,8 +313,10 @@ class ClusterMember:
 
     async def _wait_vote(self) -> None:
         """Wait until this server is a Raft member and no promotion to voter is pending."""
-        consensus, state = self.controller.consensus, self.controller.state
-        own, max_voters = consensus.core.node_id, self._config.clustering.raft_max_quorum_size
+        consensus = self.controller.consensus
+        state = self.controller.state
+        own = consensus.core.node_id
+        max_voters = self._config.clustering.raft_max_quorum_size
 
         def is_settled() -> bool:
             members = consensus.core.members
@@ -333,7 +335,8 @@ class ClusterMember:
 
     def unlinked(self) -> list[RegisteredBroker]:
         """Return the other servers of the cluster to which there is no link."""
-        linked, brokers = {self.controller.broker, *self.peers.linked}, self.controller.state.brokers.values()
+        linked = {self.controller.broker, *self.peers.linked}
+        brokers = self.controller.state.brokers.values()
         return [each for each in brokers if each.id not in linked and each.state is not BrokerState.REMOVED]
 
     def other_live_brokers(self) -> list[str]:
@@ -364,7 +367,8 @@ class ClusterMember:
     # -- callbacks of the connections to other servers
 
     def _identity(self) -> ServerIdentity | None:
-        controller, cluster_id = self._controller, self._data.cluster_id
+        controller = self._controller
+        cluster_id = self._data.cluster_id
         if controller is None or cluster_id is None:
             return None
         core = controller.consensus.core

@@ -139,7 +139,8 @@ class DuplicateIdDetector:
             with trio.move_on_after(PROBE_INTERVAL):
                 await self._wakeup.wait()
             self._wakeup = trio.Event()
-            other, self._other = self._other, None
+            other = self._other
+            self._other = None
             if other is not None:
                 if (self._secret and not self._is_recovered()) or await self._is_there(other):
                     raise self._error(other)

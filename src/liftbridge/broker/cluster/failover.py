@@ -59,11 +59,13 @@ class FailoverService(BaseServerService):
     """The service that gives up the leaderships of this server while it is not fit."""
 
     def __init__(self, services: ServiceRegistry) -> None:
-        self._services, self._fitness = services, services[FitnessService]
+        self._services = services
+        self._fitness = services[FitnessService]
         self._cluster = services[ClusterService].cluster
         self._controller = services[ClusterService].controller
         self._proof = CoalescedCall(self._fitness.prove)
-        self._unfit_polls, self._fit_polls = 0, GRACE_POLLS + 1
+        self._unfit_polls = 0
+        self._fit_polls = GRACE_POLLS + 1
         self._cluster.requests.serve(PROVE_FITNESS, self._prove_fitness)
         self._cluster.requests.serve(COUNT_UNLINKED, self._count_unlinked)
 
@@ -85,16 +87,20 @@ class FailoverService(BaseServerService):
             await trio.sleep_until(next_check(POLL_INTERVAL))
 
     async def _check(self) -> None:
-        sessions, consensus, stuck = self._cluster.sessions, self._controller.consensus, self._fitness.stuck
+        sessions = self._cluster.sessions
+        consensus = self._controller.consensus
+        stuck = self._fitness.stuck
         if stuck is None:
             sessions.transition(SessionEvent.RESUME_HEARTBEATS)
         problem = stuck or next(iter(self._fitness.cannot_store), None)
         if problem is None:
-            self._unfit_polls, self._fit_polls = 0, self._fit_polls + 1
+            self._unfit_polls = 0
+            self._fit_polls = self._fit_polls + 1
             if self._fit_polls > GRACE_POLLS:
                 sessions.transition(SessionEvent.ACCEPT_LEADERSHIPS)
             return
-        self._unfit_polls, self._fit_polls = self._unfit_polls + 1, 0
+        self._unfit_polls = self._unfit_polls + 1
+        self._fit_polls = 0
         if not sessions.state.is_fit or self._fitness.cut_off is not None:
             # Publishers should get an error and try another server, rather than wait for this one's NATS.
             self._services[ConnectionService].publishes.close_if_silent()
@@ -129,7 +135,8 @@ class FailoverService(BaseServerService):
         fit = await self._fit_others()
         if fit:
             self._cluster.sessions.transition(SessionEvent.DECLINE_LEADERSHIPS)
-        state, own = self._controller.state, self._controller.broker
+        state = self._controller.state
+        own = self._controller.broker
         changes = successors(state, own, fit.__contains__, paused=False)
         if changes:
             logger.warning("handing over %d partitions to other servers: %s", len(changes), problem.reason)
@@ -158,7 +165,9 @@ class FailoverService(BaseServerService):
             polls = polls + 1 if better else 0  # the links of a starting server open one after another
             if polls < GRACE_POLLS:
                 continue
-            polls, fit, brokers = 0, await self._fit_others(), self._controller.state.brokers
+            polls = 0
+            fit = await self._fit_others()
+            brokers = self._controller.state.brokers
             if nodes := [brokers[each].node_id for each in better if each in fit and each in brokers]:
                 logger.warning("passing on the role of the controller: %s can reach more servers", better[0])
                 await self._controller.consensus.transfer_leadership(nodes)
@@ -177,7 +186,8 @@ class FailoverService(BaseServerService):
 
     async def _fit_others(self) -> Collection[str]:
         """Return the other servers that may lead partitions and prove that they are fit."""
-        brokers, own = self._controller.state.brokers.values(), self._controller.broker
+        brokers = self._controller.state.brokers.values()
+        own = self._controller.broker
         others = [each.id for each in brokers if each.serves and each.id != own]
         responses = await self._cluster.requests.ask_all(others, PROVE_FITNESS, None, PROOF_TIMEOUT)
         return [broker for broker, problem in responses.items() if problem == ""]

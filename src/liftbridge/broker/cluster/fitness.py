@@ -51,7 +51,8 @@ class FitnessService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._services = services
-        self._connections, self._storage = services[ConnectionService], services[StorageService]
+        self._connections = services[ConnectionService]
+        self._storage = services[StorageService]
         self._cluster = services[ClusterService].cluster
         self._controller = services[ClusterService].controller
         self._polls_without_lease = 0
@@ -118,14 +119,16 @@ class FitnessService(BaseServerService):
         if self._controller.consensus.alone or self._cluster.lease.is_valid(trio.current_time()):
             if self.cut_off is not None:
                 logger.info("this server can reach a controller again")
-            self._polls_without_lease, self.cut_off = 0, None
+            self._polls_without_lease = 0
+            self.cut_off = None
             return
         voters = self._controller.consensus.core.members.voters
         if not self._services.serving and 2 * (len(self._cluster.peers.linked) + 1) > len(voters):
             return  # a majority is connected, and this server is just still starting up
         self._polls_without_lease += 1
         if self._polls_without_lease > math.ceil(self._cluster.timeouts.cut_off / POLL_INTERVAL):
-            before, self.cut_off = self.cut_off, self.stuck or self._no_controller()
+            before = self.cut_off
+            self.cut_off = self.stuck or self._no_controller()
             if before is None:
                 logger.warning("%s", self.cut_off)
 

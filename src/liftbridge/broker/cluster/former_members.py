@@ -63,13 +63,16 @@ class FormerMemberGuard:
     def __init__(self, data: DataDirectory, discovery: ServerDiscovery, identify: Identify) -> None:
         self.state: ClusterState | None = None
         self.revisions = _OutdatingRevisionStore(data, self._outdated)
-        self._data, self._discovery, self._identify = data, discovery, identify
+        self._data = data
+        self._discovery = discovery
+        self._identify = identify
         self._file = data.path / REPLACED_FILE
 
     # -- in a recovered cluster
 
     def _outdated(self) -> list[str]:
-        own, state = self._data.cluster_id, self.state
+        own = self._data.cluster_id
+        state = self.state
         if state is None or has_never_run(state, own):
             return []
         former = (name for name, each in self._discovery.announced.items() if replaces(own, each.cluster_id))
@@ -83,7 +86,8 @@ class FormerMemberGuard:
             await self._discovery.ask()
             for _ in range(round(FOREIGN_CLUSTER_CHECK_INTERVAL / DISCOVERY_INTERVAL)):
                 await trio.sleep_until(next_check(DISCOVERY_INTERVAL))
-                former, self._discovery.former = self._discovery.former, {}
+                former = self._discovery.former
+                self._discovery.former = {}
                 for each in former.values():
                     await self._identify(each.server_id, each.addresses)
 
@@ -110,7 +114,8 @@ class FormerMemberGuard:
 
         Only a successor that has run sends the unreached revision, which may overtake its announcement.
         """
-        own, has_run = self._data.cluster_id, self.revisions.newer == _UNREACHED_REVISION
+        own = self._data.cluster_id
+        has_run = self.revisions.newer == _UNREACHED_REVISION
         known = (each for each in self._discovery.announced.values() if has_run or each.runs)
         return next((each.server_id for each in known if replaces(each.cluster_id, own)), "")
 

@@ -56,9 +56,11 @@ class ClusterHealthService(BaseServerService):
             await trio.sleep(POLL_INTERVAL)
 
     def _check_servers(self) -> None:
-        before, self._polls_down = self._polls_down, {}
+        before = self._polls_down
+        self._polls_down = {}
         for broker in self._controller.state.brokers.values():
-            name, polls = broker.id, before.get(broker.id, 0)
+            name = broker.id
+            polls = before.get(broker.id, 0)
             if broker.alive:
                 self._active_epochs[name] = broker.epoch
                 if polls >= DOWN_POLLS:

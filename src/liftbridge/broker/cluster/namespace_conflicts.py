@@ -54,7 +54,8 @@ class NamespaceConflictDetector:
 
         Both clusters would use the same NATS subjects.
         """
-        discovery, own = self._discovery, self._data.cluster_id
+        discovery = self._discovery
+        own = self._data.cluster_id
 
         def foreign(announcements: Iterable[ServerAnnouncement]) -> list[ServerAnnouncement]:
             return [each for each in announcements if each.runs and each.cluster_id != own]

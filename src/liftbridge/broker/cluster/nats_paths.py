@@ -102,7 +102,8 @@ class NatsRouteMonitor:
         own = self._receives.cluster_name
         if nats_cluster:
             return nats_cluster == own
-        has_routes, path = own != self._receives.server_name, self._paths.get(broker)
+        has_routes = own != self._receives.server_name
+        path = self._paths.get(broker)
         return has_routes or path is None or path.server in ("", own)
 
     async def answer(self, payload: bytes) -> str:
@@ -180,7 +181,10 @@ class NatsRouteMonitor:
             gap = DeliveryGap(Gap(path.arrived, now, path.reason))
             gap.log()
             self._gaps.show(gap, is_new=True)
-        path.arrived, path.server, path.misses, path.reason = now, server, 0, ""
+        path.arrived = now
+        path.server = server
+        path.misses = 0
+        path.reason = ""
 
     def _fails(self, broker: str, server: str) -> None:
         path = self._paths.setdefault(broker, _NatsRouteStatus(time.time_ns()))

@@ -58,9 +58,11 @@ class NatsSpreader:
         responding: set[NatsConnection] = set()
         next_return = 0.0
         while len(self._urls) > 1:
-            before, self._choice = self._choice, await self._choose()
+            before = self._choice
+            self._choice = await self._choose()
             if self._choice != before:
-                responding, next_return = set(self._connections), 0.0
+                responding = set(self._connections)
+                next_return = 0.0
             if self._others_first and trio.current_time() >= next_return:
                 responding = await self._move(responding)
                 next_return = trio.current_time() + RETURN_INTERVAL

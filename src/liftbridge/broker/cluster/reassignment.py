@@ -80,7 +80,8 @@ class ReplicaReassigner:
         """Move replicas until cancelled."""
         consensus = self._controller.consensus
         while True:
-            seen, role = consensus.applied, consensus.role
+            seen = consensus.applied
+            role = consensus.role
             operation = await self._next() if self._controller.is_leader else None
             if operation is not None:
                 await self._propose(operation)
@@ -104,7 +105,8 @@ class ReplicaReassigner:
         self._keeping = []
         if not is_anything_wanted(state, factors):
             return None
-        streams, brokers = list(state.streams.values()), list(state.brokers.values())
+        streams = list(state.streams.values())
+        brokers = list(state.brokers.values())
         plan = partial(next_moves, streams, brokers, balancing=state.balancing, own=factors)
         found = await trio.to_thread.run_sync(plan)
         while isinstance(found, UnregisterBrokerOperation) and await self._keeps_copies(found.broker):

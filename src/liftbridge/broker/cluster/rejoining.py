@@ -26,7 +26,8 @@ from liftbridge.broker.metadata.initial_journal import replace_journal
 from liftbridge.util.durable_files import replace_file
 
 REJOIN_FILE = "rejoin"
-_MEMBER, _REMOVED = "member", "removed"
+_MEMBER = "member"
+_REMOVED = "removed"
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -80,7 +81,8 @@ class RejoinState:
 
     def _write(self, *, removed: bool, last: str) -> None:
         replace_file(self._file, f"{_REMOVED if removed else _MEMBER} {last}\n".encode())
-        self.removed, self._last = removed, last
+        self.removed = removed
+        self._last = last
 
     def _read(self) -> tuple[bool, str]:
         try:

@@ -47,12 +47,14 @@ class RemovalWatcher:
 
     def watch(self, controller: MetadataController, registration: BrokerRegistrationTask) -> None:
         """Begin to watch. Until then, `reason` is empty."""
-        self._controller, self._registration = controller, registration
+        self._controller = controller
+        self._registration = registration
 
     @property
     def reason(self) -> str:
         """Why this server no longer belongs to its cluster, and the remedy. Empty while it does."""
-        controller, registration = self._controller, self._registration
+        controller = self._controller
+        registration = self._registration
         if controller is None or registration is None:
             return ""
         if self._revisions.newer:

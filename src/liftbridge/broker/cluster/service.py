@@ -42,7 +42,8 @@ class ClusterService(BaseServerService):
     _is_open = False
 
     def __init__(self, services: ServiceRegistry) -> None:
-        self._config, self._data = services.config, services.data
+        self._config = services.config
+        self._data = services.data
         connections = services[ConnectionService]
         self.cluster = cluster = ClusterMember(services)
         connections.rpc.add([cluster.peers.service], starting=True)
@@ -113,7 +114,8 @@ class ClusterService(BaseServerService):
     def add_metrics(self, found: MetricFamilies) -> None:
         if not self._is_open:
             return
-        controller, state = self.controller, self.controller.state
+        controller = self.controller
+        state = self.controller.state
         for name, text, value in (
             ("metadata_applied_index", "Index of the newest operation applied.", state.applied_index),
             ("metadata_term", "Current Raft term.", controller.consensus.core.term),

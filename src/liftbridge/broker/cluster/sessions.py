@@ -229,7 +229,8 @@ class BrokerSessionManager:
     async def _ask_controller(
         self, heartbeat: internal_pb2.Heartbeat
     ) -> internal_pb2.HeartbeatAnswer | NoResponse:
-        leader, seconds = self._consensus.core.leader, self._timeouts.heartbeat_response
+        leader = self._consensus.core.leader
+        seconds = self._timeouts.heartbeat_response
         if leader is not None and leader != self._consensus.core.node_id:
             # The controller is addressed by its Raft node, because the metadata may not name it yet.
             return await HEARTBEAT.send(partial(self._links.ask, leader), heartbeat, seconds)
@@ -277,7 +278,8 @@ class BrokerSessionManager:
         decisions = self._decisions
         if decisions is None or not self._consensus.leads:
             return internal_pb2.HeartbeatAnswer(not_controller=True)
-        broker, epoch = message.broker, message.broker_epoch
+        broker = message.broker
+        epoch = message.broker_epoch
         result = decisions.record_heartbeat(
             broker, epoch, trio.current_time(), leaving=message.leaving, yielding=message.yielding
         )
@@ -320,7 +322,8 @@ class BrokerSessionManager:
             await self._run_controller_term(self._consensus.core.term, nursery)
 
     async def _run_controller_term(self, term: int, nursery: trio.Nursery) -> None:
-        state, session = self._controller.state, self._timeouts.session
+        state = self._controller.state
+        session = self._timeouts.session
         decisions = self._decisions = ControllerDecisionMaker(
             state, trio.current_time(), session=session, rebalance_leaders=self._rebalance_leaders
         )
@@ -403,7 +406,8 @@ class BrokerSessionManager:
 
     def _report_unclean_elections(self, index: int, outcome: ClusterOperationResult) -> None:
         for result in outcome.results:
-            partition, stream = result.partition, self._controller.state.stream_by_id(result.stream_id)
+            partition = result.partition
+            stream = self._controller.state.stream_by_id(result.stream_id)
             if partition is None or stream is None or partition.unclean_epoch != index:
                 continue
             self.unclean_elections += 1

@@ -65,7 +65,8 @@ class ClusterStartup:
         rejoining: RejoinState,
         timeouts: FailureDetectionTimeouts,
     ) -> None:
-        self._config, self._data = services.config, services.data
+        self._config = services.config
+        self._data = services.data
         self._connection = services[ConnectionService].publishes
         self._discovery = discovery
         self._peers = peers
@@ -182,7 +183,8 @@ class ClusterStartup:
 
     def _guarantees(self, settings: StreamSettings) -> DurabilitySettings:
         """Return a stream's durability settings, using this server's defaults where the stream sets none."""
-        streams, clustering = self._config.streams, self._config.clustering
+        streams = self._config.streams
+        clustering = self._config.clustering
         return DurabilitySettings(
             min_isr=settings.min_isr or clustering.min_insync_replicas,
             synced=(settings.sync_policy or streams.sync_policy) == "always",

@@ -98,8 +98,11 @@ class UpgradeManager:
         requests: RequestRouter,
         delay: float,
     ) -> None:
-        self._controller, self._state = controller, controller.state
-        self._data_dir, self._requests, self._delay = data.path, requests, delay
+        self._controller = controller
+        self._state = controller.state
+        self._data_dir = data.path
+        self._requests = requests
+        self._delay = delay
         self._format = data.format_version
         self._progress = _UpgradeProgress() if self._finished else _read_progress(data.path / UPGRADE_FILE)
         if not self._finished and any(_read_progress(data.path / name).held for name in _EARLIER_FILES):
@@ -177,7 +180,8 @@ class UpgradeManager:
 
     async def run(self) -> None:
         """Finish the upgrade when it is due, and then return. This server has to be an active member."""
-        was_open, logged = not self._finished, ""
+        was_open = not self._finished
+        logged = ""
         while not self._finished:
             try:
                 await self._note_upgrade()

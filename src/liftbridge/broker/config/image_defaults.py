@@ -38,7 +38,8 @@ def apply_image_defaults(
             settings[key] = default
     if DATA_DIR not in defaults:
         return []
-    default, chosen = defaults[DATA_DIR], settings[DATA_DIR]
+    default = defaults[DATA_DIR]
+    chosen = settings[DATA_DIR]
     if not _has_data(default) or (_has_data(chosen) and _same_directory(default, chosen)):
         return []
     if chosen == from_file.get(DATA_DIR) and not _has_data(chosen):

@@ -514,11 +514,14 @@ class ServerConfig:
     def advertised_address(self, bound_port: int) -> tuple[str, int]:
         """Return the (host, port) that is advertised to clients. Port 0 is replaced with `bound_port`."""
         if self.client_host is not None:
-            host, port = self.client_host, self.port
+            host = self.client_host
+            port = self.port
         elif self.listen is not None:
-            host, port = "localhost" if self.listen.host in EVERYWHERE else self.listen.host, self.listen.port
+            host = "localhost" if self.listen.host in EVERYWHERE else self.listen.host
+            port = self.listen.port
         else:
-            host, port = "localhost", self.port
+            host = "localhost"
+            port = self.port
         return host, port or bound_port
 
 

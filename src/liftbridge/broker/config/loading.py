@@ -101,7 +101,9 @@ def _read(section: str, given: Mapping[str, RawConfigValue]) -> dict[str, Any]:
 
 def _complete(config: ServerConfig, given: Mapping[str, RawConfigValue]) -> ServerConfig:
     """Fill in defaults that depend on other values, and replace each zero that means "default"."""
-    streams, clustering, nats = config.streams, config.clustering, config.nats
+    streams = config.streams
+    clustering = config.clustering
+    nats = config.nats
     age = streams.segment_max_age if "streams.segment.max.age" in given else 0
     age = age or streams.retention_max_age
     streams = replace(
@@ -130,7 +132,8 @@ def _complete(config: ServerConfig, given: Mapping[str, RawConfigValue]) -> Serv
 
 
 def _check_combinations(config: ServerConfig) -> None:
-    tls, nats = config.tls, config.nats
+    tls = config.tls
+    nats = config.nats
     _check_pair("tls.key", tls.key, "tls.cert", tls.cert)
     _check_pair("nats.tls.key", nats.tls_key, "nats.tls.cert", nats.tls_cert)
     if tls.client_auth_enabled and not tls.enabled:
@@ -176,7 +179,8 @@ def _check_authorization(tls: TlsConfig) -> None:
 
 
 def _check_http(config: ServerConfig) -> None:
-    http, tls = config.http, config.tls
+    http = config.http
+    tls = config.tls
     if not http.authz_enabled:
         return
     if not tls.client_authz_enabled or tls.client_authz_tokens is None:
@@ -218,7 +222,8 @@ def _warnings(
     config: ServerConfig, given: Mapping[str, RawConfigValue], environ: Mapping[str, str]
 ) -> list[str]:
     found = []
-    listen, host = config.listen, config.client_host
+    listen = config.listen
+    host = config.client_host
     if host is not None and listen is not None and "port" not in given and listen.port != config.port:
         found.append(
             f"listen has port {listen.port}, but clients connect to {host}:{config.port}, because host is "

@@ -46,7 +46,8 @@ class PartitionSettings:
 
 def partition_settings(config: ServerConfig, stream: StreamRecord) -> PartitionSettings:
     """Apply the overrides of a stream to the settings of the server."""
-    own, server = stream.settings, config.streams
+    own = stream.settings
+    server = config.streams
     reserved = stream.name in RESERVED_NAMES
     check_offsets = own.optimistic_concurrency_control
     if check_offsets is None:

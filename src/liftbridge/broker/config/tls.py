@@ -114,7 +114,8 @@ def _pair_fault(cert_key: str, cert: Path, key_key: str, key: Path) -> str:
     OpenSSL's own message for most of these problems is just "PEM lib".
     """
     try:
-        certificates, private = read_text(cert), read_text(key)
+        certificates = read_text(cert)
+        private = read_text(key)
     except OSError:
         return ""
     if "-----BEGIN CERTIFICATE-----" not in certificates:

@@ -305,7 +305,8 @@ def listen_address() -> ConfigValueParser[ListenAddress | None]:
         match = _LISTEN.fullmatch(value)
         if match is None or not value.isascii():
             raise ValueError
-        host, port = (match[1] or "").strip("[]"), int(match[2])
+        host = (match[1] or "").strip("[]")
+        port = int(match[2])
         if port > 65535 or not _HOST.fullmatch(host):
             raise ValueError
         return ListenAddress(host, port)
@@ -381,7 +382,8 @@ def _nats_url(item: str) -> str:
     url = item if "://" in item else "nats://" + item
     try:
         parts = urlsplit(url)
-        host, _port = parts.hostname, parts.port
+        host = parts.hostname
+        _port = parts.port
     except ValueError:
         raise ValueError("not a URL") from None  # urlsplit's own text may hold the password
     if parts.scheme not in ("nats", "tls"):

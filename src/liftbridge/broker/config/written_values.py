@@ -28,7 +28,8 @@ _HOST_AND_PORT = re.compile(r"([^\s:\[\]]+|\[[^\[\]]+\]):([0-9]{1,5})")
 def prepared(settings: Mapping[str, RawConfigValue]) -> dict[str, RawConfigValue]:
     """Return the normalized settings of one source."""
     found = {key: _prepared(key, setting) for key, setting in settings.items()}
-    host, port = found.get("host"), found.get("port")
+    host = found.get("host")
+    port = found.get("port")
     match = _host_and_port(host)
     if host is not None and match is not None and (port is None or port.value in (match[2], None, "")):
         found["host"] = RawConfigValue(match[1], host.origin)
@@ -41,7 +42,8 @@ def separate_ports(given: dict[str, RawConfigValue]) -> list[str]:
 
     The conflict is not an error, because earlier releases accepted it.
     """
-    host, port = given.get("host"), given.get("port")
+    host = given.get("host")
+    port = given.get("port")
     match = _host_and_port(host)
     if host is None or port is None or match is None:
         return []
@@ -89,7 +91,8 @@ def suspicions(config: object, environ: Mapping[str, str]) -> Iterator[str]:
 def _values(config: object, prefix: str = "") -> Iterator[tuple[str, object]]:
     assert is_dataclass(config)
     for field in fields(config):
-        key, value = prefix + field.name.replace("_", "."), getattr(config, field.name)
+        key = prefix + field.name.replace("_", ".")
+        value = getattr(config, field.name)
         if "kind" in field.metadata:
             yield key, value
         elif is_dataclass(value) and not isinstance(value, type):

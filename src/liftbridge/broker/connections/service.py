@@ -71,7 +71,8 @@ class EmbeddedNatsService(BaseServerService):
             url = await self.tasks.start(self._server.run)
             logger.info("the embedded NATS server listens on %s", url)
             if self._nats.servers == NatsConfig().servers:
-                self.urls, self.is_exposed = [url], self._server.is_exposed
+                self.urls = [url]
+                self.is_exposed = self._server.is_exposed
 
 
 class ConnectionService(BaseServerService):
@@ -91,7 +92,8 @@ class ConnectionService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._config = config = services.config
-        self._access, nats = services[AccessControlService], services[EmbeddedNatsService]
+        self._access = services[AccessControlService]
+        nats = services[EmbeddedNatsService]
         self._is_exposed = nats.is_exposed
         connect = partial(
             NatsConnection,
@@ -135,7 +137,8 @@ class ConnectionService(BaseServerService):
 
     async def _find_addresses(self, host: str) -> AdvertisedAddresses:
         """Find out how others reach this server, which listens on `host`."""
-        config, port = self._config, self.bound[1]
+        config = self._config
+        port = self.bound[1]
         return await trio.to_thread.run_sync(
             partial(
                 find_own_addresses,

@@ -121,7 +121,8 @@ class ClockJumpDetector:
         with self._lock:
             before = self._ahead
             now, self._ahead = self._read_clocks()
-            previous, self._checked_at = self._checked_at, now - self._ahead
+            previous = self._checked_at
+            self._checked_at = now - self._ahead
             self._notice(before, unnoticed=self._checked_at - previous)
         return now
 

@@ -263,7 +263,8 @@ def _decode(path: Path, data: bytes) -> tuple[str, uuid.UUID | None]:
     state.DiscardUnknownFields()
     if state.SerializeToString(deterministic=True) != data:
         raise damaged
-    crc, with_crc = state.crc, bool(state.crc)
+    crc = state.crc
+    with_crc = bool(state.crc)
     state.crc = 0
     if (with_crc or state.cluster_id) and crc != crc32c(state.SerializeToString(deterministic=True)):
         raise damaged

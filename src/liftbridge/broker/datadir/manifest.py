@@ -48,12 +48,14 @@ logger = logging.getLogger("liftbridge.cluster")
 
 def load_manifest(data_dir: Path) -> Manifest:
     """Return the manifest of a data directory, without changing any file."""
-    path, revision = data_dir / MANIFEST_FILE, stored_revision(data_dir)
+    path = data_dir / MANIFEST_FILE
+    revision = stored_revision(data_dir)
     if (data_dir / OLD_INVENTORY_FILE).exists():
         with suppress(OSError, ValueError):
             return Manifest(path, _migrated_entries(data_dir, _old_inventory(data_dir)), revision=revision)
         return Manifest(path, revision=revision, is_intact=False)
-    content, power_lost = read_manifest(path), power_may_be_lost(data_dir)
+    content = read_manifest(path)
+    power_lost = power_may_be_lost(data_dir)
     if not content.is_damaged and content.revision < revision and _allows_rollback(data_dir):
         return Manifest(path, _migrated_entries(data_dir, content.entries), revision=revision)
     is_intact = (

@@ -56,7 +56,8 @@ from liftbridge.protocol.record_batches import SUBSCRIBE_BATCHES, max_batch_byte
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.prometheus import MetricFamilies
 
-FIRST_BACKOFF, MAX_BACKOFF = 0.02, 0.5
+FIRST_BACKOFF = 0.02
+MAX_BACKOFF = 0.5
 # The fraction of a client's timeout that may be spent waiting for a leader. The rest leaves time to report
 # the error.
 LEADER_WAIT_FRACTION = 0.8
@@ -153,7 +154,8 @@ class RpcForwarder:
         waits: bool = True,
     ) -> T | EncodedGrpcMessages:
         context = self.identify(request)
-        backoff, began = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF), math.inf
+        backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
+        began = math.inf
         while True:
             try:
                 return await local()

@@ -32,7 +32,8 @@ from liftbridge.protocol.reasons import Reason
 INTERRUPT = PeerRequest("forwarding.interrupt", NOTHING, NOTHING)
 # The timeout for asking other servers to end their Go subscriptions, and how long each server then waits for
 # the UNAVAILABLE statuses to reach its clients.
-INTERRUPT_TIMEOUT, STATUS_DELIVERY_TIME = 0.7, 0.2
+INTERRUPT_TIMEOUT = 0.7
+STATUS_DELIVERY_TIME = 0.2
 # How long new Go subscriptions are delayed, so that a stopping server can first end its PublishAsync calls.
 HOLD_SECONDS = 2.0
 

@@ -22,15 +22,19 @@ _MAX_BYTES = 65536
 
 def as_batches(frames: memoryview, max_bytes: int) -> Iterator[bytes]:
     """Yield the length-prefixed responses that stand for these, with at most `max_bytes` in each batch."""
-    batch, size, max_bytes = api_pb2.RecordBatch(), 0, min(max_bytes, _MAX_BYTES)
+    batch = api_pb2.RecordBatch()
+    size = 0
+    max_bytes = min(max_bytes, _MAX_BYTES)
     while frames:
         end = PREFIX_SIZE + PREFIX.unpack_from(frames)[1]
-        response, frames = bytes(frames[PREFIX_SIZE:end]), frames[end:]
+        response = bytes(frames[PREFIX_SIZE:end])
+        frames = frames[end:]
         record = api_pb2.Record.FromString(with_canonical_headers(response))
         headers = record.headers  # only messages have any
         if size and (not headers or size + end > max_bytes):
             yield message_frame(batch.SerializeToString())
-            batch, size = api_pb2.RecordBatch(), 0
+            batch = api_pb2.RecordBatch()
+            size = 0
         if not headers:
             yield message_frame(response)
             continue

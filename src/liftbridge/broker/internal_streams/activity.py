@@ -58,7 +58,8 @@ from liftbridge.util.durable_files import replace_file
 POSITION_FILE = "activity"
 # The maximum number of operations in the queue, and in one read of the journal.
 MAX_WAITING = 256
-FIRST_BACKOFF, MAX_BACKOFF = 1, 10
+FIRST_BACKOFF = 1
+MAX_BACKOFF = 10
 # How much of the end of the stream is searched for its newest event.
 SEARCH_BYTES = 1 << 20
 
@@ -265,7 +266,9 @@ def _newest_event(partition: PartitionReplica, applied: int) -> int:
     Anybody who can publish to the subject can store other messages there. Invalid events, and events of
     operations that do not exist yet, are skipped.
     """
-    log, offset, searched = partition.log, partition.replica_log.high_watermark, 0
+    log = partition.log
+    offset = partition.replica_log.high_watermark
+    searched = 0
     while offset >= log.start_offset and searched < SEARCH_BYTES:
         frames, offset = log.reader.read_frames_reverse(offset, 0, partition.prefix)
         searched += len(frames)

@@ -76,7 +76,8 @@ async def create_internal_streams(
     Raises InternalStreamError if the activity stream cannot be created. Cursors are enabled by default, so
     the server starts without them if their stream cannot be created.
     """
-    cursors, factors = config.cursors, replication_factors(config)
+    cursors = config.cursors
+    factors = replication_factors(config)
     create = partial(_create, controller, streams, readiness)
     if config.activity.stream_enabled:
         await create(ACTIVITY_STREAM, "activity", 1, factors[ACTIVITY_STREAM], ACTIVITY_SETTINGS)

@@ -125,7 +125,8 @@ class CursorIndex:
             return self._cursors[key]
         if key in self._evicting:
             return self._evicting[key]
-        found, before = None, self.next_offset
+        found = None
+        before = self.next_offset
         if self.table is not None:
             found = await trio.to_thread.run_sync(self.table.get, key)
         if found is None:

@@ -108,7 +108,8 @@ class CursorStore:
         max_bytes: int,
         directory: Path,
     ) -> None:
-        self._controller, self._state = controller, controller.state
+        self._controller = controller
+        self._state = controller.state
         self._partitions = partitions
         self._publisher = publisher
         self._max_bytes = max_bytes
@@ -168,7 +169,8 @@ class CursorStore:
         stored_at = await self._store(cursors, number, key, value, self._leading)
         # This is only an optimization that saves a log read: the index catches up with the log before every
         # fetch.
-        leader, index = self._partitions.find(CURSORS_STREAM, number), self._indexes.get(number)
+        leader = self._partitions.find(CURSORS_STREAM, number)
+        index = self._indexes.get(number)
         if leader is not None and index is not None and index.is_of(leader):
             index.stored(stored_at, key, position)
 

@@ -222,7 +222,8 @@ class MetadataController:
         in_doubt: Operation | None = None  # the operation, if an earlier attempt may have committed it
         since = 0  # the last index that was applied before the first attempt
         while not self._closed:
-            role, leads = self.consensus.role, self.is_leader
+            role = self.consensus.role
+            leads = self.is_leader
             try:
                 if decide is None:
                     await self._catch_up(deadline)

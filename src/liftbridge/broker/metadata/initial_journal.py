@@ -133,7 +133,8 @@ def replace_journal(data: DataDirectory, reason: str, *, only_metadata: bool = F
 
 def swap_metadata(data: DataDirectory, create: Callable[[Path], None]) -> Path:
     """Replace the metadata directory with one that `create` makes. Returns the directory of the old files."""
-    present, new = data.path / METADATA_DIRECTORY, data.path / _NEW_DIRECTORY
+    present = data.path / METADATA_DIRECTORY
+    new = data.path / _NEW_DIRECTORY
     names = (f"{_OLD_DIRECTORY}-{number}" for number in count(1))
     old = next(data.path / name for name in names if not (data.path / name).exists())
     shutil.rmtree(new, ignore_errors=True)
@@ -146,7 +147,8 @@ def swap_metadata(data: DataDirectory, create: Callable[[Path], None]) -> Path:
 
 def finish_replacement(data: DataDirectory) -> None:
     """Finish or undo a replacement that a crash has interrupted. This blocks. Raises OSError."""
-    present, new = data.path / METADATA_DIRECTORY, data.path / _NEW_DIRECTORY
+    present = data.path / METADATA_DIRECTORY
+    new = data.path / _NEW_DIRECTORY
     if not new.exists():
         return
     if present.exists():

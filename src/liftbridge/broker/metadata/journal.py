@@ -206,7 +206,8 @@ class MetadataJournal:
                 copy = partial(replace_file, path, path.read_bytes(), clean_up_on=(OSError,))
                 write_with_reserve(self.directory.parent, copy)
         again, recovered = MetadataJournal.open(self.directory)
-        again.snapshot_entries, again.snapshot_bytes = self.snapshot_entries, self.snapshot_bytes
+        again.snapshot_entries = self.snapshot_entries
+        again.snapshot_bytes = self.snapshot_bytes
         again.keep_after = self.keep_after
         self.close()
         return again, recovered
@@ -327,7 +328,8 @@ class MetadataJournal:
             self._attach(path, len(data))
         except OSError as error:
             raise self._fail("be opened", error) from error
-        self.base, self._entries = base, entries
+        self.base = base
+        self._entries = entries
         self._sequence = len(records)
         self._hook("journal changed")
 
@@ -423,7 +425,9 @@ def _payloads(hard_state: RaftHardState | None, entries: Sequence[RaftLogEntry])
             )
         if size + taken > MAX_PAYLOAD_BYTES // 2:
             yield encode_items(hard_state, group)
-            group, size, hard_state = [], 0, None
+            group = []
+            size = 0
+            hard_state = None
         group.append(entry)
         size += taken
     yield encode_items(hard_state, group)

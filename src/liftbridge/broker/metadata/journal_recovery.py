@@ -120,7 +120,9 @@ class JournalRecoveryReader:
         return None
 
     def _read_journal(self, path: Path, data: bytes, header: JournalHeader, *, newest: bool) -> None:
-        self.base, self.sequence, self.end = header.base, 0, SECTOR
+        self.base = header.base
+        self.sequence = 0
+        self.end = SECTOR
         # A new journal file starts with a copy of all entries after its base index, so drop the originals.
         self._truncate(header.base + 1)
         while self.end < len(data):
@@ -220,7 +222,8 @@ def read_entries(directory: Path, after: int, last: int) -> list[RaftLogEntry]:
 
 def _read_into(entries: dict[int, RaftLogEntry], data: bytes) -> None:
     """Add the readable entries of a journal file. A later entry replaces an earlier one."""
-    position, sequence = SECTOR, 1
+    position = SECTOR
+    sequence = 1
     while True:
         payload, _ = parse_record(data, position, sequence)
         if payload is None:

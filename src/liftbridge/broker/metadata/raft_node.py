@@ -341,7 +341,8 @@ class RaftNode:
                 raise JournalError(f"{self.failure}; {FAILURE_ADVICE}")
             self._pump()
             while self._queue:
-                taken, self._queue = self._queue, []
+                taken = self._queue
+                self._queue = []
                 try:
                     await self._store(taken)
                 except JournalError as error:
@@ -442,7 +443,9 @@ class RaftNode:
 
     async def _store(self, readies: Sequence[RaftReadyBatch]) -> None:
         """Write the data of several `RaftReadyBatch` objects to the journal, in as few writes as possible."""
-        journal, steps, is_alone = self.journal, list(_steps(readies)), self.alone
+        journal = self.journal
+        steps = list(_steps(readies))
+        is_alone = self.alone
         if not steps:
             return
 
@@ -581,7 +584,8 @@ class RaftNode:
         stored = StoredRaftState(
             recovered.hard_state, recovered.snapshot, recovered.entries, self.journal.base
         )
-        incarnation, jitter = secrets.randbits(63), secrets.randbits(31)
+        incarnation = secrets.randbits(63)
+        jitter = secrets.randbits(31)
         return RaftStateMachine(
             self.journal.node_id, incarnation, stored, self._options, jitter, applied=self.applied
         )
@@ -599,7 +603,9 @@ def _steps(
         if ready.snapshot is not None or not follows:
             if snapshot is not None or hard_state is not None or entries:
                 yield snapshot, hard_state, entries
-            snapshot, hard_state, entries = ready.snapshot, None, []
+            snapshot = ready.snapshot
+            hard_state = None
+            entries = []
         hard_state = ready.hard_state or hard_state
         entries += ready.entries
     if snapshot is not None or hard_state is not None or entries:
@@ -616,7 +622,8 @@ class _RaftWaiter:
         self.error: Exception | None = None
 
     def finish(self, result: object, error: Exception | None) -> None:
-        self.result, self.error = result, error
+        self.result = result
+        self.error = error
         self.done.set()
 
     async def wait(self) -> object:

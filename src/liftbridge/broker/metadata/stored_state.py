@@ -27,7 +27,8 @@ from liftbridge.protocol.metadata_errors import MetadataError
 
 def read_stored_state(data_dir: Path) -> tuple[uuid.UUID, ClusterState]:
     """Return the cluster of a data directory and its metadata. This blocks. Raises JournalError, OSError."""
-    directory, state = data_dir / METADATA_DIRECTORY, ClusterState()
+    directory = data_dir / METADATA_DIRECTORY
+    state = ClusterState()
     # Recovery writes to the journal to repair crash damage, so run it on a copy.
     with tempfile.TemporaryDirectory() as copy:
         for file in directory.iterdir():

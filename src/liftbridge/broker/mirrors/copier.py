@@ -52,7 +52,8 @@ from liftbridge.protocol.reader_state import STATE_HEADER, ReaderState
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
 
-FIRST_BACKOFF, MAX_BACKOFF = 0.05, 2.0
+FIRST_BACKOFF = 0.05
+MAX_BACKOFF = 2.0
 # A failure is reported as a problem only after this long, so that a leader election in the source cluster
 # raises no alert.
 PROBLEM_DELAY = 5.0
@@ -92,8 +93,10 @@ class MirrorMessageCopier:
     """The task that copies the messages of one partition from the source into a mirror."""
 
     def __init__(self, target: MirrorWriter, sources: MirrorSourceRegistry, creation: MirrorCreator) -> None:
-        self._target, self._number = target, target.number
-        self._sources, self._creation = sources, creation
+        self._target = target
+        self._number = target.number
+        self._sources = sources
+        self._creation = creation
         self._failing_since: float | None = None
         self._backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
         self._caught_up = False  # if true, the next subscription needs no stop offset
@@ -143,7 +146,8 @@ class MirrorMessageCopier:
         self, source: MirrorSourceStreamClient, metadata: SourceStreamMetadata
     ) -> None:
         """Record the end offset of a healthy source, add its new partitions, and clear any problem."""
-        target, there = self._target, metadata.stream.partitions[self._number]
+        target = self._target
+        there = metadata.stream.partitions[self._number]
         if metadata.asked > target.appended_at and end_of(there) < target.next_offset:
             reason = (
                 f"source {source.source.name} has lost messages: it continues at offset {end_of(there)}, and "
@@ -176,7 +180,8 @@ class MirrorMessageCopier:
         metadata = await source.metadata(
             connection, self._number, trio.current_time() - METADATA_POLL_INTERVAL
         )
-        there, next_offset = metadata.stream.partitions[self._number], target.next_offset
+        there = metadata.stream.partitions[self._number]
+        next_offset = target.next_offset
         closed = there.paused or (there.readonly and not metadata.stream.mirrorSource)
         if closed and target.progress.copying and end_of(there) == next_offset:
             # Do not subscribe: the subscription would end at once, or keep the source partition from pausing.
@@ -238,7 +243,8 @@ class MirrorMessageCopier:
             clean = max(target.mirror().check_of(self._number).clean_at_start, target.next_offset)
             request.readerState = ReaderState(clean).encode()
         if stop is not None:
-            request.stopPosition, request.stopOffset = api_pb2.STOP_OFFSET, stop
+            request.stopPosition = api_pb2.STOP_OFFSET
+            request.stopOffset = stop
         with trio.move_on_after(RESPONSE_TIMEOUT):
             await call.send(message_frame(request.SerializeToString()), last=True)
             try:
@@ -256,7 +262,8 @@ class MirrorMessageCopier:
         if arrived is None:
             await self._reach_stop(reading, removed=True)
             return
-        source, heard = reading.source, trio.current_time()
+        source = reading.source
+        heard = trio.current_time()
         while self._sources.has(source.source):
             if arrived:
                 await self._take(reading, arrived)
@@ -345,7 +352,8 @@ class MirrorMessageCopier:
         if removed and offset > self._target.next_offset and self._target.has_current_values:
             raise SourceDivergedError(MISSED_MESSAGES)
         await self._keep_confirmation(reading)
-        held, reading.held = reading.held, []
+        held = reading.held
+        reading.held = []
         if not removed:  # the rest of this append has expired or was erased
             await self._target.store(held, 0)
         await self._target.skip_to(offset, removed=removed)

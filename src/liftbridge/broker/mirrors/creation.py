@@ -89,7 +89,9 @@ class MirrorCreator:
         streams: ReplicaManager,
         sources: MirrorSourceRegistry,
     ) -> None:
-        self._config, self._controller, self._sources = config, controller, sources
+        self._config = config
+        self._controller = controller
+        self._sources = sources
         self._streams = streams
 
     async def create(
@@ -126,7 +128,8 @@ class MirrorCreator:
                 return response
             stream = await self._create(wanted)
         assert stream is not None
-        response.partitions, response.subject = len(stream.partitions), stream.subject
+        response.partitions = len(stream.partitions)
+        response.subject = stream.subject
         response.replication_factor = len(stream.partitions[0].replicas)
         return response
 
@@ -161,7 +164,8 @@ class MirrorCreator:
         subject: str = "",
         replicas: int = 0,
     ) -> _MirrorDefinition:
-        definition, subjects = definition_of(description), subjects_of(description)
+        definition = definition_of(description)
+        subjects = subjects_of(description)
         # A mirror with a different name than its source gets its own subject. Otherwise, once promoted, it
         # would also store the messages that are published to the source stream.
         own_subject = subject or ("" if name == description.name else name)
@@ -245,7 +249,8 @@ class MirrorCreator:
 
         Returns None if the source has no such stream. Also raises MirrorError and LiftbridgeError.
         """
-        name, original = parent.name + DEAD_LETTER_SUFFIX, source.name + DEAD_LETTER_SUFFIX
+        name = parent.name + DEAD_LETTER_SUFFIX
+        original = source.name + DEAD_LETTER_SUFFIX
         found = (await source.client.metadata([original])).streams.get(original)
         if found is None or not (exported.has("queue") or has_server_subject(original, found.subject)):
             return None

@@ -35,15 +35,14 @@ class MirrorEndOffsetFetcher:
     def __init__(self, services: ServiceRegistry, is_copied: Callable[[PartitionKey], bool]) -> None:
         self._controller = services[ClusterService].controller
         self._requests = services[ClusterService].cluster.requests
-        self._streams, self._is_copied = services[PartitionService].streams, is_copied
+        self._streams = services[PartitionService].streams
+        self._is_copied = is_copied
         self._requests.serve(ENDS, self._answer)
 
     async def of(self, stream: StreamRecord) -> dict[int, PartitionEnd]:
         """Return the end offsets by partition, omitting paused partitions and leaders that do not respond."""
-        numbers, question = (
-            range(len(stream.partitions)),
-            partial(about_partitions, self._controller.state, stream),
-        )
+        numbers = range(len(stream.partitions))
+        question = partial(about_partitions, self._controller.state, stream)
         found = await self._requests.ask_leaders(
             stream.name, numbers, ENDS, question, REQUEST_TIMEOUT, retry=False
         )
@@ -52,7 +51,8 @@ class MirrorEndOffsetFetcher:
     async def _answer(self, question: internal_pb2.AwaitPartitions) -> internal_pb2.MirrorEnds:
         """Return the end offsets of the requested partitions that this server leads and that are ready."""
         await self._controller.consensus.wait_applied(question.applied)
-        stream_id, answer = decode_stream_id(question.stream_id), internal_pb2.MirrorEnds()
+        stream_id = decode_stream_id(question.stream_id)
+        answer = internal_pb2.MirrorEnds()
         stream = self._controller.state.stream_by_id(stream_id)
         stopped = stream is not None and stream.mirror is not None and stream.mirror.stopped
         for number in question.partitions:

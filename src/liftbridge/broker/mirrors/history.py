@@ -61,7 +61,8 @@ class LogDivergenceCheck:
         SourceDivergedError."""
         if self.confirmed or not messages:
             return
-        first, anchor = messages[0], self._anchor
+        first = messages[0]
+        anchor = self._anchor
         if first.offset < self._start:
             raise SourceDivergedError(
                 f"has lost messages, and has assigned offset {first.offset} to a different message"

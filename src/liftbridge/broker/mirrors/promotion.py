@@ -76,13 +76,16 @@ class MirrorPromoter:
         self._controller = services[ClusterService].controller
         self._requests = services[ClusterService].cluster.requests
         self._partitions = services[PartitionService]
-        self._sources, self._ends, self._state_copier_of = sources, ends, state_copier_of
+        self._sources = sources
+        self._ends = ends
+        self._state_copier_of = state_copier_of
         self._requests.serve(COPY_STATE, self._answer_copy_state)
 
     async def promote(self, request: cluster_pb2.PromoteMirrorRequest) -> cluster_pb2.PromoteMirrorResponse:
         """Promote a mirror. If it is already promoted, return the earlier result. Raises MetadataError."""
         await self._controller.refresh()
-        stream, ends = self._controller.state.stream(request.stream), dict[int, PartitionEnd]()
+        stream = self._controller.state.stream(request.stream)
+        ends = dict[int, PartitionEnd]()
         response = cluster_pb2.PromoteMirrorResponse()
         if not stream.promoted_at:
             if not mirror_of(stream).stopped:

@@ -53,10 +53,8 @@ class MirrorService(BaseServerService):
     """The service that runs the copiers of mirrors. `creation` and `promotion` handle operators' requests."""
 
     def __init__(self, services: ServiceRegistry) -> None:
-        self._controller, self._streams = (
-            services[ClusterService].controller,
-            services[PartitionService].streams,
-        )
+        self._controller = services[ClusterService].controller
+        self._streams = services[PartitionService].streams
         self._max_listed = services.config.http.metrics_max_partitions
         self._sources = MirrorSourceRegistry(services.config.mirrors.sources_file)
         self._mirrors: set[uuid.UUID] = set()
@@ -197,7 +195,8 @@ class MirrorService(BaseServerService):
         lags = found.gauge("mirror_lag", text)
         text = "Time since the last moment for which a mirror is known to have everything of its source."
         ages = found.gauge("mirror_behind_seconds", text)
-        now, mirrors = time.time_ns(), list[tuple[float, int | None, dict[str, str]]]()
+        now = time.time_ns()
+        mirrors = list[tuple[float, int | None, dict[str, str]]]()
         for key in self._tasks:
             partition = self._leading(key)
             progress = (

@@ -174,7 +174,8 @@ class MirrorSourceRegistry:
 def _login(source: MirrorSource) -> tuple[SSLContext | None, AuthTokenProvider | None]:
     """Create a source's TLS context and token provider, both of which pick up changed files automatically.
     Raises MirrorError."""
-    key, tls = "the files for TLS", None
+    key = "the files for TLS"
+    tls = None
     try:
         if source.tls:
             # A server cannot prompt for a pass phrase.
@@ -218,7 +219,9 @@ class MirrorSourceStreamClient:
     """A client for one stream in a source cluster. All partitions of the mirror share its metadata cache."""
 
     def __init__(self, source: MirrorSource, router: RpcRouter, name: str, creation_ns: int) -> None:
-        self.source, self.router, self.name = source, router, name
+        self.source = source
+        self.router = router
+        self.name = name
         self.client = Client(router, OPTIONS)
         self.users = 0
         self._creation_ns = creation_ns
@@ -251,7 +254,8 @@ class MirrorSourceStreamClient:
                 (each for each in known if each.asked >= since and each.is_from_leader(number)), None
             )
             if metadata is None:
-                asked, asked_ns = trio.current_time(), time.time_ns()
+                asked = trio.current_time()
+                asked_ns = time.time_ns()
                 raw = await self._ask_leader(connection, number)
                 streams = api_pb2.FetchMetadataResponse.FromString(raw).streamMetadata
                 if not streams or streams[0].error != api_pb2.StreamMetadata.OK:
@@ -294,7 +298,8 @@ class MirrorSourceStreamClient:
         Uncommitted messages are included, because a publisher may have received its ack from
         the leader alone.
         """
-        now, ends = trio.current_time(), {}
+        now = trio.current_time()
+        ends = {}
         self.router.forget(self.name)
         for number in (await self.router.stream(self.name)).partitions:
             metadata = await self.metadata(await self.router.leader(self.name, number), number, now)

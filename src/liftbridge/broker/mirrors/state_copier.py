@@ -60,13 +60,15 @@ POLL_INTERVAL = 2.0
 # The limit on polls per second for a whole server. With many mirrors, each one polls less often.
 MAX_POLL_RATE = 20
 # How long a poll waits for the dead-letter mirror to catch up, and how often it checks.
-LETTERS_TIMEOUT, LETTERS_POLL_INTERVAL = 5.0, 0.05
+LETTERS_TIMEOUT = 5.0
+LETTERS_POLL_INTERVAL = 0.05
 # Failing polls are reported as a problem only after this long, so that a leader election in either cluster
 # raises no alert.
 PROBLEM_DELAY = 10.0
 # How often the timestamp of the last copied consumer state is saved in the metadata. The first interval
 # applies while that state is changing, and the second while it is idle.
-STORE_INTERVAL, IDLE_STORE_INTERVAL = 30.0, 600.0
+STORE_INTERVAL = 30.0
+IDLE_STORE_INTERVAL = 600.0
 
 _logger = logging.getLogger("liftbridge.mirrors")
 
@@ -100,7 +102,8 @@ class MirrorStateCopier:
 
     def __init__(self, target: MirrorWriter, services: StateCopierDependencies) -> None:
         self.failure: MirrorError | None = None
-        self._target, self._services = target, services
+        self._target = target
+        self._services = services
         self._controller = services.controller
         self._polling = trio.Lock()
         # The state imported so far. None means that it must first be read from this cluster.
@@ -135,11 +138,13 @@ class MirrorStateCopier:
             except RpcFailedError as error:
                 await self._fail(_stale(error.status.status_message))
             else:
-                self.failure, self._failing_since = None, math.inf
+                self.failure = None
+                self._failing_since = math.inf
                 self._report(None)
 
     async def _fail(self, error: MirrorError) -> None:
-        self.failure, now = error, trio.current_time()
+        self.failure = error
+        now = trio.current_time()
         self._failing_since = min(self._failing_since, now)
         if error.problem.cause is PartitionProblemCause.MIRROR_REFUSED:
             self.failure = error = _permanent(error.problem.reason, error.problem.advice)
@@ -204,8 +209,10 @@ class MirrorStateCopier:
     def _followed(self, exported: ExportedStream) -> MirrorSyncState:
         """Return the mirror's stored `MirrorSyncState`, updated with the source's subjects and capabilities.
         Its copying progress is left unchanged."""
-        stream, description = self._stream(), exported.description
-        subjects, followed = subjects_of(description), self._target.mirror().followed
+        stream = self._stream()
+        description = exported.description
+        subjects = subjects_of(description)
+        followed = self._target.mirror().followed
         if followed is None:
             # An older version created this mirror. Treat settings that differ from the source as local
             # overrides. The difference may be intended, and adopting a shorter retention would delete
@@ -241,14 +248,16 @@ class MirrorStateCopier:
         with_letters: bool,
     ) -> tuple[int, bool]:
         """Import changed state. Return the time up to which it is current, and whether it is complete."""
-        stream, mirror = self._stream(), self._target.mirror()
+        stream = self._stream()
+        mirror = self._target.mirror()
         known = {n: end.committed for n, end in ends.items() if not mirror.check_of(n).divergence}
         partitions = range(definition_of(exported.description).partitions)
         has_cursors = CURSORS_STREAM in self._controller.state.streams
         before = self._imported if self._imported is not None else await _own_state(stores, stream)
         # Items that are missing from an incomplete export must not be treated as deleted.
         wanted = dict(before) if exported.problem else {}
-        state_ns, complete = exported.description.state_time, True
+        state_ns = exported.description.state_time
+        complete = True
         for key, item in state.by_key(exported.items).items():
             kind = kind_of(item)
             if kind is None or (kind.of_consumers and not has_cursors):
@@ -283,7 +292,8 @@ class MirrorStateCopier:
         the number of applied erasures for each partition."""
         applied = dict(enumerate(followed.erasures))
         for item in exported.items:
-            number, erasures = item.partition, item.erasures
+            number = item.partition
+            erasures = item.erasures
             if not item.HasField("erasures") or number not in ends:
                 continue
             if self._target.mirror().check_of(number).divergence:
@@ -313,11 +323,9 @@ class MirrorStateCopier:
     async def _record(self, settings: StreamSettings, followed: MirrorSyncState) -> None:
         """Store the settings and the sync state in the metadata, if they changed or a periodic save is
         due."""
-        stream, before, state_ns = (
-            self._stream(),
-            self._target.mirror().followed,
-            self._target.progress.state_ns,
-        )
+        stream = self._stream()
+        before = self._target.mirror().followed
+        state_ns = self._target.progress.state_ns
         is_due = trio.current_time() >= self._store_at or not followed.state_ns
         operation = SyncMirrorSettingsOperation(
             stream.name, stream.stream_id, settings, self._controller.guarantees_of(settings), followed
@@ -332,7 +340,8 @@ class MirrorStateCopier:
 
     def _check_limits(self, exported: ExportedStream) -> None:
         """Raise PermanentMirrorError if this mirror can never copy some aspect of its source."""
-        stream, followed = self._stream(), self._target.mirror().followed
+        stream = self._stream()
+        followed = self._target.mirror().followed
         if CURSORS_STREAM not in self._controller.state.streams and exported.has_consumers:
             raise _permanent("this cluster has no cursors to store it in", ENABLE_CURSORS_ADVICE)
         is_plain = not self._target.partition.settings.log.encryption
@@ -345,7 +354,8 @@ class MirrorStateCopier:
 
 async def _own_state(stores: ConsumerStateStoreSet, stream: StreamRecord) -> dict[ItemKey, State]:
     """Read the mirror's current state from this cluster."""
-    items, after = list[State](), b""
+    items = list[State]()
+    after = b""
     while True:
         page = await state.read_page(stores, stream, after)
         if page.problem:

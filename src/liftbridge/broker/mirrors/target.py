@@ -51,9 +51,13 @@ class MirrorWriter:
         leader_role = partition.leader_role
         assert leader_role is not None, partition
         assert leader_role.mirror is not None, partition
-        self.partition, self.number, self.progress = partition, partition.metadata.id, leader_role.mirror
-        self._data, self._leading = partition.replica_log, leader_role
-        self._controller, self._missed = controller, missed
+        self.partition = partition
+        self.number = partition.metadata.id
+        self.progress = leader_role.mirror
+        self._data = partition.replica_log
+        self._leading = leader_role
+        self._controller = controller
+        self._missed = missed
         self._uncommitted = 0  # bytes
         self.appended_at = trio.current_time()
 

@@ -22,7 +22,8 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode
 from liftbridge.protocol.credentials import HEADER
 
-ACTION, RESOURCE = "Status", "*"
+ACTION = "Status"
+RESOURCE = "*"
 
 _HTTP_STATUS = {
     StatusCode.UNAUTHENTICATED: 401,

@@ -30,7 +30,9 @@ from liftbridge.broker.lifecycle import ServerPhase
 from liftbridge.util.launcher import ServerReadyNotification
 from liftbridge.util.printable import printable
 
-SOCKET, LIMIT, PROCESS = "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"
+SOCKET = "NOTIFY_SOCKET"
+LIMIT = "WATCHDOG_USEC"
+PROCESS = "WATCHDOG_PID"
 
 # The longest time between two messages.
 NOTIFY_INTERVAL = 5.0

@@ -80,7 +80,8 @@ def append_copies(
 
 def _add(builder: BatchBuilder, message: api_pb2.Message) -> bool:
     """Add a message to a batch in its originally stored form. Return whether it has user headers."""
-    headers, ttl = b"", 0
+    headers = b""
+    ttl = 0
     if not all(name in ADDED_HEADERS for name in message.headers):  # most messages have no user headers
         own = {name: value for name, value in message.headers.items() if name not in ADDED_HEADERS}
         headers = api_pb2.Message(headers=own).SerializeToString(deterministic=True)

@@ -44,7 +44,8 @@ def seconds_until_idle(partition: PartitionReplica) -> float:
 
     The result holds until the partition's role or settings change.
     """
-    settings, limit = partition.settings, partition.settings.auto_pause_time / 1e9
+    settings = partition.settings
+    limit = partition.settings.auto_pause_time / 1e9
     if not limit or partition.state is not ReplicaState.LEADING or partition.closing:
         return inf
     if partition.stream.mirror is not None:

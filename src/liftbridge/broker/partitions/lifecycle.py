@@ -133,11 +133,9 @@ class ReplicaLifecycle:
 
     async def _open(self, partition: PartitionReplica) -> bool:
         """Open the log. If that fails, or it must not be used yet, go offline and return False."""
-        replica_log, key, broker_epoch = (
-            partition.replica_log,
-            key_of(partition),
-            self._replicator.broker_epoch,
-        )
+        replica_log = partition.replica_log
+        key = key_of(partition)
+        broker_epoch = self._replicator.broker_epoch
         is_new = self._manifest.is_intact or 0 < broker_epoch < partition.metadata.epoch
         if (entry := self._manifest.get(key)) is None:
             self._manifest.put(key, entry := ManifestEntry(trusted=is_new))
@@ -201,7 +199,8 @@ class ReplicaLifecycle:
         partition.replica_log.active_at = time.monotonic()
         partition.transition(ReplicaEvent.LEADS)
         if partition.state is ReplicaState.LEADING and partition.subscribes_to_nats:
-            text, end = "%s leads at offset %d on subject %s", partition.log.next_offset
+            text = "%s leads at offset %d on subject %s"
+            end = partition.log.next_offset
             subjects = ", ".join(partition.stream.partition_subjects(partition.metadata.id))
             partition.replica_log.services.role_changes.info(text, partition, end, subjects)
         self._set_ready(partition)
@@ -229,7 +228,8 @@ class ReplicaLifecycle:
     async def _back_off(self, partition: PartitionReplica, offline: OfflineRole) -> None:
         """Reject messages until the next retry is due, the cluster has learned of a loss, or the log can be
         replaced by a copy of the leader's."""
-        was_replaceable, epoch = self._is_replaceable(partition, offline), self._replicator.broker_epoch
+        was_replaceable = self._is_replaceable(partition, offline)
+        epoch = self._replicator.broker_epoch
         was_candidate = self._may_be_candidate(partition)
         with self._retries.delay(partition, offline.problem.cause):
             while not partition.closing:
@@ -259,7 +259,8 @@ class ReplicaLifecycle:
 
         The partition stays offline if this fails.
         """
-        replica_log, offline = partition.replica_log, partition.offline_role
+        replica_log = partition.replica_log
+        offline = partition.offline_role
         assert offline is not None, f"{partition} is opened again without a failure"
         failure = offline.problem
         if failure.cause is PartitionProblemCause.KEY_MISSING:

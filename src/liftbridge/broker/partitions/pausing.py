@@ -81,7 +81,8 @@ class PartitionPauseManager:
 
     async def pause_idle(self, partitions: Sequence[PartitionReplica]) -> None:
         """Pause those partitions of one stream that are still idle. Returns and raises as `pause` does."""
-        name, stream_id = partitions[0].stream.name, partitions[0].stream.stream_id
+        name = partitions[0].stream.name
+        stream_id = partitions[0].stream.stream_id
         chosen: list[int] = []
 
         def operation(state: ClusterState) -> PauseStreamOperation | None:
@@ -156,7 +157,8 @@ class PartitionPauseManager:
         If another server may lead, the local replica can still be opening afterwards. Raises the errors of
         `ready`.
         """
-        state, resumed = self._controller.state, False
+        state = self._controller.state
+        resumed = False
         while True:
             if self._controller.state.partition(name, partition_id).paused:
                 await self._resume(name, partition_id)

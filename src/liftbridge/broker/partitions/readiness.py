@@ -79,7 +79,8 @@ class LeaderReadinessWaiter:
         Returns the leaders' warnings about subjects that NATS refuses.
         """
         ids = range(len(stream.partitions)) if partition_ids is None else partition_ids
-        state, requests = self._controller.state, self._requests
+        state = self._controller.state
+        requests = self._requests
         question = partial(about_partitions, state, stream)
         async with trio.open_nursery() as nursery:
             others = filter(state.registry.alive, requests.linked())

@@ -87,7 +87,8 @@ class ReplicaRemover:
         Its files are deleted only if it is known to be `deleted`, because a stream can also be missing from a
         metadata snapshot for other reasons.
         """
-        local, directory = self._local[stream_id], self._files.directory(stream_id)
+        local = self._local[stream_id]
+        directory = self._files.directory(stream_id)
         for key in [each for each in self._copies if each[0] == stream_id]:
             self._copies.pop(key).cancel()
         with trio.CancelScope(shield=True):
@@ -107,7 +108,8 @@ class ReplicaRemover:
         streams = {str(stream.stream_id): stream for stream in self._state.streams.values()}
         deleted = set(map(str, self._state.deleted_ids))
         for key in await trio.to_thread.run_sync(self._files.clean_up, streams, deleted):
-            local, stream = self._local.get(key[0]), self._state.stream_by_id(key[0])
+            local = self._local.get(key[0])
+            stream = self._state.stream_by_id(key[0])
             if local is None or stream is None or key in self._copies:
                 continue
             if self._broker not in stream.partitions[key[1]].replicas:

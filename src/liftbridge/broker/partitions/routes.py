@@ -69,7 +69,8 @@ class PublishRoutes:
     def on_stream_changed(self, stream: StreamRecord, settings: PartitionSettings) -> None:
         """Replace the route of a stream if it is outdated. Afterwards, `mark` each created partition."""
         local = self._local[stream.stream_id]
-        route, subjects = self.table.get(local.name), stream.partition_subjects(0)
+        route = self.table.get(local.name)
+        subjects = stream.partition_subjects(0)
         is_plain = bool(stream.settings.nats_plain) and stream.mirror is None
         is_copied = stream.settings.nats_copies is not False
         if (

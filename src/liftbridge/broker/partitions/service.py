@@ -70,8 +70,11 @@ class PartitionService(BaseServerService):
     """
 
     def __init__(self, services: ServiceRegistry) -> None:
-        config, connections, storage = services.config, services[ConnectionService], services[StorageService]
-        controller, cluster = services[ClusterService].controller, services[ClusterService].cluster
+        config = services.config
+        connections = services[ConnectionService]
+        storage = services[StorageService]
+        controller = services[ClusterService].controller
+        cluster = services[ClusterService].cluster
         replication = services[ReplicationService]
         self._max_listed = config.http.metrics_max_partitions
         self._sync_progress = storage.flusher.progress
@@ -79,7 +82,8 @@ class PartitionService(BaseServerService):
         self._autopause = IdlePartitionPauser()
         cleaner_rate = DiskBandwidthThrottle(config.streams.cleaner_max_rate)
         self.eraser = LogEraser(cleaner_rate, controller.wait_current)
-        self._controller, self._clocks = controller, services[ClusterHealthService].clocks
+        self._controller = controller
+        self._clocks = services[ClusterHealthService].clocks
         self._cleaner = LogCleaner(
             workers=config.streams.cleaner_workers,
             compactions=config.streams.compact_max_goroutines,
@@ -98,7 +102,8 @@ class PartitionService(BaseServerService):
             connections.publishes, config.clustering.namespace, services.read_cycle
         )
         self.retentions = self.publisher.routes.retentions = RetentionMaxAgeCache(config, controller)
-        self._fitness, self._cluster = services[FitnessService], cluster
+        self._fitness = services[FitnessService]
+        self._cluster = cluster
         self.confirmer = LeaderConfirmer(controller, cluster.timeouts.session)
         self._standbys = StandbyCoordinator(
             config.nats.standby_max_bytes,
@@ -208,17 +213,20 @@ class PartitionService(BaseServerService):
         While it is cut off, those are all that another server may lead. Otherwise they are those whose leader
         has been out of reach for as long, because a follower learns from its leader what is committed.
         """
-        timeouts, has_marked = self._cluster.timeouts, False
+        timeouts = self._cluster.timeouts
+        has_marked = False
         while True:
             await trio.sleep_until(next_check(POLL_INTERVAL))
             problem = self._fitness.cut_off
             unlinked = {each.id for each in self._cluster.unlinked() if each.alive}
             if problem is None and not unlinked and not has_marked:
                 continue
-            has_marked, now = problem is not None or bool(unlinked), trio.current_time()
+            has_marked = problem is not None or bool(unlinked)
+            now = trio.current_time()
             async for partition in in_slices(self.streams):
                 with contained("cut_off", partition):
-                    leader, reason = partition.metadata.leader, ""
+                    leader = partition.metadata.leader
+                    reason = ""
                     if problem is not None and not partition.has_contact_since(now - timeouts.lease):
                         reason = f"may have another leader: {problem}"
                     elif (
@@ -387,7 +395,9 @@ class CatchUpProgress:
         if self.reason and self.replicas and not replicas:
             logger.info("all replicas of this server are in sync again")
             self.reason = ""
-        self.replicas, self.messages, self.missing = replicas, messages, missing
+        self.replicas = replicas
+        self.messages = messages
+        self.missing = missing
 
     def __str__(self) -> str:
         share = 100 * self.messages // max(1, self.messages + self.missing)

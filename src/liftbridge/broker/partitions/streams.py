@@ -262,7 +262,8 @@ class ReplicaManager:
             self._spawn(self._update_outdated_intakes)
 
     async def _update_outdated_intakes(self) -> None:
-        names, self._outdated_intakes = self._outdated_intakes, set()
+        names = self._outdated_intakes
+        self._outdated_intakes = set()
         async for partition in in_slices([each for name in sorted(names) for each in self.of_stream(name)]):
             with contained("standby", partition):
                 partition.intake.apply_settings()
@@ -325,7 +326,8 @@ class ReplicaManager:
         """Return the ends of the logs of local replicas. Replicas whose position is unknown are left out."""
         found = {}
         for stream_id, partition_id in replicas:
-            partition, local = self.replica((stream_id, partition_id)), self._local.get(stream_id)
+            partition = self.replica((stream_id, partition_id))
+            local = self._local.get(stream_id)
             position = None if partition is None else partition.position
             if partition is None and (local is None or local.complete.is_set()):
                 position = LOST
@@ -475,7 +477,8 @@ class ReplicaManager:
                 self._start_replica(local, stream, metadata, settings)
             else:
                 was_paused = partition.state is ReplicaState.PAUSED
-                before, purged = partition.stream, partition.metadata.purged
+                before = partition.stream
+                purged = partition.metadata.purged
                 partition.apply_metadata(
                     stream, metadata, self._leads(metadata) or partition.leads_alone(metadata)
                 )
@@ -617,7 +620,8 @@ class ReplicaManager:
 
     def _adjust_paused(self, local: LocalStream, partition: PartitionReplica) -> None:
         """Open or close the log of a paused partition, depending on whether it is currently needed."""
-        stream, metadata = partition.stream, partition.metadata
+        stream = partition.stream
+        metadata = partition.metadata
         if not metadata.paused:
             return
         needed = self._needs_paused_log(partition)

@@ -33,11 +33,16 @@ from .priority_queues import MessagePriority, MessageReassembler, PrioritySendQu
 
 RequestHandler: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
 
-_RAFT, _REQUEST, _RESPONSE, _FAILED, _CANCEL = 1, 2, 3, 4, 5
+_RAFT = 1
+_REQUEST = 2
+_RESPONSE = 3
+_FAILED = 4
+_CANCEL = 5
 _ID = struct.Struct("<BQ")
 _REQUEST_HEAD = struct.Struct("<BQB")
 _FAILED_HEAD = struct.Struct("<BQB")
-_NOT_HANDLED, _UNKNOWN_OUTCOME = 1, 2
+_NOT_HANDLED = 1
+_UNKNOWN_OUTCOME = 2
 _TOO_LONG = f"a request or response has more than {link_limits.MAX_REQUEST_BYTES} bytes"
 
 
@@ -227,7 +232,8 @@ class PeerControlLink(PeerLink):
             report_failure("request", f"kind {kind}", error)
             failure = bytes((_UNKNOWN_OUTCOME,)) + type(error).__name__.encode()
         if answered is not None and len(answered) + _ID.size > link_limits.MAX_REQUEST_BYTES:
-            answered, failure = None, bytes((_UNKNOWN_OUTCOME,)) + _TOO_LONG.encode()
+            answered = None
+            failure = bytes((_UNKNOWN_OUTCOME,)) + _TOO_LONG.encode()
         if answered is not None:
             return _ID.pack(_RESPONSE, number) + answered
         if failure:
@@ -239,7 +245,8 @@ class PeerControlLink(PeerLink):
     def _take_answer(self, number: int, payload: bytes, error: Exception | None) -> None:
         waiting = self._asked.pop(number, None)
         if waiting is not None:  # otherwise the caller has stopped waiting
-            waiting.payload, waiting.error = payload, error
+            waiting.payload = payload
+            waiting.error = error
             waiting.answered.set()
 
     def _take_failure(self, number: int, message: bytes) -> None:
@@ -258,7 +265,8 @@ class PeerControlLink(PeerLink):
             self.lose("the send queue is full")
 
     def _ended(self) -> None:
-        asked, self._asked = self._asked, {}
+        asked = self._asked
+        self._asked = {}
         for waiting in asked.values():
             waiting.error = ResponseLostError(
                 f"the link to server {self.other.server_id} was lost: {self.lost}"

@@ -43,7 +43,8 @@ VERSION = 1
 additions increase `LEVEL` instead."""
 _NONCE_BYTES = 32
 _CONTEXT = b"liftbridge link\0"
-_CONNECTS, _ANSWERS = b"connects", b"answers"
+_CONNECTS = b"connects"
+_ANSWERS = b"answers"
 
 M = TypeVar("M", bound=Message)
 
@@ -118,7 +119,8 @@ class LinkHandshake:
             level=self._level,
         )
         if self._revisions is not None:
-            hello.asker, hello.revision = self._revisions.server_id, self._revisions.own
+            hello.asker = self._revisions.server_id
+            hello.revision = self._revisions.own
             hello.known_revision = self._revisions.others.get(wanted, 0)
         if self._own is not None:
             hello.own.CopyFrom(_encode_identity(self._own))
@@ -128,7 +130,8 @@ class LinkHandshake:
         challenge = _read(internal_pb2.PeerChallenge, received)
         _check_form(challenge.version, challenge.nonce)
         self.level = min(self._level, challenge.level)
-        self._revision, self._known_revision = challenge.revision, challenge.known_revision
+        self._revision = challenge.revision
+        self._known_revision = challenge.known_revision
         return sent, received, _identity(challenge.own) if challenge.HasField("own") else None
 
     def _check_claim(self, other: ServerIdentity | None, wanted: str) -> None:
@@ -279,7 +282,8 @@ def check_certificate(
 
 
 def _covers(name: str, host: str) -> bool:
-    name, host = name.lower().rstrip("."), host.lower().rstrip(".").strip("[]")
+    name = name.lower().rstrip(".")
+    host = host.lower().rstrip(".").strip("[]")
     if name.startswith("*."):
         return name[2:] == host.partition(".")[2] and not host.replace(".", "").isdecimal()
     return name == host

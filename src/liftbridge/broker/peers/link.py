@@ -92,7 +92,8 @@ class PeerLink:
 
     async def _receive(self) -> list[bytes]:
         """Return the next messages. Raises LinkError."""
-        messages, self._early_messages = self._early_messages, []
+        messages = self._early_messages
+        self._early_messages = []
         return messages or await self._pipe.receive()
 
     async def _read(self) -> None:

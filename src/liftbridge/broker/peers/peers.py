@@ -464,7 +464,8 @@ class PeerLinkManager:
     def _check_handshakes(self, address: str) -> None:
         """Limit the number of concurrent handshakes, so that an unauthenticated client cannot
         lock out other servers."""
-        all_of_them, same = self._handshakes.total(), self._handshakes[address]
+        all_of_them = self._handshakes.total()
+        same = self._handshakes[address]
         if all_of_them > link_limits.MAX_HANDSHAKES or same > link_limits.MAX_HANDSHAKES_PER_ADDRESS:
             raise HandshakeError(
                 LinkRefusalReason.TOO_MANY,

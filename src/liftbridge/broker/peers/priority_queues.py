@@ -80,7 +80,8 @@ class PrioritySendQueues:
         room = link_limits.MAX_PIECE
         for priority, queue in enumerate(self._queues):
             while queue and room > 0:
-                message, begin = queue[0], self._sent[priority]
+                message = queue[0]
+                begin = self._sent[priority]
                 end = min(len(message), begin + room)
                 last = end == len(message)
                 parts.append(message_prefix(1 + end - begin))

@@ -47,7 +47,8 @@ CHANGE = PeerRequest("queues.change", PartitionRequest, or_status(BYTES))
 DESCRIBE_TIMEOUT = 3.0
 CHANGE_TIMEOUT = 60.0
 PARTITIONS_AT_ONCE = 64
-DEFAULT_LISTED, MAX_LISTED = 100, 1000
+DEFAULT_LISTED = 100
+MAX_LISTED = 1000
 _PURGES = {
     pb.PurgeQueueRequest.OPEN: PartitionRequest.PURGE_OPEN,
     pb.PurgeQueueRequest.DEAD: PartitionRequest.PURGE_DEAD,
@@ -83,7 +84,8 @@ class QueueAdmin:
     async def names(self, stream: str = "", group: str = "") -> list[tuple[str, str]]:
         """Return the streams and groups of the queues that match. An empty name matches all."""
         self._queues.check_usable()
-        store, found = self._queues.store, set()
+        store = self._queues.store
+        found = set()
         for number in [store.partition_of(stream)] if stream else range(len(store.cursors().partitions)):
             found |= {(name.stream, name.group) for name in await store.names(number, stream)}
         if any(name not in self._leaders.state.streams for name, _ in found):
@@ -93,13 +95,15 @@ class QueueAdmin:
 
     async def describe(self, stream: str, group: str) -> pb.DescribeQueuesResponse:
         """Describe the matching queues. A partition whose leader does not respond has its `error` set."""
-        response, limiter = pb.DescribeQueuesResponse(), trio.Semaphore(PARTITIONS_AT_ONCE)
+        response = pb.DescribeQueuesResponse()
+        limiter = trio.Semaphore(PARTITIONS_AT_ONCE)
 
         async def fill(queue: pb.QueueDescription, partition: pb.QueuePartition) -> None:
             name = Name(stream=queue.stream, partition=partition.partition, group=queue.group)
             try:
                 async with limiter:
-                    where, request = (name.stream, name.partition), PartitionRequest(name=name)
+                    where = (name.stream, name.partition)
+                    request = PartitionRequest(name=name)
                     answer = await self._leaders.ask(where, DESCRIBE, request, DESCRIBE_TIMEOUT)
             except (RpcFailedError, MetadataError) as error:
                 partition.error = error_status(error).status_message
@@ -203,11 +207,13 @@ class QueueAdmin:
 
     async def retry_job(self, request: pb.RetryJobRequest) -> pb.RetryJobResponse:
         """Make one delayed or dead job available to workers now."""
-        kind, partitions = PartitionRequest.RETRY_JOB, [request.partition]
+        kind = PartitionRequest.RETRY_JOB
+        partitions = [request.partition]
         return (await self._ask_all(request, kind, pb.RetryJobResponse, partitions))[0]
 
     async def drop_job(self, request: pb.DropJobRequest) -> pb.DropJobResponse:
-        kind, partitions = PartitionRequest.DROP_JOB, [request.partition]
+        kind = PartitionRequest.DROP_JOB
+        partitions = [request.partition]
         return (await self._ask_all(request, kind, pb.DropJobResponse, partitions))[0]
 
     async def set_paused(self, request: pb.SetQueuePausedRequest) -> pb.SetQueuePausedResponse:
@@ -235,7 +241,8 @@ class QueueAdmin:
         partitions: Sequence[int] = (),
     ) -> list[Answer]:
         """Send an operator's request to the leaders of the given partitions of its queue, by default all."""
-        stream, group = request.stream, request.group
+        stream = request.stream
+        group = request.group
         if not stream or not group:
             raise rpc_error(Reason.INVALID_ARGUMENT, "a queue is named by a stream and a group")
         if not await self.names(stream, group):
@@ -245,7 +252,8 @@ class QueueAdmin:
         await self._check_level(kind, dry_run=getattr(request, "dry_run", False))
         done: list[Answer] = []
         failed: dict[int, Status] = {}
-        limiter, encoded = trio.Semaphore(PARTITIONS_AT_ONCE), request.SerializeToString()
+        limiter = trio.Semaphore(PARTITIONS_AT_ONCE)
+        encoded = request.SerializeToString()
 
         async def ask(number: int) -> None:
             name = Name(stream=stream, partition=number, group=group)
@@ -261,7 +269,8 @@ class QueueAdmin:
             for number in numbers:
                 nursery.start_soon(ask, number)
         if failed:
-            first, text = failed[min(failed)], f"partition {min(failed)}"
+            first = failed[min(failed)]
+            text = f"partition {min(failed)}"
             if kind != PartitionRequest.LIST_DEAD and len(numbers) > 1:
                 text = f"{len(done)} partitions are changed, and {len(failed)} may not be; {text}"
             raise relayed_error(first.int_value, f"{text}: {first.status_message}", reason_of(first))
@@ -277,7 +286,8 @@ class QueueAdmin:
         return (await self._change_partition(request)).SerializeToString()
 
     async def _change_partition(self, request: PartitionRequest) -> Message:
-        name, kind = request.name, request.kind
+        name = request.name
+        kind = request.kind
         if kind == PartitionRequest.LIST_DEAD:
             return await self._list_dead(name, pb.ListDeadJobsRequest.FromString(request.request))
         if kind not in PartitionRequest.Kind.values():

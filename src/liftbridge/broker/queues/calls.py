@@ -93,7 +93,8 @@ class WorkResponseSender:
         return sent
 
     def _send(self, response: bytes, *, awaited: bool) -> bool:
-        frame, outlet = message_frame(response), self._request.outlet
+        frame = message_frame(response)
+        outlet = self._request.outlet
         sent = not self._waiting and outlet.send_at_once(frame)
         if not sent:
             # One commit can serve many workers, so the budget must apply before their tasks run.

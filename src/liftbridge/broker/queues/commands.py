@@ -77,10 +77,12 @@ async def _unpack(queue: RunningQueue, offset: int) -> None:
 
 async def seek(queue: RunningQueue, request: pb.SeekQueueRequest) -> pb.QueuePosition:
     """Move a queue to the requested position in one partition."""
-    core, partition = queue.core, queue.partition
+    core = queue.core
+    partition = queue.partition
     async with queue.dead_jobs.settled():
         queue.tick()
-        start, end = partition.replica_log.start_offset, core.end
+        start = partition.replica_log.start_offset
+        end = core.end
         offset = max(start, min(await _target(queue, request), end))
         jobs = await count_unread(partition, offset, end)
         # Dead jobs at or after the new position become new jobs.

@@ -77,7 +77,9 @@ class DeadJobManager:
     def __init__(self, queue: RunningQueueProtocol, dead_letters: DeadLetterStore) -> None:
         self.problem = ""
         self.wakeup = AutoResetEvent()
-        self._queue, self._core, self._partition = queue, queue.core, queue.partition
+        self._queue = queue
+        self._core = queue.core
+        self._partition = queue.partition
         self._dead_letters = dead_letters
         self._id = queue_id(queue.partition, queue.name.group, queue.core.state.letters)
         self._lock = trio.Lock()
@@ -109,7 +111,8 @@ class DeadJobManager:
             yield
 
     async def _store_pending(self) -> None:
-        core, dying = self._core, self._core.dying()
+        core = self._core
+        dying = self._core.dying()
         while dying:
             stream = await self._dead_letters.create_stream(self._partition.stream)
             letters, removed = await self._letters_of(dying[:DEAD_LETTER_BATCH_SIZE])
@@ -141,7 +144,8 @@ class DeadJobManager:
                 if offset not in found:
                     removed.append(offset)
                     continue
-                job, group = self._core.state.jobs.tracked[offset], self._queue.name.group
+                job = self._core.state.jobs.tracked[offset]
+                group = self._queue.name.group
                 letters[offset] = letter_of(found[offset], self._id, group, job.reason, job.failures)
                 size += len(letters[offset])
         return letters, removed
@@ -192,7 +196,8 @@ class DeadJobManager:
 
     async def find(self, *, start: int = 0, job: int | None = None) -> list[queue_pb2.DeadJob]:
         """Return the next dead jobs from dead-letter offset `start` on, or only the given `job`."""
-        letters, group = self._core.state.letters, self._queue.name.group
+        letters = self._core.state.letters
+        group = self._queue.name.group
         return await self._dead_letters.find(
             self._partition, group, letters, start, DEAD_LETTER_BATCH_SIZE, job
         )
@@ -204,7 +209,8 @@ class DeadJobManager:
 
     async def retry_all(self) -> pb.Changed:
         """Reopen as many dead jobs as the queue has room for."""
-        core, changed = self._core, pb.Changed()
+        core = self._core
+        changed = pb.Changed()
         async with self.settled():
             while dead := await self.find():
                 if not (dead := dead[: core.vacancies]):

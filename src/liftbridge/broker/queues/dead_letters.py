@@ -111,7 +111,8 @@ def _longer_retention(config: ServerConfig, of: StreamRecord, dead: StreamRecord
     """
     job, letter = (in_effect(each, partition_settings(config, each)) for each in (of, dead))
     needed = {name: 0 for name in ("retention_max_bytes", "retention_max_messages") if getattr(letter, name)}
-    job_age, letter_age = job.retention_max_age_ms or 0, letter.retention_max_age_ms or 0
+    job_age = job.retention_max_age_ms or 0
+    letter_age = letter.retention_max_age_ms or 0
     if letter_age and (job_age > letter_age or not job_age):
         needed["retention_max_age_ms"] = job_age
     return needed
@@ -127,7 +128,8 @@ async def extend_retention(
     """
 
     def extension(state: ClusterState) -> EditStreamOperation | None:
-        of, dead = state.streams.get(name), state.streams.get(name + DEAD_LETTER_SUFFIX)
+        of = state.streams.get(name)
+        dead = state.streams.get(name + DEAD_LETTER_SUFFIX)
         if of is None or dead is None or is_unfinished(dead) or (dead.mirror is not None and not edited):
             return None
         needed = _longer_retention(config, of, dead)
@@ -163,7 +165,8 @@ class DeadLetterStore:
 
     async def create_stream(self, of: StreamRecord) -> StreamRecord:
         """Return the dead-letter stream of a stream, creating it with the same durability if necessary."""
-        controller, name = self._leaders.controller, of.name + DEAD_LETTER_SUFFIX
+        controller = self._leaders.controller
+        name = of.name + DEAD_LETTER_SUFFIX
         wanted = max(len(of.partitions[0].target), of.wanted_replicas)
 
         def creation(state: ClusterState) -> CreateStreamOperation:
@@ -220,7 +223,8 @@ class DeadLetterStore:
             queue=queue_id(of, group, letters), most=most, job=() if job is None else (job,)
         )
         while since < letters.until and len(found) < most:
-            request.since, request.until = since, letters.until
+            request.since = since
+            request.until = letters.until
             answer = await self.ask(stream, request)
             # Servers of version 0.3 fill only `offsets` and `jobs`.
             columns = answer.offsets, answer.jobs, answer.reasons, answer.deliveries, answer.timestamps
@@ -240,7 +244,8 @@ class DeadLetterStore:
         return found[:most]
 
     async def ask(self, stream: StreamRecord, request: pb.LettersRequest) -> pb.LettersAnswer:
-        request.stream, request.stream_id = stream.name, stream.stream_id.bytes
+        request.stream = stream.name
+        request.stream_id = stream.stream_id.bytes
         return await self._leaders.ask((stream.name, 0), LETTERS, request)
 
     async def _answer(self, request: pb.LettersRequest) -> pb.LettersAnswer:
@@ -265,7 +270,8 @@ class DeadLetterStore:
     def _append_missing(
         self, partition: PartitionReplica, leader_role: LeaderRole, letters: Sequence[bytes], stored: set[int]
     ) -> None:
-        builder, now = BatchBuilder(), time.time_ns()
+        builder = BatchBuilder()
+        now = time.time_ns()
         for letter in map(api_pb2.Message.FromString, letters):
             if _origin(letter) not in stored:
                 builder.add_record(
@@ -317,7 +323,8 @@ class DeadLetterStore:
 
         The response also lists the offsets that were looked up, including those that had no dead letter.
         """
-        answer, size = pb.LettersAnswer(), 0
+        answer = pb.LettersAnswer()
+        size = 0
         for offset in request.offsets:
             answer.offsets.append(offset)
             async for letter in self._scan(partition, request, offset, offset + 1):

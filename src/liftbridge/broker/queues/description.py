@@ -50,11 +50,14 @@ async def count_unread(partition: PartitionReplica, offset: int, end: int) -> in
 
 async def describe(state: QueueState, partition: PartitionReplica, limit: str = "") -> pb.QueuePartition:
     """Return the statistics of a queue in one partition, without `open_jobs`. Raises RpcFailedError."""
-    jobs, workers, replica_log = state.jobs, state.workers.values(), partition.replica_log
+    jobs = state.jobs
+    workers = state.workers.values()
+    replica_log = partition.replica_log
     start, end = replica_log.bounds or (0, 0)
     if replica_log.is_open:
         end = replica_log.high_watermark + 1
-    unread, wall = max(state.next, start), time.time_ns()
+    unread = max(state.next, start)
+    wall = time.time_ns()
     # The queue tracks ranges of delayed jobs only as summaries (count, earliest and latest due time) until a
     # worker can take them. The number of due jobs in such a span is therefore an estimate.
     overdue = {

@@ -21,7 +21,8 @@ from liftbridge.broker.services import ServerProblem
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.prometheus import MetricFamilies
 
-BLOCKED, LOST = "queue_blocked", "jobs_lost"
+BLOCKED = "queue_blocked"
+LOST = "jobs_lost"
 # The maximum number of reported problems per cause. The metrics count all of them.
 MAX_REPORTED = 20
 
@@ -50,7 +51,8 @@ def add_problem_metrics(found: MetricFamilies, problems: Mapping[str, list[Serve
 
 
 def _problems_of(queue: RunningQueue) -> Iterator[ServerProblem]:
-    state, stream = queue.core.state, queue.name.stream
+    state = queue.core.state
+    stream = queue.name.stream
     names = f"{shlex.quote(stream)} --group {shlex.quote(queue.name.group)}"
     if state.jobs.dying and queue.dead_jobs.problem:
         yield ServerProblem(

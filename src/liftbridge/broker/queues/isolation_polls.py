@@ -59,7 +59,8 @@ class WorkerIsolationCoordinator:
         return {worker for answer in found.answers for worker in answer.busy}
 
     async def _answer(self, request: pb.IsolationPoll) -> pb.IsolationAnswer:
-        name, busy = request.name, set()
+        name = request.name
+        busy = set()
         for number in request.partitions:
             partition = self._leaders.streams.partition(name.stream, number)
             problem = None if partition is None else partition.worst_problem

@@ -59,7 +59,8 @@ def or_status(kind: type[Answer] | Codec[Answer]) -> Codec[Answer | Status]:
 
     def encode(answer: Answer | Status) -> bytes:
         if isinstance(answer, Status):
-            code, text = answer.status_code.value, answer.status_message
+            code = answer.status_code.value
+            text = answer.status_message
             return pb.Envelope(code=code, reason=reason_of(answer), text=text).SerializeToString()
         return pb.Envelope(answer=codec.encode(answer)).SerializeToString()
 

@@ -137,17 +137,16 @@ class QueueManager:
             state = await _new_state(partition, new_only=new_only and not answer.added)
             if answer.added:
                 head = await self._first_head(partition, key[2])
-                state.paused, state.ordered = head.paused, head.ordered
+                state.paused = head.paused
+                state.ordered = head.ordered
         else:
             return
         if self._stopping:
             raise _stopping()
         if leader_role.ended or partition.state is not ReplicaState.LEADING:
             raise deposed(partition)
-        core, log = (
-            QueueStateMachine(state, self.max_open, partition.replica_log.high_watermark + 1, now()),
-            partition.log,
-        )
+        core = QueueStateMachine(state, self.max_open, partition.replica_log.high_watermark + 1, now())
+        log = partition.log
         if HEAD not in answer.parts:
             core.changed = True
         elif core.check_log(log.epochs, log.next_offset):
@@ -319,7 +318,8 @@ def fence_of(partition: PartitionReplica, group: str) -> pb.Fence:
 
 
 async def _new_state(partition: PartitionReplica, *, new_only: bool) -> QueueState:
-    start, end = partition.replica_log.start_offset, partition.replica_log.high_watermark + 1
+    start = partition.replica_log.start_offset
+    end = partition.replica_log.high_watermark + 1
     if new_only or start >= end:
         return QueueState(next=max(start, end))
     return QueueState(next=start, absent=end - start - await count_unread(partition, start, end))

@@ -100,7 +100,8 @@ def read_jobs(frames: bytes, *, with_keys: bool = False) -> JobBatch:
 
 
 def _why_blocked(core: QueueStateMachine) -> str:
-    jobs, order = core.state.jobs, core.state.order
+    jobs = core.state.jobs
+    order = core.state.order
     if awaited := core.awaited_jobs():
         return (
             f"job {awaited[0]} has no place in the order, because it was delivered before the queue became "
@@ -156,7 +157,8 @@ class RunningQueue:
         self._wrote = trio.Event()
         self._polled: dict[str, bool] = {}
         # The count of removed jobs at the last log message about them, and the time of that message.
-        self._removed, self._removed_at = core.state.counts.removed, -math.inf
+        self._removed = core.state.counts.removed
+        self._removed_at = -math.inf
 
     def __str__(self) -> str:
         return f"queue {shown(self.name.group)} of {self.partition}"
@@ -246,11 +248,13 @@ class RunningQueue:
         """Deliver jobs, send status updates and wake tasks after a change. This neither waits nor raises."""
         if not self.runs:
             return
-        core, leased = self.core, self._leased
+        core = self.core
+        leased = self._leased
         self._update_from_log()
         if leased and not self._reading:
             self._deliver_at_once()
-        updates, core.updates = core.updates, {}
+        updates = core.updates
+        core.updates = {}
         for call in updates:
             if (sender := self._senders.get(call)) is None:
                 continue
@@ -269,7 +273,8 @@ class RunningQueue:
     # -- delivering --------------------------------------------------------------------------------------
 
     def _update_from_log(self) -> None:
-        replica_log, core = self.partition.replica_log, self.core
+        replica_log = self.partition.replica_log
+        core = self.core
         core.end = replica_log.high_watermark + 1
         core.use_spans = self._services.cluster.in_effect(FORMAT_LEVEL)
         core.isolation.partitions = len(replica_log.stream.partitions)
@@ -287,7 +292,8 @@ class RunningQueue:
 
     def _deliver_at_once(self) -> None:
         """Deliver new messages that can be read without blocking, and leave all other reads to `_read`."""
-        core, partition = self.core, self.partition
+        core = self.core
+        partition = self.partition
         for _ in range(READS_PER_STEP):
             if (wanted := core.wanted()) is None:
                 return
@@ -352,7 +358,8 @@ class RunningQueue:
         return b"".join(message_frame(job.SerializeToString()) for job in jobs), next_offset
 
     def _deliver(self, first: int, next_offset: int, frames: bytes) -> None:
-        core, replica_log = self.core, self.partition.replica_log
+        core = self.core
+        replica_log = self.partition.replica_log
         encoded, offsets, positions, dues, delays, keys = read_jobs(frames, with_keys=core.state.ordered)
         moment = now()
         if delays and first == core.state.next:
@@ -365,7 +372,8 @@ class RunningQueue:
             else:
                 indexes = map(partial(bisect_left, offsets), part)
                 jobs = b"".join(encoded[positions[index] : positions[index + 1]] for index in indexes)
-            sender, was_idle = self._senders[call], call.worker.held == len(part)
+            sender = self._senders[call]
+            was_idle = call.worker.held == len(part)
             sent = sender.send_jobs(jobs, deliveries, with_status=call in core.updates, awaited=was_idle)
             core.updates.pop(call, None)
             if not sent or sender.above_quota:
@@ -378,7 +386,8 @@ class RunningQueue:
     async def _tick(self) -> None:
         while True:
             self.tick()
-            state, wall = self.core.state, time.time_ns()
+            state = self.core.state
+            wall = time.time_ns()
             due = state.jobs.next_due
             self._tick_at = wall + TICK_INTERVAL * SECOND if state.workers else math.inf
             if due is not None:  # wake at least every 10 s, in case the wall clock jumps
@@ -402,7 +411,8 @@ class RunningQueue:
             self._removed, self._removed_at = removed, time.monotonic()
 
     def _note_limit(self) -> None:
-        core, jobs = self.core, self.core.state.jobs
+        core = self.core
+        jobs = self.core.state.jobs
         congestion = 1 if core.awaited_jobs() else core.congestion
         if not self.limit and congestion >= 1:
             reason = _why_blocked(core)

@@ -55,7 +55,8 @@ class QueueStateStore:
     """The persistent state of all queues, in `__cursors`. Methods raise RpcFailedError and MetadataError."""
 
     def __init__(self, leaders: PartitionLeaderClient, tasks: trio.Nursery, erase: Erase) -> None:
-        self._tasks, self._erase = tasks, erase
+        self._tasks = tasks
+        self._erase = erase
         self._old_reasons: dict[int, LegacyFailureReasonIndex] = {}
         self._leaders = leaders
         self._subject = f"{leaders.controller.namespace}.queues".encode()
@@ -106,7 +107,8 @@ class QueueStateStore:
         else:
             answer, records = table.decide(request)
         if records:
-            builder, now = BatchBuilder(), time.time_ns()
+            builder = BatchBuilder()
+            now = time.time_ns()
             for key, value in records:
                 builder.add_record(key=key, value=value or None, timestamp=now, subject=self._subject)
             append(partition, leader_role, builder)
@@ -117,7 +119,9 @@ class QueueStateStore:
 
     def _list(self, table: QueueStateTable, stream: str) -> tuple[Answer, list[Record]]:
         """List the stored queues, and build tombstone records for the queues whose streams were deleted."""
-        answer, records, state = Answer(), [], self._leaders.state
+        answer = Answer()
+        records = []
+        state = self._leaders.state
         for fence in table.fences(stream):
             # The epoch is an index in the metadata log. If this server has not applied that index yet, an
             # unknown stream may be a new one rather than a deleted one.
@@ -134,11 +138,9 @@ class QueueStateStore:
         return self._tables[number][1]
 
     async def _load(self, partition: PartitionReplica, leader_role: LeaderRole) -> None:
-        table, reasons, end = (
-            QueueStateTable(),
-            LegacyFailureReasonIndex(),
-            await committed(partition, leader_role),
-        )
+        table = QueueStateTable()
+        reasons = LegacyFailureReasonIndex()
+        end = await committed(partition, leader_role)
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])
             reasons.note(message)

@@ -94,7 +94,8 @@ class TokenBucketQuota(QuotaRateLimiter):
         """Take `amount` tokens from the bucket of `owner`, waiting in turn with other senders if needed."""
         if self.take_at_once(owner, amount):
             return
-        bucket, began = self.buckets[owner], trio.current_time()
+        bucket = self.buckets[owner]
+        began = trio.current_time()
         queue = self._queues.setdefault(owner, _TokenBucketWaitQueue(began))
         line = queue.lines.setdefault(sender, _SenderQueue())
         line.calls += 1

@@ -100,7 +100,8 @@ class QuotaService(BaseServerService):
 
     async def _count_from_nats(self, seconds: float) -> None:
         """Find the streams whose quota is exceeded by messages that are published directly to NATS."""
-        before, self._from_nats = self._from_nats, {}
+        before = self._from_nats
+        self._from_nats = {}
         sizes: Counter[str] = Counter()
         async for partition in in_slices(self._streams):
             if size := partition.counts.bytes_from_nats:

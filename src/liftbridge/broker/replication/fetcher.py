@@ -182,7 +182,8 @@ class ReplicaFetcher(BatchReceiver):
         They are set aside first. If the leader has lost them unnoticed, they were committed.
         """
         assert self._idle is not None
-        log, role = self.partition.log, self.partition.role
+        log = self.partition.log
+        role = self.partition.role
         cut = log.maintenance.truncate if isinstance(action, TruncateLogAction) else log.maintenance.begin_at
         logger.info(
             "%s: truncating the log at offset %d; it ended at %d",

@@ -71,7 +71,8 @@ class CatchUpThrottle:
         if (led_bytes, other_appends) != self._appends:
             new = self._new_bytes + 2 * (led_bytes - self._appends[0])
             self._new_bytes = min(new, _MAX_NEW_BYTES)
-            self._appends, self._busy_until = (led_bytes, other_appends), now + _BUSY_SECONDS
+            self._appends = (led_bytes, other_appends)
+            self._busy_until = now + _BUSY_SECONDS
 
     def sent(self, size: int, now: float) -> None:
         """Count bytes that were sent."""

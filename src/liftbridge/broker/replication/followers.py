@@ -134,7 +134,8 @@ class FollowerLink(BatchSender):
             self.task_sleeps = False
 
     async def _send_turn(self, partition: LinkedPartition, size: int) -> None:
-        turns, session = self.link.turns, partition.receiver
+        turns = self.link.turns
+        session = partition.receiver
         followers = None if session is None else session.followers
         if followers is None:
             turns.remove(partition)
@@ -144,7 +145,8 @@ class FollowerLink(BatchSender):
             turns.remove(partition)
             self.held_back[partition] = None
             return
-        sent, more = 0, False
+        sent = 0
+        more = False
         with isolated(followers.partition):
             sent, more = await followers.send(session, size)
         turns.sent(partition, sent, more and not is_catching_up)
@@ -369,7 +371,8 @@ class PartitionFollowerTracker(FollowerSessions):
 
     def apply_metadata(self, metadata: PartitionRecord) -> None:
         """Apply changed metadata. This broker is still the leader."""
-        before, now = self.machine.high_watermark, trio.current_time()
+        before = self.machine.high_watermark
+        now = trio.current_time()
         self.machine.apply_metadata(metadata, self._led.broker_epochs(), now)
         self._led.check_isr(self)
         self._moved(before, now)

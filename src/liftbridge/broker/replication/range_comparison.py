@@ -77,10 +77,12 @@ class ReplicaRangeComparator:
 
     def _asked_replica(self, question: internal_pb2.CompareRange) -> RepairableReplica:
         """Return the local replica if it can be compared with the leader. Raises RangeRequestRefusedError."""
-        broker, replica = self._broker, self._find(decode_key(question.partition))
+        broker = self._broker
+        replica = self._find(decode_key(question.partition))
         if replica is None:
             raise RangeRequestRefusedError(f"{broker} has no replica of the partition")
-        metadata, committed = replica.metadata, replica.replica_log.high_watermark
+        metadata = replica.metadata
+        committed = replica.replica_log.high_watermark
         if metadata.leader_epoch != question.leader_epoch:
             raise RangeRequestRefusedError(
                 f"{broker} is in leader epoch {metadata.leader_epoch}, not {question.leader_epoch}"
@@ -121,7 +123,9 @@ class ReplicaRangeComparator:
 
         Reading stops early once the digests reach `max_bytes`. This does blocking I/O.
         """
-        parts, place, size = [], first, 0
+        parts = []
+        place = first
+        size = 0
         while place < next_offset and size < max_bytes:
             digests, place, read = log.reader.digests(place, next_offset, RANGE_BYTES)
             self._spend(read)

@@ -66,7 +66,8 @@ class LogRepairRequestHandler(Generic[_Source]):
                 return internal_pb2.RangeAnswer(
                     refusal="its log may have messages that were erased or deleted"
                 )
-            end, replacements = suppliable_end_for(replica, question), log.replacements
+            end = suppliable_end_for(replica, question)
+            replacements = log.replacements
             if end <= question.first < question.next or end < question.first:
                 return self._lacking(replica, question)
             read = partial(read_range, log, question.first, min(question.next, end), RESPONSE_BYTES)
@@ -102,7 +103,8 @@ async def _may_have_erased_messages(replica: RangeSource) -> bool:
 
 def suppliable_end_for(replica: RangeSource, question: internal_pb2.ReadRange) -> int:
     """Return the offset below which a log has the messages that a request means."""
-    log, ends = replica.log, tuple((each.epoch, each.end) for each in question.epochs)
+    log = replica.log
+    ends = tuple((each.epoch, each.end) for each in question.epochs)
     unclean_epoch = max(question.unclean_epoch, replica.metadata.unclean_epoch)
     wanted = WantedMessages(ends, question.same_epochs_only, unclean_epoch)
     return suppliable_end(log, log.epoch_ends, replica.replica_log.high_watermark + 1, wanted)

@@ -308,14 +308,16 @@ class DamagedLogRepairer:
 
     async def _repair(self, case: _PartitionRepairState, offset: int) -> bool:
         """Repair the segment that contains `offset`. Returns whether any progress was made."""
-        partition, log = case.partition, case.partition.log
+        partition = case.partition
+        log = case.partition.log
         if log.failed is not None:
             return False  # the log is about to be reopened
         finder = case.findings[offset].finder
         damage = await self._in_thread(partition, partial(log.reader.damage_at, offset))
         for each in damage:
             self._log(case, each, finder)
-        holes, fetched = _ranges(damage), HoleFetcher(self.requests, partition)
+        holes = _ranges(damage)
+        fetched = HoleFetcher(self.requests, partition)
         given_up = overlap(holes, partition.metadata.erasures.given_up)
         departing = sorted(case.departing)
         await fetched.fetch(damage, given_up, departing)
@@ -344,7 +346,8 @@ class DamagedLogRepairer:
 
     async def _discard_old_files(self, case: _PartitionRepairState, finder: str) -> bool:
         """Have the segments copied again that a repair would leave with deleted values, if there are any."""
-        partition, log = case.partition, case.partition.log
+        partition = case.partition
+        log = case.partition.log
         await self._controller.wait_current()
         discard = partial(log.maintenance.discard_uncompacted, partition.metadata.deletions.removed)
         offsets, kept = await self._in_thread(partition, discard)
@@ -380,7 +383,9 @@ class DamagedLogRepairer:
         self, partition: RepairableReplica, holes: OffsetRanges, fetched: HoleFetcher
     ) -> OffsetRanges:
         """Have the cluster give up the accepted losses among `holes` if it may, and return those offsets."""
-        state, stream, metadata = self._controller.state, partition.stream, partition.metadata
+        state = self._controller.state
+        stream = partition.stream
+        metadata = partition.metadata
         accepted = overlap(partition.log.promised.accepted, without(holes, fetched.ranges))
         if not accepted or not fetched.has_asked_for_all:
             return ()
@@ -455,7 +460,8 @@ class DamagedLogRepairer:
 
     def _describe(self, case: _PartitionRepairState) -> None:
         """Publish the remaining damage as a problem of the partition."""
-        findings, partition = case.findings.values(), case.partition
+        findings = case.findings.values()
+        partition = case.partition
         lost = _ranges(each for finding in findings if finding.lost for each in finding.damage or ())
         wanted = _ranges(each for finding in findings if not finding.lost for each in finding.damage or ())
         unanswered = {source: why for finding in findings for source, why in finding.unanswered.items()}

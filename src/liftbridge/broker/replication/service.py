@@ -32,11 +32,9 @@ class ReplicationService(BaseServerService):
     """The service that owns the replicator, held messages, log repair and stalled-leader detection."""
 
     def __init__(self, services: ServiceRegistry) -> None:
-        config, connections, cluster_service = (
-            services.config.clustering,
-            services[ConnectionService],
-            services[ClusterService],
-        )
+        config = services.config.clustering
+        connections = services[ConnectionService]
+        cluster_service = services[ClusterService]
         cluster = cluster_service.cluster
         self._cluster_service = cluster_service
         self.replicator = PartitionReplicator(
@@ -77,7 +75,8 @@ class ReplicationService(BaseServerService):
         self.tasks.start_soon(retrying, "replication", self.stalled_leaders.run)
 
     def _eligible(self) -> set[PartitionKey] | None:
-        cluster, controller = self._cluster_service.cluster, self._cluster_service.controller
+        cluster = self._cluster_service.cluster
+        controller = self._cluster_service.controller
         if not (cluster.is_running and cluster.sessions.active):
             return None
         return {
@@ -97,10 +96,8 @@ class ReplicationService(BaseServerService):
             spend: a rate limiter that is called with the number of bytes read for a comparison, and may
                 block.
         """
-        requests, damaged = (
-            self._cluster_service.cluster.requests,
-            partial(self.repairer.report, finder="replica"),
-        )
+        requests = self._cluster_service.cluster.requests
+        damaged = partial(self.repairer.report, finder="replica")
         requests.serve(READ_RANGE, LogRepairRequestHandler(find, damaged).answer)
         return ReplicaRangeComparator(requests, find, spend, damaged)
 

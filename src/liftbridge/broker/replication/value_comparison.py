@@ -41,7 +41,8 @@ class CurrentValueComparator:
     def __init__(
         self, requests: RequestRouter, find: Callable[[PartitionKey], RepairableReplica | None]
     ) -> None:
-        self._requests, self._find = requests, find
+        self._requests = requests
+        self._find = find
         self._scans = trio.CapacityLimiter(1)
         requests.serve(CURRENT_VALUES, self._answer)
 
@@ -50,7 +51,9 @@ class CurrentValueComparator:
 
         `spend` is called in a worker thread with the size of each scan, and may block.
         """
-        log, own, is_known = replica.log, self._requests.own, True
+        log = replica.log
+        own = self._requests.own
+        is_known = True
         records = log.segments.active.count + sum(each.summary.count for each in log.segments.sealed)
         parts = min(records * BYTES_PER_KEY // log.options.compact_memory_bytes + 1, MAX_PARTS)
         for part in range(parts):
@@ -95,7 +98,8 @@ class CurrentValueComparator:
 def _is_comparable(replica: RepairableReplica, question: CurrentValuesQuestion) -> bool:
     if not replica.readable:
         return False
-    log, metadata = replica.log, replica.metadata
+    log = replica.log
+    metadata = replica.metadata
     return (
         log.start_offset <= question.first
         and log.compacted_end <= question.next <= log.next_offset

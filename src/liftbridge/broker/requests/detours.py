@@ -96,7 +96,8 @@ class DetourTable:
         requests.serve(RELAY, self._relay)
         while True:
             await trio.sleep_until(next_check(POLL_INTERVAL))
-            before, self._relays = self._relays, await self._find_relays(requests)
+            before = self._relays
+            self._relays = await self._find_relays(requests)
             for server, relay in self._relays.items():
                 if before.get(server) != relay:
                     logger.info("server %s cannot be reached; calls to it go through %s", server, relay)

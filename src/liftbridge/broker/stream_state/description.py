@@ -40,7 +40,9 @@ InEffect = Callable[[StreamSettings], StreamSettings]
 def describe(stream: StreamRecord, in_effect: StreamSettings) -> backup_pb2.Stream:
     """Return the description of a stream. A mirror is described as if it had been promoted."""
     definition = request_of_settings(stream.settings)
-    definition.name, definition.subject, definition.group = stream.name, stream.subject, stream.group
+    definition.name = stream.name
+    definition.subject = stream.subject
+    definition.group = stream.group
     definition.moreSubjects.extend(stream.more_subjects)
     definition.partitions = len(stream.partitions)
     definition.replicationFactor = stream.replication_factor
@@ -79,10 +81,8 @@ def carried_settings(
 
     `overrides` take precedence. `in_target` is None if the target cluster's defaults are unknown.
     """
-    settings, wanted = (
-        settings_of_request(definition_of(description)),
-        settings_in_effect(description).given(),
-    )
+    settings = settings_of_request(definition_of(description))
+    wanted = settings_in_effect(description).given()
     # Copy `encryption` only if it is on, so that a target that encrypts by default also encrypts this copy.
     if wanted.pop("encryption", False):
         settings = replace(settings, encryption=True)

@@ -143,7 +143,8 @@ class CursorStateHandler(StreamStateHandler):
         # The page token is a 4-byte partition number of `__cursors`, followed by the last key that was read.
         # Older versions use the same format.
         cursors = stores.metadata.streams.get(CURSORS_STREAM)
-        count, number = 0 if cursors is None else len(cursors.partitions), int.from_bytes(after[:4], "big")
+        count = 0 if cursors is None else len(cursors.partitions)
+        number = int.from_bytes(after[:4], "big")
         if number >= count:
             return StreamStateExportPage(())
         page = await stores.cursor_page(stream.name, number, after[4:])
@@ -187,7 +188,8 @@ class QueueStateHandler(StreamStateHandler):
             )
         except UnreadableStateError as error:
             return StreamStateExportPage((), problem=str(error))
-        items, size = list[State](), 0
+        items = list[State]()
+        size = 0
         for name in names:
             answer = await stores.ask_queues(transfer.read_request(name, stream.stream_id.bytes))
             queue = transfer.exported(answer.parts, _dead_stream_id(stores, stream))
@@ -245,7 +247,8 @@ class ErasureStateHandler(StreamStateHandler):
     async def read(
         self, stores: ConsumerStateSource, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
-        items, size = list[State](), 0
+        items = list[State]()
+        size = 0
         for partition in stream.partitions[int(after or 0) :]:
             if size >= PAGE_BYTES:
                 return StreamStateExportPage(items, b"%d" % partition.id)

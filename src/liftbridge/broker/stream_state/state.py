@@ -69,7 +69,10 @@ class ExportedStream:
 
 async def read_page(stores: ConsumerStateSource, stream: StreamRecord, after: bytes) -> StreamStateExportPage:
     """Return a page of items of all kinds. The first byte of the token `after` is an index into `KINDS`."""
-    kinds, items, size, problem = list(KINDS.values()), list[State](), 0, ""
+    kinds = list(KINDS.values())
+    items = list[State]()
+    size = 0
+    problem = ""
     position, after = (after[0], after[1:]) if after else (0, b"")
     while position < len(kinds):
         if size >= PAGE_BYTES:
@@ -77,7 +80,8 @@ async def read_page(stores: ConsumerStateSource, stream: StreamRecord, after: by
         page = await kinds[position].read(stores, stream, after)
         items += page.items
         size += sum(each.ByteSize() for each in page.items)
-        problem, after = problem or page.problem, page.after
+        problem = problem or page.problem
+        after = page.after
         # After a read failure, skip the remaining kinds of consumer state. Cursors and queues are both stored
         # in `__cursors`, so reading them would only time out again.
         while not after and (position := position + 1) < len(kinds):
@@ -92,7 +96,8 @@ async def import_state(stores: ConsumerStateStoreSet, stream: StreamRecord, item
     for item in items:
         if (kind := kind_of(item)) is not None:
             groups[kind, item.name].append(item)
-    waiting, errors = list(groups.items()), list[Exception]()
+    waiting = list(groups.items())
+    errors = list[Exception]()
 
     async def write() -> None:
         while waiting and not errors:
@@ -181,7 +186,8 @@ def changes(before: Mapping[ItemKey, State], after: Mapping[ItemKey, State]) -> 
     """Return the items that must be imported to turn the state `before` into `after`."""
     found = [item for key, item in after.items() if before.get(key) != item]
     for key in before.keys() - after.keys():
-        removal, kind = _copy(before[key]), kind_of(before[key])
+        removal = _copy(before[key])
+        kind = kind_of(before[key])
         if kind is not None and kind.clear(removal) and removal != before[key]:
             found.append(removal)
     return found
@@ -195,12 +201,14 @@ def _copy(item: State) -> State:
 
 def in_batches(items: Iterable[State], max_bytes: int) -> Iterator[list[State]]:
     """Group items into batches of at most `max_bytes`, splitting a queue's item if it exceeds that size."""
-    batch, size = list[State](), 0
+    batch = list[State]()
+    size = 0
     for whole in items:
         for item in _split(whole, max_bytes):
             if batch and size + item.ByteSize() > max_bytes:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append(item)
             size += item.ByteSize()
     if batch:
@@ -213,11 +221,13 @@ def _split(item: State, max_bytes: int) -> Iterator[State]:
         return
     piece = _copy(item)
     piece.queue.parts.clear()
-    empty, size = _copy(piece), 0
+    empty = _copy(piece)
+    size = 0
     for name, part in sorted(item.queue.parts.items()):
         if size and size + len(part) > max_bytes:
             yield piece
-            piece, size = _copy(empty), 0
+            piece = _copy(empty)
+            size = 0
             piece.queue.continues = True
         piece.queue.parts[name] = part
         size += len(name) + len(part)

@@ -159,7 +159,8 @@ def _servers(text: str) -> tuple[str, ...]:
 
 
 async def _drain(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    broker, name = options.broker, plain(options.broker)
+    broker = options.broker
+    name = plain(options.broker)
     with hint_at_brokers():
         await client.cluster.drain(broker, end=options.end)
     if options.end:
@@ -234,7 +235,8 @@ async def _broker_in_state(client: lc.Client, broker: str, state: BrokerState) -
 
 
 async def _remove(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    broker, name = options.broker, plain(options.broker)
+    broker = options.broker
+    name = plain(options.broker)
     with hint_at_brokers():
         given_up = await client.cluster.remove(broker, end=options.end, accept_loss=options.accept_loss)
     for each in given_up:

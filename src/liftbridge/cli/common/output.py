@@ -22,7 +22,8 @@ from liftbridge.admin.deferred import anyio
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.formatting import as_json, plain
 
-_BOLD, _PLAIN = "\x1b[1m", "\x1b[0m"
+_BOLD = "\x1b[1m"
+_PLAIN = "\x1b[0m"
 
 
 class CommandOutput:
@@ -88,7 +89,8 @@ class CommandOutput:
                     sys.stderr.write("\r\x1b[K")  # remove the progress bar
                 write_note(record.getMessage())
 
-        logger, handler = logging.getLogger("liftbridge.client"), NoteHandler(logging.WARNING)
+        logger = logging.getLogger("liftbridge.client")
+        handler = NoteHandler(logging.WARNING)
         logger.addHandler(handler)
         try:
             yield

@@ -42,7 +42,8 @@ class CommandParser(argparse.ArgumentParser):
 
     def freeze_abbreviations(self) -> None:
         """Accept abbreviations only of the flags added so far, so that later flags make none ambiguous."""
-        self._abbreviated, self.allow_abbrev = list(self._option_string_actions), False
+        self._abbreviated = list(self._option_string_actions)
+        self.allow_abbrev = False
 
     def add_subparsers(self, **options: Any) -> Any:
         """Add subcommands, with the aliases in `SHORT_ACTIONS`."""

@@ -1,3 +1,5 @@
 """The `log` command, which works directly on log files and has its own exit statuses."""
 
-INTACT, DAMAGED, UNUSABLE = 0, 1, 2
+INTACT = 0
+DAMAGED = 1
+UNUSABLE = 2

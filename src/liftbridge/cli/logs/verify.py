@@ -139,7 +139,8 @@ def _print_partition(
 
 def _summary(inspector: LogInspector) -> Iterator[str]:
     totals = inspector.totals
-    start, next_offset = inspector.start_offset, inspector.next_offset
+    start = inspector.start_offset
+    next_offset = inspector.next_offset
     offsets = f"offsets {start} to {'unknown' if next_offset is None else next_offset - 1}"
     if next_offset == start:
         offsets = f"no messages, {next_offset or 0} is the next offset"

@@ -36,7 +36,9 @@ def parser() -> argparse.ArgumentParser:
 
 async def _history(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     form = formatter_of(options, several=False)
-    key, start, printed = raw_bytes(options.key), options.start, 0
+    key = raw_bytes(options.key)
+    start = options.start
+    printed = 0
     while printed != options.count and start != -1:
         limit = min(PAGE_MESSAGES, options.count - printed) if options.count else PAGE_MESSAGES
         try:
@@ -56,7 +58,8 @@ async def _history(options: argparse.Namespace, client: lc.Client, output: Comma
             )
         if len(page) < limit:
             break
-        start, printed = page[-1].offset + (-1 if options.reverse else 1), printed + limit
+        start = page[-1].offset + (-1 if options.reverse else 1)
+        printed = printed + limit
 
 
 def _not_found(options: argparse.Namespace, page: lc.KeyHistory) -> CommandError:

@@ -86,7 +86,8 @@ def check_positions(
     elif start == "new" and stop == "latest":
         wrong = "no message lies between --from new and --to latest; omit one of them"
     elif _comparable(start, stop):
-        begin, end = _number(start), _number(stop)
+        begin = _number(start)
+        end = _number(stop)
         wrong = "--to is before --from" if (begin < end if reverse else begin > end) else ""
     if is_time(stop) and _number(stop) > time.time_ns():
         wrong = "--to is in the future: omit it and interrupt the command later, or give an offset"

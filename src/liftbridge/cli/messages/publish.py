@@ -275,10 +275,12 @@ async def _publish_pipelined(
         output, options.name, single=options.value is not None, verbose=options.verbose
     )
     sent, settled = anyio.create_memory_object_stream["SentBatch"](_MAX_PENDING_BATCHES)
-    noted, default = partitioner is not None, None
+    noted = partitioner is not None
+    default = None
     # These formats name the partitions that the messages had in the stream that they come from.
     has_partitions = options.input in ("json", "csv") and options.partition is None
-    keyed, warn = await _is_keyed(client, options.name), cache(output.note)
+    keyed = await _is_keyed(client, options.name)
+    warn = cache(output.note)
     by_key = has_partitions and keyed
     publishing = client.publisher(
         options.name,
@@ -614,7 +616,8 @@ async def _messages(options: argparse.Namespace) -> AsyncGenerator[list[Numbered
             async for _ in reader().batches():
                 pass
             os.lseek(descriptor, start, os.SEEK_SET)
-        source, found = reader(), False
+        source = reader()
+        found = False
         pace = RateLimiter(options.rate)
         with ProgressBar(size, f"publishing {plain(name)}", wanted=size > 0) as progress:
             async for batch in source.batches():

@@ -135,7 +135,8 @@ def _schema(text: str) -> object:
 
 
 def _run(options: argparse.Namespace) -> int:
-    output, made = CommandOutput(as_json=options.json), list["Table"]()
+    output = CommandOutput(as_json=options.json)
+    made = list["Table"]()
 
     def prepare() -> None:
         _check(options, output)

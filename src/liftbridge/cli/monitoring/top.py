@@ -30,8 +30,11 @@ from liftbridge.cli.common.session import add_connection, run
 from liftbridge.protocol.names import RESERVED_NAMES
 from liftbridge.util.formatting import time_as_text
 
-_ENTER_ALTERNATE_SCREEN, _LEAVE_ALTERNATE_SCREEN = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"
-_CURSOR_HOME, _CLEAR_LINE, _CLEAR_BELOW = "\x1b[H", "\x1b[K", "\x1b[J"
+_ENTER_ALTERNATE_SCREEN = "\x1b[?1049h\x1b[?25l"
+_LEAVE_ALTERNATE_SCREEN = "\x1b[?25h\x1b[?1049l"
+_CURSOR_HOME = "\x1b[H"
+_CLEAR_LINE = "\x1b[K"
+_CLEAR_BELOW = "\x1b[J"
 _HEADINGS = ("STREAM", "PARTITIONS", "OFFSETS", "MSG/S", "STATE", "LAST RECEIVED", "PROBLEM")
 
 # The partitions of each stream, keyed by the stream's name and creation time.
@@ -108,7 +111,8 @@ async def _poll(options: argparse.Namespace, client: lc.Client, output: CommandO
                 if options.all or key[0] not in RESERVED_NAMES
             ]
             rows.sort(key=_order(options.sort))
-            before, seen = streams, now
+            before = streams
+            seen = now
             updates += 1
             if not live:
                 await _print(output, rows)
@@ -128,7 +132,8 @@ def _row(
     earlier = {partition.info.id: partition.newest for partition in before}
     grown = 0
     for partition in partitions:
-        newest, then = partition.newest, earlier.get(partition.info.id, -1)
+        newest = partition.newest
+        then = earlier.get(partition.info.id, -1)
         if newest is not None and then is not None:
             grown += max(0, newest - then)
     return StreamTableRow(
@@ -152,7 +157,8 @@ def _order(word: str) -> Callable[[StreamTableRow], Any]:
 
 def _cells(row: StreamTableRow) -> tuple[object, ...]:
     rate = f"{row.rate:.1f}" if 0 < row.rate < 10 else f"{row.rate:.0f}"
-    received, problem = time_as_text(row.last_received), row.problem or "-"
+    received = time_as_text(row.last_received)
+    problem = row.problem or "-"
     return row.stream, row.partitions, count_cell(row.messages), rate, row.state, received, problem
 
 

@@ -38,9 +38,11 @@ def parser() -> argparse.ArgumentParser:
 def _recover(options: argparse.Namespace) -> None:
     from liftbridge.admin.recovery import planned_recovery
 
-    output, headings = CommandOutput(as_json=options.json), ("stream", "partition", "state", "reason")
+    output = CommandOutput(as_json=options.json)
+    headings = ("stream", "partition", "state", "reason")
     with planned_recovery(options.directory, output.note) as recovery:
-        state, former = recovery.state, recovery.former_members
+        state = recovery.state
+        former = recovery.former_members
         names = {stream.stream_id: stream.name for stream in state.streams.values()}
         rows = [(names[stream_id], number, *loss) for (stream_id, number), loss in recovery.losses.items()]
         for row in rows:

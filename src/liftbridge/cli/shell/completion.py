@@ -55,7 +55,8 @@ def script(
         for word in words[1:]:
             kind = argparse._SubParsersAction
             (actions,) = (action for action in parser._actions if isinstance(action, kind))
-            parser, text = actions.choices[word], _texts(actions)[word]
+            parser = actions.choices[word]
+            text = _texts(actions)[word]
         root.actions.append(command_of(f"{PROGRAM} {name}", text, parser))
     makers = {"bash": scripts.bash, "zsh": scripts.zsh, "fish": scripts.fish}
     return makers[shell](list(_walk(root)))

@@ -104,7 +104,9 @@ complete -o default -F _liftbridge liftbridge
 
 
 def bash(commands: Sequence[CommandCompletionSpec]) -> str:
-    values, flags, words = [], [], []
+    values = []
+    flags = []
+    words = []
     for command in commands:
         for flag in command.flags:
             if flag.takes:
@@ -177,7 +179,9 @@ fi
 
 
 def zsh(commands: Sequence[CommandCompletionSpec]) -> str:
-    values, flags, words = [], [], []
+    values = []
+    flags = []
+    words = []
     for command in commands:
         for flag in command.flags:
             if flag.takes:

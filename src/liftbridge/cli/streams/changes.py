@@ -47,7 +47,8 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: CommandOu
     """Change settings and subjects, and print those that have changed."""
     changes = {name: getattr(options, name) for name in EDITABLE if getattr(options, name) is not None}
     reset = [name.replace("-", "_") for name in options.reset]
-    added, removed = options.add_subject or [], options.remove_subject or []
+    added = options.add_subject or []
+    removed = options.remove_subject or []
     if not (changes or reset or added or removed):
         raise CommandError("name a setting to change, such as --retention-max-age 7d", ExitStatus.USAGE)
     if removed:

@@ -169,7 +169,8 @@ async def _create(options: argparse.Namespace, client: lc.Client, output: Comman
     partitions = options.partitions
     if not created:
         info = await client.stream(options.name)
-        subjects, partitions = list(info.subjects), len(info.partitions)
+        subjects = list(info.subjects)
+        partitions = len(info.partitions)
     listed = plain(", ".join(subjects))
     output.result(
         f"stream {plain(options.name)} {'' if created else 'exists and '}records {listed}",

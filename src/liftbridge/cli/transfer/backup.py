@@ -82,7 +82,8 @@ async def _backup(options: argparse.Namespace, client: lc.Client, output: Comman
         raise CommandError(f"{path} was not written: {why or error}") from error
     if fault := backup.fault(deletions=not options.all):
         raise BackupError(f"{fault}; everything else is in {kept}", fault.failure)
-    count, size = backup.messages, path.stat().st_size
+    count = backup.messages
+    size = path.stat().st_size
     output.result(
         f"{count} messages of {len(backup.saved)} streams are in {plain(str(path))}, read again and complete",
         {"file": str(path), "streams": backup.saved, "messages": count, "bytes": size},
@@ -103,7 +104,9 @@ async def _to_storage(
         keep=options.keep,
         deletions=not options.all,
     )
-    made, store, deleted = upload.summary, upload.store, upload.deleted
+    made = upload.summary
+    store = upload.store
+    deleted = upload.deleted
     where = f"{store}#{made.number}"
     output.result(
         f"{counted(made.messages, 'message')} of {counted(made.streams, 'stream')} are in {plain(where)}; "

@@ -113,7 +113,8 @@ def _list(options: argparse.Namespace, output: CommandOutput) -> None:
         )
     from liftbridge.backup.objects.reading import ObjectBackupReader
 
-    reader, rows = ObjectBackupReader(options.file, output.note), []
+    reader = ObjectBackupReader(options.file, output.note)
+    rows = []
     for each in reversed(list(reader.summaries())):
         row = {
             "backup": each.number,
@@ -152,7 +153,8 @@ def restore_choices(options: argparse.Namespace, **others: Any) -> RestoreOption
     from liftbridge.backup.plan import RestoreOptions
     from liftbridge.broker.stream_state.state import stream_settings
 
-    settings, consumers = stream_settings(vars(options)), not options.without_positions
+    settings = stream_settings(vars(options))
+    consumers = not options.without_positions
     return RestoreOptions(subjects=options.subject, settings=settings, consumers=consumers, **others)
 
 
@@ -210,7 +212,8 @@ async def _restore(options: argparse.Namespace, client: lc.Client, output: Comma
     restore = StreamRestorer(_choices(options), TerminalReporter(), client, options.timeout)
     with _blocks(options) as next_block:
         await restore.run(next_block)
-    state_time, streams = restore.plan.state_time, restore.streams.values()
+    state_time = restore.plan.state_time
+    streams = restore.streams.values()
     if (
         state_time is not None
         and not output.as_json

@@ -111,7 +111,8 @@ class ClusterErasureMixin(ClusterMixinBase):
             raise ValueError("the key to erase must not be empty")
         request = cluster_pb2.DeleteMessagesRequest(stream=stream, key=key)
         timeout = timeout or max(wait, self._options.timeout)
-        deadline, responses = anyio.current_time() + wait, []
+        deadline = anyio.current_time() + wait
+        responses = []
         while True:
             try:
                 responses.append(response := await self._call("DeleteMessages", request, timeout))
@@ -125,7 +126,8 @@ class ClusterErasureMixin(ClusterMixinBase):
                     await self._wait_erased(stream, each.offsets, each, deadline, timeout)
                     for each in responses
                 ]
-            request.stream_id, request.partition = response.stream_id, response.next_partition
+            request.stream_id = response.stream_id
+            request.partition = response.next_partition
 
     async def _wait_erased(
         self,

@@ -107,7 +107,8 @@ class ClusterStreamReadersMixin(ClusterConsumerGroupMixin):
     async def _readers(
         self, request: cluster_pb2.DescribeReadersRequest, timeout: float | None
     ) -> StreamReaders:
-        stream, partitions = request.stream, frozenset(request.partitions)
+        stream = request.stream
+        partitions = frozenset(request.partitions)
         try:
             response = await self._call("DescribeReaders", request, timeout)
         except (UnsupportedError, PermissionDeniedError) as error:

@@ -60,7 +60,9 @@ class HostDialer:
 
     async def connect(self, host: str, port: int) -> socket.socket:
         """Connect to the first of the remaining IP addresses that accepts. Raises OSError."""
-        candidates, self.peer, self.untried = self.untried, "", []
+        candidates = self.untried
+        self.peer = ""
+        self.untried = []
         if not candidates:
             self._rotation.update(await resolve(host, port))
             candidates = list(self._rotation.ordered)

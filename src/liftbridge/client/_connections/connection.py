@@ -194,7 +194,8 @@ class GrpcClientCall:
             RpcError: The call has ended.
         """
         view = memoryview(data)
-        position, size = 0, len(view)
+        position = 0
+        size = len(view)
         if last and not size and not self._finished:
             self._connection.write_data(self.id, view, last=True)
         while True:
@@ -342,7 +343,8 @@ class GrpcClientCall:
             await self._wait_for(least)
         if not self._inbound and self._error is not None:
             raise self._error
-        received, self._inbound = self._inbound, bytearray()
+        received = self._inbound
+        self._inbound = bytearray()
         self._consume(len(received))
         return received
 
@@ -352,7 +354,8 @@ class GrpcClientCall:
         try:
             await self._arrived.wait()
         finally:
-            self._needed, self._arrived = 0, None
+            self._needed = 0
+            self._arrived = None
 
     def _whole_messages(self) -> tuple[list[bytes], int, int]:
         """Parse the complete messages at the start of the buffer.
@@ -565,7 +568,8 @@ class GrpcClientConnection:
         self.close(reason)
 
     def _on_received(self, received: bytes) -> None:
-        self.last_received, self._unanswered_since = self._now(), math.inf
+        self.last_received = self._now()
+        self._unanswered_since = math.inf
         self._received_in_tick += len(received)
         if not self._has_settings and is_alert(received):
             self._handshake_error = TlsError.of(Reason.TLS_REQUIRED, ONLY_TLS)
@@ -596,7 +600,8 @@ class GrpcClientConnection:
 
     async def _keep_alive(self) -> None:
         """Ping a silent server, close the connection if it does not respond, and fail silent calls."""
-        options, silence = self.options, SilenceTimer()
+        options = self.options
+        silence = SilenceTimer()
         pinged_after: float | None = None  # the seconds of silence after which the pending PING was sent
         await self._handshake_done.wait()
         while True:
@@ -604,7 +609,8 @@ class GrpcClientConnection:
             limited = self.maybe_proxied or any(each.max_silence < math.inf for each in self._calls.values())
             tick = min(options.keepalive_interval / 2, options.keepalive_timeout / (16 if limited else 4))
             await anyio.sleep(tick)
-            received, self._received_in_tick = self._received_in_tick, 0
+            received = self._received_in_tick
+            self._received_in_tick = 0
             self._fail_silent_calls(tick, busy=received >= BUSY_BYTES)
             idle = all(call.is_idle is not None and call.is_idle() for call in self._calls.values())
             seconds = silence.advance(tick, excused=received > 0 or (idle and pinged_after is None))
@@ -673,7 +679,8 @@ class GrpcClientConnection:
         Raises:
             UnavailableError: The connection no longer accepts calls. Nothing was sent.
         """
-        token, token_is_new = "", True
+        token = ""
+        token_is_new = True
         if self._credentials is not None:
             token, token_is_new = await self._credentials.current()
         while True:
@@ -700,10 +707,12 @@ class GrpcClientConnection:
             metadata = {DELAYS_HEADER: "1", **metadata}  # a wait for a quota would look like silence
         for name, value in metadata.items():
             block += http2.literal(name, value)
-        call_id, self._next_id = self._next_id, self._next_id + 2
+        call_id = self._next_id
+        self._next_id = self._next_id + 2
         self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, call_id, block))
         call = GrpcClientCall(self, call_id, method, self._peer_window)
-        call.token, call.token_is_new = token, token_is_new
+        call.token = token
+        call.token_is_new = token_is_new
         if self.maybe_proxied and method.startswith(("Subscribe", "Fetch")):  # these calls only read
             call.max_silence = response_limit(self.options, retries)
         self._calls[call.id] = call
@@ -736,7 +745,8 @@ class GrpcClientConnection:
                 return await self._unary_attempt(*attempt, excludes_upload)
         except _OverdueCallError:
             pass
-        reason, text = Reason.DEADLINE_EXCEEDED, f"{method}: no answer from {self.address} in {timeout:g} s"
+        reason = Reason.DEADLINE_EXCEEDED
+        text = f"{method}: no answer from {self.address} in {timeout:g} s"
         if len(self._calls) >= self._max_calls:
             reason = Reason.TOO_MANY_CALLS
             text += (
@@ -862,7 +872,9 @@ class GrpcClientConnection:
         if flags & http2.END_HEADERS:
             self._on_header_block(flags, call_id, block)
         else:
-            self._block, self._block_call, self._block_flags = bytearray(block), call_id, flags
+            self._block = bytearray(block)
+            self._block_call = call_id
+            self._block_flags = flags
 
     def _on_continuation(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if self._block is None:
@@ -873,7 +885,8 @@ class GrpcClientConnection:
                 Http2ErrorCode.ENHANCE_YOUR_CALM, "received a header block that is too long"
             )
         if flags & http2.END_HEADERS:
-            block, self._block = self._block, None
+            block = self._block
+            self._block = None
             self._on_header_block(self._block_flags, call_id, block)
 
     def _on_header_block(self, flags: int, call_id: int, block: http2.Buffer) -> None:

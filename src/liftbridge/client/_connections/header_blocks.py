@@ -108,7 +108,8 @@ def status_error(
             is_sent = first.isdecimal() and last.isdecimal()
             error.damaged_offsets = (int(first), int(last)) if is_sent else damaged_offsets_in_text(text)
         elif error.reason == Reason.KEY_CONFLICT:
-            error, newest = error.reworded(ConflictError), trailers.get(reasons.NEWEST_OFFSET_TRAILER, "")
+            error = error.reworded(ConflictError)
+            newest = trailers.get(reasons.NEWEST_OFFSET_TRAILER, "")
             error.actual_offset = int(newest) if newest.isdecimal() else None
         return error
     if head.get(":status", "200") != "200" or not is_grpc(head):

@@ -76,7 +76,8 @@ class LeaderConnectionCache:
         if len(self.addresses) < 2:
             self._streams.peek(CURSORS_STREAM, _SINGLE_SERVER_INTERVAL)
             return None
-        info, now = self._streams.peek(stream, _REFRESH_INTERVAL), self._pool.tasks.now()
+        info = self._streams.peek(stream, _REFRESH_INTERVAL)
+        now = self._pool.tasks.now()
         if info is None or partition not in info.partitions or now < self._avoided_until.get(stream, now):
             return None
         address = self.addresses.get(info.partitions[partition].leader)
@@ -95,7 +96,8 @@ class LeaderConnectionCache:
 
     def failed(self, address: str) -> None:
         """Avoid a leader for a while, because messages sent to it got no acks."""
-        server, now = self._servers[address], anyio.current_time()
+        server = self._servers[address]
+        now = anyio.current_time()
         if now < server.avoided_until:
             return  # this failure was already reported for another message
         if now >= server.avoided_until + _MAX_BACKOFF:

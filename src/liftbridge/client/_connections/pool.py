@@ -61,7 +61,8 @@ class ConnectionPool:
     def with_metadata(self, metadata: Mapping[str, str]) -> ConnectionPool:
         """Return a pool with connections of its own, which shares what this one learns of failures."""
         pool = ConnectionPool(self.tasks, self.tls, self._options, self.credentials, metadata)
-        pool._hosts, pool.on_failure = self._hosts, self.on_failure
+        pool._hosts = self._hosts
+        pool.on_failure = self.on_failure
         return pool
 
     def get_if_open(self, address: str, *, lasting: bool = False) -> GrpcClientConnection | None:

@@ -129,7 +129,8 @@ class RpcRouter:
 
     def _distrust_metadata(self) -> None:
         """Turn away from the server that supplied the latest metadata, which has led to a failure."""
-        source, self._metadata_source = self._metadata_source, None
+        source = self._metadata_source
+        self._metadata_source = None
         if source is not None:
             source.on_failure()
 
@@ -201,7 +202,8 @@ class RpcRouter:
         generation = self.streams.generation
         raw = await self.call("FetchMetadata", request.SerializeToString(), timeout or self._options.timeout)
         response = api_pb2.FetchMetadataResponse.FromString(raw)
-        found, self.forwards = metadata_of(response), response.forwardsCalls
+        found = metadata_of(response)
+        self.forwards = response.forwardsCalls
         self.streams.store(streams, found.streams, generation)
         self._note_cluster(found)
         return found
@@ -371,8 +373,10 @@ class RpcRouter:
         Without `stream`, any server will do. Raises NotFoundError for an unknown partition, and otherwise
         the RpcError of the last attempt.
         """
-        retries, left = RetryBudget(timeout, self._options.retry_pause, self.tasks.now()), timeout
-        cut_off, may_try_another = False, stream is None and len(self._brokers) > 1
+        retries = RetryBudget(timeout, self._options.retry_pause, self.tasks.now())
+        left = timeout
+        cut_off = False
+        may_try_another = stream is None and len(self._brokers) > 1
         last: RpcError | None = None
         while True:
             try:

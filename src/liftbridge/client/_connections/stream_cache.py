@@ -87,7 +87,8 @@ class StreamMetadataCache:
     def store(self, asked: Sequence[str], found: Mapping[str, StreamInfo], generation: int) -> None:
         """Record the response to a request for the streams `asked`, or for all streams if that is empty."""
         for name in asked or {*self._entries, *found}:
-            entry, info = self._entry(name), found.get(name)
+            entry = self._entry(name)
+            info = found.get(name)
             if entry.dropped_in > generation:
                 continue
             old = entry.info
@@ -99,7 +100,9 @@ class StreamMetadataCache:
         """Discard a stream's metadata, because it is stale."""
         self.generation += 1
         entry = self._entry(name)
-        entry.info, entry.checked_at, entry.dropped_in = None, -math.inf, self.generation
+        entry.info = None
+        entry.checked_at = -math.inf
+        entry.dropped_in = self.generation
 
     def _entry(self, name: str) -> _Entry:
         entry = self._entries.get(name)
@@ -111,7 +114,8 @@ class StreamMetadataCache:
 
     async def _refresh(self) -> None:
         while self._due:
-            due, self._due = self._due, {}
+            due = self._due
+            self._due = {}
             try:
                 await self._fetch(list(due))
             except LiftbridgeError as error:  # calls that are affected too report it

@@ -119,7 +119,9 @@ class ReloadingSSLContext(ssl.SSLContext):
 
     def __new__(cls, *_: Any, **__: Any) -> ReloadingSSLContext:
         context = super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
-        context._steps, context._states, context._latest = [], {}, None
+        context._steps = []
+        context._states = {}
+        context._latest = None
         return context
 
     def _record(

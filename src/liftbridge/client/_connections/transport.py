@@ -156,8 +156,10 @@ class SocketTransport:
         """Send until nothing is queued or the socket is full. Raises OSError."""
         while self._sending or self._queued:
             if not self._sending:
-                data, self._queued = b"".join(self._queued), []
-                self._sending, self._sending_size = memoryview(self._encrypted(data)), len(data)
+                data = b"".join(self._queued)
+                self._queued = []
+                self._sending = memoryview(self._encrypted(data))
+                self._sending_size = len(data)
             try:
                 self._sending = self._sending[self.socket.send(self._sending) :]
             except BlockingIOError:

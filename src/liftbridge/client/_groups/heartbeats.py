@@ -79,7 +79,8 @@ class HeartbeatThread:
     def _poll(self) -> bool:
         """Check the event loop's progress, and return whether the thread must send heartbeats."""
         if self._ticks != self._seen_ticks:
-            self._seen_ticks, self._stalled_polls = self._ticks, 0
+            self._seen_ticks = self._ticks
+            self._stalled_polls = 0
         else:
             self._stalled_polls += 1
         if self._stalled_polls == _POLLS_PER_TIMEOUT + 1:

@@ -118,7 +118,8 @@ class GroupMembershipClient:
         self.answered_at = time.monotonic()
         self.cooperative = response.cooperative
         self.assignment = Assignment(response.epoch)  # a coordinator that is behind then catches up
-        self.coordinator, self.epoch = response.coordinator, response.epoch
+        self.coordinator = response.coordinator
+        self.epoch = response.epoch
         self.consumer_timeout = response.consumerTimeout / 1e9
         self.coordinator_timeout = response.coordinatorTimeout / 1e9
 
@@ -177,7 +178,8 @@ class GroupMembershipClient:
         if group is None:
             return GroupMemberStatus.GONE
         if (group.coordinator, group.epoch) != (self.coordinator, self.epoch):
-            self.coordinator, self.epoch = group.coordinator, group.epoch
+            self.coordinator = group.coordinator
+            self.epoch = group.epoch
             return GroupMemberStatus.MOVED
         if error.code in (StatusCode.FAILED_PRECONDITION, StatusCode.NOT_FOUND):
             return GroupMemberStatus.GONE

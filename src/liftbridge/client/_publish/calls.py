@@ -77,7 +77,8 @@ class PublishCall:
             # Nothing was stored, so this attempt must not cast doubt on the outcome of the next one.
             for future in chain.from_iterable(self.unanswered.values()):
                 if not future.may_be_stored:
-                    future.refused, future.sent = True, None
+                    future.refused = True
+                    future.sent = None
         elif error.reason != Reason.MESSAGE_TOO_LARGE:
             return False
         self.connection.unsupported.add(_BATCH_METHOD)

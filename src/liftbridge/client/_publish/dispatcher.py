@@ -115,7 +115,9 @@ class Dispatcher:
 
     def _take(self, largest: int) -> list[PublishFuture]:
         """Dequeue the messages for one write, up to the first one with more than `largest` bytes."""
-        unsent, futures, size = self._outbox.unsent, [], 0
+        unsent = self._outbox.unsent
+        futures = []
+        size = 0
         while unsent and size < _WRITE_BYTES and unsent[0].bytes <= largest:
             futures.append(future := unsent.popleft())
             size += future.bytes + _REQUEST_OVERHEAD

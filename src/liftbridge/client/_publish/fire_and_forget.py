@@ -100,5 +100,6 @@ class FireAndForgetTracker:
                 self._lost,
                 error,
             )
-            self._warned, self._lost = now, 0
+            self._warned = now
+            self._lost = 0
         return None

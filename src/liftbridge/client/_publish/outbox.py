@@ -211,7 +211,8 @@ class Outbox:
 
     def raise_unseen_failure(self) -> None:
         """Raise the first error since the last call of a message whose future was not awaited."""
-        failed, self._failed = self._failed, []
+        failed = self._failed
+        self._failed = []
         for future in failed:
             if not future.seen and future.error is not None:
                 future.seen = True

@@ -268,5 +268,6 @@ class PublishPipeline:
             for future in [each for each in self._outbox.in_flight.values() if each not in refused]:
                 self._outbox.settle(future, None, lost_ack(error))
         self._outbox.settled.wake()
-        progress, self._main.has_response = self._main.has_response, False
+        progress = self._main.has_response
+        self._main.has_response = False
         return progress

@@ -47,7 +47,8 @@ class ProducerSequenceCounter:
         Return a function that takes the current time and encodes the sequence number fields for a send
         attempt.
         """
-        number, first = self.next, math.inf
+        number = self.next
+        first = math.inf
         self.next += 1
 
         def fields(now: float) -> bytes:
@@ -180,7 +181,9 @@ class PartitionSendQueue:
         """
         batches = []
         batch: list[PublishFuture] = []
-        next_number, batch_sent, size = -1, now, 0
+        next_number = -1
+        batch_sent = now
+        size = 0
         for future in futures:
             sent = self._begin(future, now) if future.sent is None else future.sent
             number = future.number
@@ -191,7 +194,9 @@ class PartitionSendQueue:
                 or size > _MAX_BATCH_BYTES
                 or len(batch) == max_messages
             ):
-                batch, batch_sent, size = [], sent, future.bytes
+                batch = []
+                batch_sent = sent
+                size = future.bytes
                 batches.append((batch, self._producer.fields(number, number - self._acked, now - sent)))
             batch.append(future)
             next_number = number + 1
@@ -246,5 +251,6 @@ class PartitionSendQueue:
         self._last = None
         for future in unsettled:
             future.refused = False
-        held, self.held = self.held, deque()
+        held = self.held
+        self.held = deque()
         return [*unsettled, *held]

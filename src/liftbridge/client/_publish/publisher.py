@@ -125,7 +125,10 @@ class Publisher:
             if isinstance(message, Outgoing):
                 value, key, headers, partition = message
             else:
-                value, key, headers, partition = message, b"", None, None
+                value = message
+                key = b""
+                headers = None
+                partition = None
             if partition is None:
                 partition = 0
                 if key or self._has_partitioner:
@@ -182,7 +185,8 @@ class Publisher:
     ) -> PublishFuture:
         if self._closed:
             raise ClientClosedError("the publisher is closed: use it inside its `async with` block")
-        future, outbox = self._encoder.message(value, key, headers, partition, expected), self._outbox
+        future = self._encoder.message(value, key, headers, partition, expected)
+        outbox = self._outbox
         if not outbox.unsent:
             outbox.work.wake()
         outbox.unsent.append(future)

@@ -36,7 +36,9 @@ class UnarySender:
         at_least_once: bool,
     ) -> Ack | None:
         """Publish a message to the partition that its key or the partitioner chooses."""
-        stream, key, value = request.stream, request.key, request.value
+        stream = request.stream
+        key = request.key
+        value = request.value
         refusal: RpcError | None = None
         while True:
             if partitioner is None:
@@ -71,7 +73,8 @@ class UnarySender:
         at_least_once: bool,
     ) -> Ack | None:
         """Send a publish or an append with a sequence number, so that it is safe to retry."""
-        options, now = self._options, self._router.tasks.now
+        options = self._options
+        now = self._router.tasks.now
         producer = None
         if policy is not AckPolicy.NONE and await self._router.takes_numbers():
             producer = self._producers.take(stream, partition, now())

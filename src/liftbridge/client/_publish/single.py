@@ -68,7 +68,8 @@ async def publish_one(
         may_be_stored: Whether an earlier attempt may have stored the message.
         excludes_upload: Whether an attempt's timeout restarts while the request is moving.
     """
-    began, left = router.tasks.now(), retry_timeout
+    began = router.tasks.now()
+    left = retry_timeout
     retries = RetryBudget(retry_timeout, pause, began)
     leader = None
     failure: RpcError | None = None
@@ -83,7 +84,8 @@ async def publish_one(
             if connection is None:
                 with anyio.fail_after(left):
                     connection = await router.any_connection()
-                began, left = anyio.current_time(), retries.left
+                began = anyio.current_time()
+                left = retries.left
             attempt_timeout = min(timeout, left)
             margin = min(_SERVER_TIMEOUT_MARGIN, attempt_timeout / 10)
             raw = await connection.unary(
@@ -114,7 +116,8 @@ async def publish_one(
             )
             final.cut_off = may_be_stored
             raise final from failure
-        began, left = anyio.current_time(), retries.left
+        began = anyio.current_time()
+        left = retries.left
 
 
 def _acknowledged(response: api_pb2.PublishResponse, policy: AckPolicy, partition: int) -> Ack | None:

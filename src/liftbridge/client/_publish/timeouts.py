@@ -73,7 +73,8 @@ class AckTimeouts:
         if now - self._notified_at > _WARNING_QUIET_PERIOD:
             logger.warning("the server slows down messages to stream %r: %s", self._stream, reason)
         self._notified_at = now
-        deadline, give_up = now + self._ack_timeout, now + self._retry_timeout
+        deadline = now + self._ack_timeout
+        give_up = now + self._retry_timeout
         for future in reversed(list(in_flight.values())):
             future.deadline, future.give_up = max(future.deadline, deadline), max(future.give_up, give_up)
             if future.correlation_id == first:

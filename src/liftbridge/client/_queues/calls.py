@@ -114,7 +114,8 @@ class ReconnectingWorkerCall:
 
     async def written(self) -> bool:
         """Wait until all pending changes are written to the socket. Return False if the call ends first."""
-        calls, wanted = self._calls, self.holdings.sequence + 1
+        calls = self._calls
+        wanted = self.holdings.sequence + 1
         self.holdings.mark_dirty()
         while self._calls == calls and self._written < wanted:
             await self._progress.wait()
@@ -197,7 +198,8 @@ class ReconnectingWorkerCall:
 
     def _end_call(self) -> bool:
         """Reset the state of the ended call, and return whether it had been established."""
-        was_live, self.live = self.live, False
+        was_live = self.live
+        self.live = False
         if was_live:
             self._served_at = monotonic()
         self._calls += 1

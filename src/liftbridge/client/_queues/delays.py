@@ -24,12 +24,14 @@ def delayed(deliver_at: DeliverAt, headers: Mapping[str, bytes] | None = None) -
     if isinstance(deliver_at, timedelta):
         if deliver_at > _MAX_DELAY:
             raise ValueError(f"a job can be delayed for {_MAX_DELAY.days} days at most, not for {deliver_at}")
-        name, value = "Liftbridge-Delay", f"{milliseconds_of(max(deliver_at.total_seconds(), 0))}ms"
+        name = "Liftbridge-Delay"
+        value = f"{milliseconds_of(max(deliver_at.total_seconds(), 0))}ms"
     elif isinstance(deliver_at, (datetime, Timestamp)):
         time = max(nanoseconds_of(deliver_at), 0)
         if time > INT64_MAX:
             raise ValueError(f"deliver_at must be before the year 2262, not {deliver_at}")
-        name, value = "Liftbridge-Deliver-At", f"{time // SECOND}.{time % SECOND:09}"
+        name = "Liftbridge-Deliver-At"
+        value = f"{time // SECOND}.{time % SECOND:09}"
     else:
         raise TypeError(
             f"deliver_at must be a datetime or a timedelta, not {deliver_at!r}: write timedelta(seconds=...)"

@@ -149,7 +149,8 @@ class PartitionJobTracker:
         """Release the newest `count` prefetched jobs, and withdraw all unused credit."""
         self._released += [self.reserve.pop() for _ in range(count)]
         if self.offer:
-            self.offer, self._withdrawn = 0, self.sequence + 1
+            self.offer = 0
+            self._withdrawn = self.sequence + 1
             self._extend = True
         self.mark_dirty()
 
@@ -195,7 +196,8 @@ class PartitionJobTracker:
         """Build the next request. `dirty` stays set if some changes did not fit into it."""
         self.sequence += 1
         self._sent_at.append((self.sequence, now))
-        done, self._done = self._done, []
+        done = self._done
+        self._done = []
         done_offsets = [job.offset for job in done if not job.lost]
         request = queue_pb2.WorkRequest(
             sequence=self.sequence,
@@ -205,10 +207,8 @@ class PartitionJobTracker:
             extend=self._extend,
             unhurried=bool(done_offsets) and not (self.awaiting or self._failed),
         )
-        failed, self._failed = (
-            self._failed[:_MAX_FAILURES_PER_REQUEST],
-            self._failed[_MAX_FAILURES_PER_REQUEST:],
-        )
+        failed = self._failed[:_MAX_FAILURES_PER_REQUEST]
+        self._failed = self._failed[_MAX_FAILURES_PER_REQUEST:]
         for job in failed:
             if not job.lost:
                 (request.retry if job.result is JobResult.RETRY else request.reject).append(job.failure)
@@ -219,7 +219,9 @@ class PartitionJobTracker:
                 del self.started[job.offset]
         if done or failed:
             self._unconfirmed.append((self.sequence, done + failed))
-        self._begun, self._released, self._extend = [], [], False
+        self._begun = []
+        self._released = []
+        self._extend = False
         self.dirty = bool(self._failed)
         return request
 

@@ -262,7 +262,8 @@ class WorkerJobFetcher:
 
         If the write fails or the job may no longer be run, release the job and return False.
         """
-        holdings, usable = job.holdings, False
+        holdings = job.holdings
+        usable = False
         try:
             written = await self._calls[holdings.partition].written()
             job.began = monotonic()

@@ -96,7 +96,9 @@ class LeaseRenewalThread:
             tasks.cancel_scope.cancel()
 
     async def _extend_while_neglected(self, router: RpcRouter, call: ReconnectingWorkerCall) -> None:
-        holdings, opening, timeout = call.holdings, call.opening, _FIRST_EXTEND_TIMEOUT
+        holdings = call.holdings
+        opening = call.opening
+        timeout = _FIRST_EXTEND_TIMEOUT
         while _is_neglected(call):
             request = queue_pb2.ExtendRequest(
                 stream=opening.stream,

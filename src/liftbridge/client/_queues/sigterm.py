@@ -42,7 +42,8 @@ class SigtermHandler:
 
     def restore(self) -> None:
         """Restore the default action of SIGTERM, which terminates the process."""
-        self.received, self._users = False, 0
+        self.received = False
+        self._users = 0
         if signal.getsignal(signal.SIGTERM) == self._handle:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 

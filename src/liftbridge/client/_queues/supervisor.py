@@ -125,7 +125,8 @@ class JobHandlerSupervisor:
     async def _retire(self, runner: JobHandlerRunner) -> None:
         """Stop a runner that is still running, and fail its job if the job has exceeded the timeout."""
         if not runner.ended.is_set():
-            job, timed_out = runner.job, self._time_left(runner) <= 0
+            job = runner.job
+            timed_out = self._time_left(runner) <= 0
             await self._interrupt(runner)
             if job is not None and timed_out:
                 error = outcomes.timeout_error(self._intake.timeout)

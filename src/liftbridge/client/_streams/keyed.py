@@ -118,7 +118,9 @@ class KeyReader:
         elif start is not None:
             request.startOffset = start
         # Any page may come from version 0.5, which knows only `before` and sends the newest first.
-        found, from_end, is_first = KeyHistory(), deque[Message](maxlen=limit), True
+        found = KeyHistory()
+        from_end = deque[Message](maxlen=limit)
+        is_first = True
         while limit is None or len(found) < limit:
             request.limit = 0 if limit is None else min(limit - len(found), _MAX_LIMIT)
             page = await self._fetch(request)
@@ -127,7 +129,8 @@ class KeyReader:
                 found.truncated = page.truncated.value
             if page.HasField("next"):
                 found.extend(messages)
-                request.startOffset, is_first = page.next.value, False
+                request.startOffset = page.next.value
+                is_first = False
                 if not page.next.value:
                     break
             else:
@@ -140,7 +143,9 @@ class KeyReader:
         return found
 
     async def _fetch(self, request: api_pb2.FetchKeyRequest) -> api_pb2.FetchKeyResponse:
-        router, stream, resume = self.router, self.stream, self.resume
+        router = self.router
+        stream = self.stream
+        resume = self.resume
         while True:
             try:
                 raw = await router.call_leader(

@@ -181,7 +181,8 @@ class AllPartitionsSubscription(Subscription):
                     self._changed.wake()
                     await taken.wait()
         except PartitionReadonlyError as error:
-            self._read_only, self._suspended[wanted.partition] = error, subscription._rest
+            self._read_only = error
+            self._suspended[wanted.partition] = subscription._rest
         except LiftbridgeError as error:
             self._failure = self._failure or error
         del self._reading[wanted.partition]

@@ -136,8 +136,10 @@ class DefaultPartitionSubscription(Subscription):
         try:
             return await merged._receive(positions=positions)
         finally:
-            self._reached, self._ended = merged._reached, merged._ended
-            self.faults, self.missing = merged.faults, merged.missing
+            self._reached = merged._reached
+            self._ended = merged._ended
+            self.faults = merged.faults
+            self.missing = merged.missing
 
     async def _check_partition_count(self, stream: str) -> None:
         if stream in self._watch.warned:

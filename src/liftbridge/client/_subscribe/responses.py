@@ -59,9 +59,12 @@ class ReceivedBatch:
 
     def decode_in_python(self, messages: list[Message]) -> None:
         """Like `decode`. The loop runs for each message, so it avoids calls."""
-        stream, partition, new = self._stream, self._partition, tuple.__new__
+        stream = self._stream
+        partition = self._partition
+        new = tuple.__new__
         for r in self.records[:]:  # a slice is faster to iterate
-            subject, reply = r.subject, r.replySubject
+            subject = r.subject
+            reply = r.replySubject
             headers = {"subject": subject.encode(), "reply": reply.encode()}
             if own := r.headers:
                 for name in own:
@@ -73,11 +76,14 @@ class ReceivedBatch:
     def encode(self, messages: list[bytes]) -> None:
         """Append the records to a list as serialized `Message`s."""
         missing = api_pb2.Message(stream=self._stream, partition=self._partition)
-        headers, previous, suffix = missing.headers, None, b""
+        headers = missing.headers
+        previous = None
+        suffix = b""
         for record in self.records[:]:
             if (subjects := (record.subject, record.replySubject)) != previous:
                 headers["subject"], headers["reply"] = subjects[0].encode(), subjects[1].encode()
-                previous, suffix = subjects, missing.SerializeToString()
+                previous = subjects
+                suffix = missing.SerializeToString()
             messages.append(record.SerializeToString() + suffix)
 
 

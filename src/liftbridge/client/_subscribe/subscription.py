@@ -317,7 +317,8 @@ class Subscription:
         store a cursor or show the progress of a search while nothing matches.
         """
         if self._filter is not None and not length_hint(self._arrived):
-            received, raw = receiving(self._spans), await self._next_responses()
+            received = receiving(self._spans)
+            raw = await self._next_responses()
             return None if raw is None else replace(self._reached, messages=received(decoded(raw)))
         messages = await self.batch()
         if not messages:
@@ -390,7 +391,8 @@ class Subscription:
                 return raw
 
     def _parse_batches(self, received: list[bytes]) -> list[Response]:
-        stream, partition = self._wanted.stream, self._wanted.partition
+        stream = self._wanted.stream
+        partition = self._wanted.partition
         return [
             ReceivedBatch(each, stream, partition) if each[:1] == RECORDS_TAG else each for each in received
         ]
@@ -398,7 +400,8 @@ class Subscription:
     def _announce_caught_up(self) -> None:
         """Call `on_caught_up` if that is due. The reader must have taken all messages received so far."""
         if self._on_caught_up is not None and not self._catching_up:
-            callback, self._on_caught_up = self._on_caught_up, None
+            callback = self._on_caught_up
+            self._on_caught_up = None
             callback()
 
     def _take_filtered(self, raw: list[Response], wanted: SubscriptionFilter) -> list[Response]:
@@ -413,9 +416,11 @@ class Subscription:
                 continue
             if self._gap_follows and isinstance(first := run[0], bytes):
                 self._gap_follows = False
-                report, run = api_pb2.Message.FromString(first), run[1:]
+                report = api_pb2.Message.FromString(first)
+                run = run[1:]
                 if report.skipped and not report.caughtUp:
-                    last, skipped = report, skipped + report.skipped
+                    last = report
+                    skipped = skipped + report.skipped
                     self._note(first, report.offset)
                 else:
                     self._take_report([], report)
@@ -481,7 +486,8 @@ class Subscription:
         """Record the last received offset, and detect a truncated log after resubscribing."""
         if self._check_truncation:
             self._check_truncation = False
-            wanted, found = self._wanted, record_at(first, 0).offset
+            wanted = self._wanted
+            found = record_at(first, 0).offset
             if self._last is not None and not wanted.reverse and found <= self._last:
                 raise self._fail(LogTruncatedError(wanted.stream, wanted.partition, self._last + 1, found))
         self._last = max(last_offset, self._gap_end - 1)
@@ -521,7 +527,8 @@ class Subscription:
 
     async def _newest(self) -> int | None:
         """Return the partition's newest offset, or None if the server must resolve the position."""
-        wanted, options = self._wanted, self._options
+        wanted = self._wanted
+        options = self._options
         if not self._metadata_is_fresh:
             self._router.forget(wanted.stream)
         info = await self._router.partition(wanted.stream, wanted.partition)
@@ -537,7 +544,8 @@ class Subscription:
         if isinstance(start, (datetime, Timestamp)):
             request.startPosition, request.startTimestamp = api_pb2.TIMESTAMP, nanoseconds_of(start)
         elif isinstance(start, int):
-            request.startPosition, request.startOffset = api_pb2.OFFSET, start
+            request.startPosition = api_pb2.OFFSET
+            request.startOffset = start
         elif start == "latest_per_key":
             request.startPosition = api_pb2.LATEST_PER_KEY
         elif start == "earliest":
@@ -555,11 +563,13 @@ class Subscription:
         if isinstance(stop, (datetime, Timestamp)):
             request.stopPosition, request.stopTimestamp = api_pb2.STOP_TIMESTAMP, nanoseconds_of(stop)
         elif isinstance(stop, int):
-            request.stopPosition, request.stopOffset = api_pb2.STOP_OFFSET, stop
+            request.stopPosition = api_pb2.STOP_OFFSET
+            request.stopOffset = stop
         elif newest is None:
             request.stopPosition = api_pb2.STOP_LATEST
         else:
-            request.stopPosition, request.stopOffset = api_pb2.STOP_OFFSET, newest
+            request.stopPosition = api_pb2.STOP_OFFSET
+            request.stopOffset = newest
 
     # Opening.
 
@@ -705,10 +715,12 @@ class Subscription:
             self.close()
             return
         self._continue_at_last()
-        retries, cause = self._retries, fault
+        retries = self._retries
+        cause = fault
         assert retries is not None
         renewed_by = anyio.current_time() + TOKEN_RENEWAL_TIMEOUT
-        skip_backoff, self._skip_backoff = self._skip_backoff, False
+        skip_backoff = self._skip_backoff
+        self._skip_backoff = False
         # Back off if the last call failed without delivering anything.
         if not skip_backoff and not await retries.wait():
             raise self._fail(self._final_error(fault))

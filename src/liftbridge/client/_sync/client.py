@@ -175,7 +175,8 @@ class Publisher(_SyncWrapper[publishing.Publisher]):
         Raises:
             LiftbridgeError: As in `send`. The messages before the failing one are still sent.
         """
-        waiting, futures = iter(messages), list[PublishFuture]()
+        waiting = iter(messages)
+        futures = list[PublishFuture]()
         while chunk := list(islice(waiting, _SEND_BATCH_SIZE)):
             sent = self._loop.run(self._original.send_batch, chunk)
             futures += [PublishFuture(self._loop, future) for future in sent]
@@ -207,7 +208,8 @@ class Subscription(_SyncWrapper[subscription.Subscription]):
         self._arrived: deque[Message] = deque()
         self._progress: Progress | None = None
         # Spans have to be current in the caller's thread, not in the event loop's thread.
-        self._spans, original._spans = original._spans, None
+        self._spans = original._spans
+        original._spans = None
 
     def __enter__(self) -> Subscription:
         self._held.open()
@@ -246,7 +248,8 @@ class Subscription(_SyncWrapper[subscription.Subscription]):
         return received(self._take())
 
     def _take(self) -> list[Message]:
-        arrived, self._arrived = self._arrived, deque()
+        arrived = self._arrived
+        self._arrived = deque()
         return list(arrived)
 
     def progress(self) -> Progress | None:
@@ -258,7 +261,8 @@ class Subscription(_SyncWrapper[subscription.Subscription]):
         received = receiving(self._spans)
         if not self._arrived and self._progress is None:
             self._loop.run(self._fetch_progress)
-        found, self._progress = self._progress, None
+        found = self._progress
+        self._progress = None
         messages = received(self._take())
         if found is None and messages:
             return Progress(messages[-1].partition, messages, messages[-1].offset, messages[-1].timestamp)
@@ -314,7 +318,8 @@ class Consumer(_SyncWrapper[groups.Consumer]):
         self.group = original.group
         self.id = original.id
         self._fetched: list[Message] = []  # kept here, because KeyboardInterrupt can discard a call's result
-        self._spans, original._spans = original._spans, None  # spans belong to the caller's thread
+        self._spans = original._spans
+        original._spans = None  # spans belong to the caller's thread
 
     def _on_exit(self, error: BaseException | None) -> None:
         if self._spans is not None:

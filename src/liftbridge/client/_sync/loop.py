@@ -356,7 +356,8 @@ def _join_all() -> None:
 
 def _threads_are_greenlets() -> bool:
     """Return whether gevent or eventlet has monkey-patched threading."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
     return bool(
         (gevent is not None and gevent.is_module_patched("threading"))
         or (eventlet is not None and eventlet.is_monkey_patched("thread"))

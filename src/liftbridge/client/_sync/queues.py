@@ -112,7 +112,8 @@ def work(
     if inspect.iscoroutinefunction(handler):
         raise TypeError(NEEDS_ASYNC)
     with SIGTERM.caught(), jobs:
-        loop, intake = jobs._loop, jobs._intake
+        loop = jobs._loop
+        intake = jobs._intake
         intake.timeout = timeout or math.inf
         for_caller = _CallerThreadExecutor(loop, intake)
 

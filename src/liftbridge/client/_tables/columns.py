@@ -85,7 +85,8 @@ def struct(fields: Mapping[str, TableColumnSpec]) -> TableColumnSpec:
 
 def _named(fields: Iterable[TableColumnSpec], reserved: Iterable[str] = ()) -> tuple[TableColumnSpec, ...]:
     """Name columns after their JSON fields, prefixing `value_` until each name is unique."""
-    fields, taken = tuple(fields), {"", *reserved}
+    fields = tuple(fields)
+    taken = {"", *reserved}
     own = {each.field.lower() for each in fields}
     named = []
     for each in fields:

@@ -16,7 +16,8 @@ from liftbridge.protocol.filters import SubscriptionFilter
 TableStart = Literal["earliest", "latest_per_key"] | int | datetime | Timestamp
 """Where a table begins in each partition."""
 
-EARLIEST, LATEST = -(1 << 63), (1 << 63) - 1
+EARLIEST = -(1 << 63)
+LATEST = (1 << 63) - 1
 _FORMS = ("bytes", "text", "base64")
 _T = TypeVar("_T")
 

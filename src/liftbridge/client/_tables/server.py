@@ -90,7 +90,8 @@ async def table_of_servers(router: RpcRouter, options: Options, query: TableQuer
 
 async def _for_each(partitions: Iterable[int], work: Callable[[int], Awaitable[None]], at_once: int) -> None:
     """Run `work` for each partition, `at_once` at a time. The first error cancels the rest and is raised."""
-    waiting, errors = iter(partitions), list[Exception]()
+    waiting = iter(partitions)
+    errors = list[Exception]()
 
     async def work_through() -> None:
         try:
@@ -133,7 +134,8 @@ class _ServerTableSource:
                 self.router, SubscriptionSpec(query.stream, number, resume=True), self.options
             ):
                 pass
-        first, last = query.first, min(query.last, await self._committed(number))
+        first = query.first
+        last = min(query.last, await self._committed(number))
         if first is None:
             span = PartitionScanCursor(0, last, query.since, query.until, self.options.max_message_bytes)
             await _PartitionReader(self, self.router, number, span, None).run()
@@ -143,12 +145,11 @@ class _ServerTableSource:
 
     async def _committed(self, number: int) -> int:
         """Return a partition's last committed offset, after briefly waiting for pending commits."""
-        stream, timeout = self.query.stream, self.options.timeout
+        stream = self.query.stream
+        timeout = self.options.timeout
         info = await leader_info(self.router, stream, number, timeout)
-        stored, retries = (
-            min(info.newest_offset, self.query.last),
-            RetryBudget(_COMMIT_TIMEOUT, _COMMIT_POLL_DELAY),
-        )
+        stored = min(info.newest_offset, self.query.last)
+        retries = RetryBudget(_COMMIT_TIMEOUT, _COMMIT_POLL_DELAY)
         while info.high_watermark < stored:
             if not await retries.wait():
                 logger.warning(
@@ -165,7 +166,8 @@ class _ServerTableSource:
 
         Raises if the stream was deleted or recreated, or if partition `number` is paused and `resume` is off.
         """
-        name, info = self.query.stream, None
+        name = self.query.stream
+        info = None
         with suppress(NotFoundError):
             info = await router.stream(name)
         if info is None or info.creation_timestamp != self.created:
@@ -205,15 +207,19 @@ class _ServerTableSource:
     async def _read_all(
         self, router: RpcRouter, sending: MemoryObjectSendStream[_Item], enough: Container[int] | None
     ) -> None:
-        query, total, done = self.query, sum(map(len, self.ranges.values())), 0
+        query = self.query
+        total = sum(map(len, self.ranges.values()))
+        done = 0
 
         async def read(number: int) -> None:
-            counted, last = self.ranges[number][0], self.ranges[number][-1]
+            counted = self.ranges[number][0]
+            last = self.ranges[number][-1]
             span = PartitionScanCursor(counted, last, EARLIEST, query.until, self.options.max_message_bytes)
 
             async def deliver(found: bytearray | range) -> None:
                 nonlocal counted, done
-                done, counted = done + span.next_offset - counted, span.next_offset
+                done = done + span.next_offset - counted
+                counted = span.next_offset
                 if isinstance(found, range):
                     await sending.send(Gap(query.stream, number, found.start, found.stop))
                 else:
@@ -281,7 +287,8 @@ class _PartitionReader:
         A reader that only looks for the first offset of the range sends no filter. With one, the server would
         keep scanning until a message matched.
         """
-        source, span = self.source, self.span
+        source = self.source
+        span = self.span
         request = api_pb2.SubscribeRequest(
             stream=source.query.stream,
             partition=self.number,
@@ -293,13 +300,16 @@ class _PartitionReader:
             source.query.filter.fill(request)
             request.reportSkipped = True
         if span.since == EARLIEST:
-            request.startPosition, request.startOffset = api_pb2.OFFSET, span.next_offset
+            request.startPosition = api_pb2.OFFSET
+            request.startOffset = span.next_offset
         else:
-            request.startPosition, request.startTimestamp = api_pb2.TIMESTAMP, span.since
+            request.startPosition = api_pb2.TIMESTAMP
+            request.startTimestamp = span.since
         return request
 
     async def run(self) -> None:
-        options, retries = self.source.options, None
+        options = self.source.options
+        retries = None
         while not self._done:
             before = self.span.next_offset
             try:
@@ -317,7 +327,8 @@ class _PartitionReader:
                     raise
 
     async def _read_call(self) -> None:
-        source, span = self.source, self.span
+        source = self.source
+        span = self.span
         await source.same_stream(self.router, self.number)
         connection = await self.router.leader(source.query.stream, self.number, lasting=True)
         with await connection.call("Subscribe", metadata=REPORT_GAPS) as call:
@@ -339,7 +350,8 @@ class _PartitionReader:
 
     async def _open(self, call: GrpcClientCall) -> bytearray:
         """Send the request, and return the bytes that arrived after the empty handshake message."""
-        received, confirmation = bytearray(), message_frame(b"")
+        received = bytearray()
+        confirmation = message_frame(b"")
         with anyio.move_on_after(self.source.options.timeout):
             await call.send(message_frame(self._request().SerializeToString()), last=True)
             while len(received) < len(confirmation):

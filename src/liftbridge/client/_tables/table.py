@@ -148,7 +148,8 @@ class Table:
         # cannot hold large integers exactly.
         while self._read_ahead(self._shape, lambda: None, math.inf, lambda: True):
             pass
-        self._columns, self._misfits = self._columns_named(self._query.columns), {}
+        self._columns = self._columns_named(self._query.columns)
+        self._misfits = {}
         return self._columns != before
 
     @property
@@ -192,7 +193,9 @@ class Table:
 
     def _sample(self, shape: JsonTypeInferrer, check: Callable[[], None]) -> None:
         """Sample the first rows, and some rows of each partition, because partitions often differ."""
-        rows, seen, enough = self._rows([]), Counter[int](), set[int]()
+        rows = self._rows([])
+        seen = Counter[int]()
+        enough = set[int]()
         with closing(self._source.read(enough)) as chunks:
             for chunk in chunks:
                 check()
@@ -225,7 +228,8 @@ class Table:
                 if not self._fits(chunk, columns):
                     for value in self._filtered(self._rows([]), chunk).values(chunk.frames, sys.maxsize):
                         shape.add_document(value)
-                    document, columns = shape.column(), self._json_columns()
+                    document = shape.column()
+                    columns = self._json_columns()
                     if not is_needed():
                         break
                 if (budget := budget - len(chunk.frames)) <= 0:
@@ -247,7 +251,8 @@ class Table:
     def _note_gap(self, gap: Gap, missing: int) -> None:
         """Report a gap that a scan has found. `missing` is that scan's total of missing offsets."""
         with self._lock:
-            is_new, self.missing = missing > self.missing, max(missing, self.missing)
+            is_new = missing > self.missing
+            self.missing = max(missing, self.missing)
         if is_new:
             logger.warning(
                 "the table of stream %r lacks offsets %d to %d of partition %d: retention or a purge has "
@@ -301,8 +306,10 @@ class _TableScan:
         self._batches.close()
 
     def _fill_batches(self) -> Generator[bool, None, None]:
-        table, rows = self._table, self.rows
-        missing, due = 0, time.monotonic() + BATCH_SECONDS
+        table = self._table
+        rows = self.rows
+        missing = 0
+        due = time.monotonic() + BATCH_SECONDS
         try:
             with closing(table._source.read()) as chunks:
                 for chunk in chunks:

@@ -95,9 +95,11 @@ class PublishTraceSpan:
     def __init__(self, tracer: trace.Tracer, name: str, headers: Headers, *, is_subject: bool) -> None:
         parent = context.get_current()
         if _is_suppressed(parent):
-            self._span, self.headers = trace.INVALID_SPAN, headers
+            self._span = trace.INVALID_SPAN
+            self.headers = headers
             return
-        ours, theirs = _span_context(parent), _span_context(_extracted(headers, context.Context()))
+        ours = _span_context(parent)
+        theirs = _span_context(_extracted(headers, context.Context()))
         # If the headers already carry another trace, as in a message relayed from an outbox, keep it.
         foreign = theirs.is_valid and theirs.trace_id != ours.trace_id
         if foreign and not ours.is_valid:
@@ -157,7 +159,8 @@ class SubscriberSpanTracker:
 
     def finish(self, error: BaseException | None = None) -> None:
         """End the span of the last message, if there is one."""
-        processing, self._current = self._current, None
+        processing = self._current
+        self._current = None
         if processing is not None:
             processing.end(error)
             context.attach(_without_ended(context.get_current()))
@@ -227,10 +230,12 @@ def _begin(
     reader: object, tracer: trace.Tracer, message: TracedMessage, more: Attributes
 ) -> _ProcessingTraceSpan:
     """Start a `process` span and make it current."""
-    outer, headers = _without_ended(context.get_current()), message.headers
+    outer = _without_ended(context.get_current())
+    headers = message.headers
     around = _outside_process_spans(outer)
     parent = _extracted(headers, around)
-    created, ambient = _span_context(parent), _span_context(around)
+    created = _span_context(parent)
+    ambient = _span_context(around)
     # OpenTelemetry's conventions ask for links to both the producer's span and the reader's current span.
     links = [] if created == ambient else [trace.Link(each) for each in (created, ambient) if each.is_valid]
     attributes = _attributes("process", message.stream, headers) | more | _position_attributes(message)

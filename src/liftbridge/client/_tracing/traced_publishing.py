@@ -51,5 +51,6 @@ class _TracedFuture(PublishFuture):
     ) -> None:
         super().settle(ack, error, index)
         if self._sending is not None:  # with `AckPolicy.NONE`, a resent message is settled twice
-            sending, self._sending = self._sending, None
+            sending = self._sending
+            self._sending = None
             sending.end(self._built_ack(), error)

@@ -155,7 +155,8 @@ def cancels_current_task(error: BaseException) -> bool:
     On asyncio, a task also gets CancelledError when it awaits another task that was cancelled. Python 3.10
     cannot distinguish the two cases.
     """
-    trio, asyncio = sys.modules.get("trio"), sys.modules.get("asyncio")
+    trio = sys.modules.get("trio")
+    asyncio = sys.modules.get("asyncio")
     if asyncio is None or not isinstance(error, asyncio.CancelledError):
         return trio is not None and isinstance(error, trio.Cancelled)
     try:

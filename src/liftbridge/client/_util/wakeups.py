@@ -21,7 +21,8 @@ class ReusableEvent:
     def wake(self) -> None:
         """Wake all tasks that are currently waiting."""
         if self._event is not None:
-            event, self._event = self._event, None
+            event = self._event
+            self._event = None
             event.set()
 
     async def wait(self) -> None:

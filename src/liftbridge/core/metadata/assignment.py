@@ -163,7 +163,8 @@ class _AssignmentBuilder:
             sizes = [len(held[consumer]) for consumer in consumers]
             if max(sizes) - min(sizes) < 2:
                 break
-            least, most = min(consumers, key=load), max(consumers, key=load)
+            least = min(consumers, key=load)
+            most = max(consumers, key=load)
             even = self._total[most] <= self._total[least]
             self._move(held, most, least)
             if even:

@@ -97,7 +97,8 @@ class ReplicaPlanner:
 
     def _put(self, index: int, replicas: tuple[str, ...]) -> None:
         """Set the planned replicas of a partition."""
-        before, stream = self._replicas[index], self._stream_of[index]
+        before = self._replicas[index]
+        stream = self._stream_of[index]
         for broker in before:
             if broker not in replicas:
                 self._held[broker] -= 1
@@ -135,7 +136,8 @@ class ReplicaPlanner:
 
     def _may_move(self, index: int, old: str, new: str) -> bool:
         """Whether a replica can move to another broker without worsening the partition's spread."""
-        replicas, topology = self._replicas[index], self._topology
+        replicas = self._replicas[index]
+        topology = self._topology
         if new in replicas or new in topology.unfit or index in self._fixed or index in self._paused:
             return False
         others = [broker for broker in replicas if broker != old]

@@ -72,7 +72,8 @@ def may_have_missed(agreement: DeletionAgreement, next_offset: int, clean_at_sta
 
 def with_agreement(stream: StreamRecord, operation: AgreeOnDeletionsOperation) -> StreamRecord:
     """Return the stream with a step recorded. A step that has been overtaken changes nothing."""
-    partition, new = stream.partitions[operation.partition], operation.agreement
+    partition = stream.partitions[operation.partition]
+    new = operation.agreement
     if partition.deletions.removed <= new.removed <= new.clean and partition.deletions.clean <= new.clean:
         return stream.with_partition(partition._replace(deletions=new))
     return stream

@@ -118,6 +118,8 @@ def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> Era
     # the operation was proposed has not, so the operation's confirmation is then ignored.
     confirmed = operation.confirmed if set(partition.replicas) <= set(operation.confirmed_by) else 0
     dropped = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
-    kept, end = offsets[dropped:], max(before.end, max(offsets) + 1)
-    ids, keys = ids_at((*operation.ids, *before.ids), kept), keys_at((*operation.keys, *before.keys), kept)
+    kept = offsets[dropped:]
+    end = max(before.end, max(offsets) + 1)
+    ids = ids_at((*operation.ids, *before.ids), kept)
+    keys = keys_at((*operation.keys, *before.keys), kept)
     return ErasedOffsetList(kept, before.forgotten + dropped, end, ids, before.given_up, keys)

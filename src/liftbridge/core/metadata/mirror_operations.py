@@ -139,7 +139,8 @@ def _decode_stop(body: bytes) -> StopMirrorOperation:
 def _decode_promote(body: bytes) -> PromoteMirrorOperation:
     message = internal_pb2.PromoteMirror.FromString(body)
     stream_id = decode_stream_id(message.stream_id)
-    offsets, epochs = tuple(message.next_offsets), tuple(message.leader_epochs)
+    offsets = tuple(message.next_offsets)
+    epochs = tuple(message.leader_epochs)
     return PromoteMirrorOperation(message.name, stream_id, offsets, epochs, message.state_ns)
 
 

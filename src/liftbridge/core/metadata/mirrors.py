@@ -103,10 +103,8 @@ def changed(index: int, stream: StreamRecord, operation: MirrorOperation) -> Str
 
 def edit_for(stream: StreamRecord, operation: SyncMirrorSettingsOperation) -> EditStreamOperation:
     """Return the edit that applies the source's changed settings and subjects to a mirror."""
-    before, after = (
-        mirror_of(stream).followed or MirrorSyncState(own=operation.followed.own),
-        operation.followed,
-    )
+    before = mirror_of(stream).followed or MirrorSyncState(own=operation.followed.own)
+    after = operation.followed
     differing = {
         name: getattr(operation.settings, name)
         for name, setting in FIELDS.items()

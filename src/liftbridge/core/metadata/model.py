@@ -331,7 +331,8 @@ class StreamRecord:
 
     def with_partition(self, partition: PartitionRecord) -> StreamRecord:
         """Return the stream with one partition replaced."""
-        before, after = self.partitions[: partition.id], self.partitions[partition.id + 1 :]
+        before = self.partitions[: partition.id]
+        after = self.partitions[partition.id + 1 :]
         return replace(self, partitions=(*before, partition, *after))
 
     @property

@@ -72,7 +72,8 @@ def placed_by_hand(
     """
     found: dict[tuple[str, int], tuple[PlannedReplicaMove, ReplicaReassignment]] = {}
     for move in moves:
-        stream, partition = state.stream(move.stream), state.partition(move.stream, move.partition)
+        stream = state.stream(move.stream)
+        partition = state.partition(move.stream, move.partition)
         if (stream.name, partition.id) in found:
             raise invalid(f"partition {partition.id} of stream {stream.name!r} is named twice")
         _check(state, stream, partition, move.replicas)
@@ -350,7 +351,8 @@ def _move_and_reassignment(
 
 def _dispensable(state: ClusterState, partition: PartitionRecord, topology: Topology) -> list[str]:
     """Return the brokers whose replica of the partition may be dropped, the best one to drop first."""
-    target, registry = partition.target, state.registry
+    target = partition.target
+    registry = state.registry
     complete = [each for each in (*partition.isr, *partition.elr) if each in target]
     kept = partition.leader if partition.leader in target else next(iter(complete), "")
 

@@ -42,7 +42,8 @@ class LeaderChangeBacklog:
 
     def update(self) -> bool:
         """Catch up with the metadata changes since the last call, and return whether there were any."""
-        state, since = self._state, self._index
+        state = self._state
+        since = self._index
         if since == state.applied_index:
             return False
         giving_up = frozenset(
@@ -55,7 +56,8 @@ class LeaderChangeBacklog:
             since = _NOTHING
             for stream_id in [*self._noted]:
                 self._forget(stream_id)
-        self._index, self._giving_up = state.applied_index, giving_up
+        self._index = state.applied_index
+        self._giving_up = giving_up
         for stream_id in state.changed_since(since):
             self._forget(stream_id)
             stream = state.stream_by_id(stream_id)

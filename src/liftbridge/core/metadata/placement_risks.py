@@ -45,16 +45,21 @@ def placement_risks(
             f"run `liftbridge cluster replicas STREAM {min(len(members), 3)}`",
             [(each.name, partition.id) for each in lone for partition in each.partitions],
         )
-    topology, zones = Topology(members), {each.zone for each in members}
+    topology = Topology(members)
+    zones = {each.zone for each in members}
     if "" in zones and len(zones) > 1:
         names = ", ".join(sorted(each.id for each in members if not each.zone))
         reason = f"the zone of {names} is unknown, so replicas there may share a zone with others"
         yield PlacementRisk("zone_unknown", reason, "set clustering.zone on every server")
     if len(zones - {""}) > 1:
-        kind, domains, least = "zone", topology.zones, 1
+        kind = "zone"
+        domains = topology.zones
+        least = 1
     # A broker that is down may still have the id that its machine had before a reboot.
     elif topology.machines.matters and len({each.machine for each in members if each.alive}) > 1:
-        kind, domains, least = "machine", topology.machines, 2
+        kind = "machine"
+        domains = topology.machines
+        least = 2
     else:
         return
     if domains.most_lost(voters) >= max(least, len(voters) / 2):

@@ -61,7 +61,8 @@ def recovered_state(
     """
     index = old.applied_index + SKIPPED_INDICES
     snapshot = internal_pb2.ClusterSnapshot.FromString(old.snapshot())
-    snapshot.applied_index, snapshot.balancing = index, False
+    snapshot.applied_index = index
+    snapshot.balancing = False
     del snapshot.groups[:]  # only their members, which join again; positions are cursors
     del snapshot.brokers[:]
     snapshot.brokers.add(

@@ -39,7 +39,8 @@ def check_removal(
     """Raise FAILED_PRECONDITION if the operation removes a broker whose replicas cannot move elsewhere."""
     if operation.mark is not BrokerMaintenanceFlag.REMOVED or operation.end:
         return
-    broker, streams = operation.broker, list(streams)
+    broker = operation.broker
+    streams = list(streams)
     if lack_of_brokers(broker, streams, brokers) or any(
         _has_no_candidate(broker, partition, brokers) for _, partition in _held(broker, streams)
     ):

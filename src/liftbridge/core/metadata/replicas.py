@@ -216,7 +216,8 @@ class PartitionChangeSet:
 
         `lost` is true if that replica may have lost committed messages.
         """
-        broker, guarantees = operation.broker, stream.guarantees
+        broker = operation.broker
+        guarantees = stream.guarantees
         if isinstance(operation, UnfenceBrokerOperation | AdmitBrokerOperation):
             if partition.leader:
                 return partition

@@ -339,7 +339,8 @@ class ClusterState:
         return outcome
 
     def _apply_to_brokers(self, index: int, operation: BrokerOperation) -> RegisteredBroker:
-        is_first, before = not self.brokers, supported_level(self.brokers.values())
+        is_first = not self.brokers
+        before = supported_level(self.brokers.values())
         if isinstance(operation, RegisterBrokerOperation) and not self.in_effect(TOPOLOGY_LEVEL):
             operation = replace(operation, machine="", unfit=False)  # as on servers of earlier releases
         record = self._brokers.apply(index, operation)

@@ -16,7 +16,8 @@ from liftbridge.protocol.reasons import Reason
 
 def purge(queue: QueueStateMachine) -> int:
     """Drop all jobs except those whose dead letters are pending, and return how many were dropped."""
-    state, jobs = queue.state, queue.state.jobs
+    state = queue.state
+    jobs = queue.state.jobs
     dropped = (jobs.plain | jobs.tracked.keys()) - jobs.dying.keys()
     queue.revoke(dropped)
     count = len(dropped) + _clear_spans(queue) + queue.drop_backlog(0, state.next)
@@ -30,20 +31,23 @@ def set_paused(queue: QueueStateMachine, *, paused: bool) -> int:
 
     Workers keep their reserved jobs, because they may be starting them at this moment.
     """
-    queue.state.paused, queue.changed = paused, True
+    queue.state.paused = paused
+    queue.changed = True
     return sum(worker.held for worker in queue.state.workers.values())
 
 
 def forget_lost(queue: QueueStateMachine) -> int:
     """Reset the count of jobs lost to retention, and return its previous value."""
-    count, queue.state.counts.lost = queue.state.counts.lost, 0
+    count = queue.state.counts.lost
+    queue.state.counts.lost = 0
     queue.changed = True
     return count
 
 
 def count_below(queue: QueueStateMachine, offset: int) -> int:
     """Count the open jobs below `offset`, leaving out any range of delayed jobs that extends past it."""
-    state, jobs = queue.state, queue.state.jobs
+    state = queue.state
+    jobs = queue.state.jobs
     below = sum(each < offset and each not in jobs.dying for each in (*jobs.plain, *jobs.tracked))
     below += state.order.count_below(offset)
     return below + sum(span.count for span in state.spans if span.end <= offset)
@@ -58,11 +62,14 @@ def seek(queue: QueueStateMachine, offset: int, *, dropped: int, absent: int) ->
         dropped: the number of dropped jobs, for the statistics.
         absent: how many offsets from `offset` on have no message.
     """
-    state, jobs = queue.state, queue.state.jobs
+    state = queue.state
+    jobs = queue.state.jobs
     queue.revoke((jobs.plain | jobs.tracked.keys()) - {each for each in jobs.dying if each < offset})
     _clear_spans(queue)
     queue.drop_backlog(0, state.next)
-    state.next, state.absent, state.ahead = offset, absent, set()
+    state.next = offset
+    state.absent = absent
+    state.ahead = set()
     _count_dropped(queue, dropped)
 
 
@@ -94,7 +101,8 @@ def make_due(queue: QueueStateMachine, offset: int) -> None:
 
     A job that is about to be dead-lettered is reset to a new job. Raises MetadataError.
     """
-    state, jobs = queue.state, queue.state.jobs
+    state = queue.state
+    jobs = queue.state.jobs
     if state.ordered and is_unopened(queue, offset):
         raise MetadataError(
             Reason.FAILED_PRECONDITION,
@@ -131,7 +139,8 @@ def _count_dropped(queue: QueueStateMachine, count: int) -> None:
 
 
 def _clear_spans(queue: QueueStateMachine) -> int:
-    spans, count = queue.state.spans, queue.state.spans.count
+    spans = queue.state.spans
+    count = queue.state.spans.count
     for span in list(spans):
         spans.remove(span)
     queue.state.longest_delays.pairs.clear()

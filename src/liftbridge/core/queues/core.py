@@ -77,7 +77,8 @@ class QueueStateMachine(JobLeaseTracker):
     @property
     def vacancies(self) -> int:
         """How many more jobs may be read from the log before one of the limits is reached."""
-        delayed, order = len(self._jobs.delayed), self._order
+        delayed = len(self._jobs.delayed)
+        order = self._order
         counted = len(self._jobs) - delayed - len(order.parked)
         return max(0, min(self.max_open - counted, MAX_DELAYED - delayed, MAX_BEHIND_KEYS - order.waiting))
 
@@ -88,7 +89,8 @@ class QueueStateMachine(JobLeaseTracker):
         One limit applies to jobs that workers hold or that await their dead letter, one to delayed jobs, and
         one to jobs that wait for their key.
         """
-        jobs, order = self._jobs, self._order
+        jobs = self._jobs
+        order = self._order
         stuck = len(jobs) - len(jobs.delayed) - len(jobs.ready) - len(jobs.deferred) - len(order.parked)
         fullest = max(stuck / self.max_open, len(jobs.delayed) / MAX_DELAYED, order.waiting / MAX_BEHIND_KEYS)
         return fullest if self.state.next < self.end else 0
@@ -103,7 +105,9 @@ class QueueStateMachine(JobLeaseTracker):
 
     def wanted(self) -> tuple[int, int] | None:
         """Return the offset range to read next, or None if no job can be delivered now."""
-        jobs, spans, first = self._jobs, self.state.spans, self.state.next
+        jobs = self._jobs
+        spans = self.state.spans
+        first = self.state.next
         if self._order.unidentified:
             unread = self._next_unidentified() if self._delivers and self._workers else []
             return _nearby(unread) if unread else None
@@ -156,7 +160,8 @@ class QueueStateMachine(JobLeaseTracker):
             dues: the result of `delays.due_time` for each message with a delay header.
             keys: in an ordered queue, the hash of each message's key, or NO_KEY.
         """
-        jobs, order = self._jobs, self._order
+        jobs = self._jobs
+        order = self._order
         if order.unidentified:
             if self._delivers:
                 self._identify(first, next_offset, dict(zip(offsets, keys, strict=True)))
@@ -178,7 +183,8 @@ class QueueStateMachine(JobLeaseTracker):
         if (span := self.state.spans.starting_at(first)) is not None:
             self.unpack(span, next_offset, dues, now.wall + LEAD_TIME, now)
             return []
-        begin, stop = bisect_left(jobs.ready, first), bisect_left(jobs.ready, next_offset)
+        begin = bisect_left(jobs.ready, first)
+        stop = bisect_left(jobs.ready, next_offset)
         if begin < stop:
             if missing := set(jobs.ready[begin:stop]).difference(offsets):
                 self._note_removed(missing)
@@ -205,7 +211,8 @@ class QueueStateMachine(JobLeaseTracker):
         batch = self.isolation.next_batch(self.written) if self._delivers else None
         if batch is None or not (asked := between(batch[1], first, next_offset)):
             return None
-        trial, missing = batch[0], set(asked).difference(offsets)
+        trial = batch[0]
+        missing = set(asked).difference(offsets)
         self._note_removed(missing)
         chosen = [offset for offset in asked if offset not in missing]
         self._jobs.withdraw(set(chosen))
@@ -245,7 +252,9 @@ class QueueStateMachine(JobLeaseTracker):
         now: ClockReading,
     ) -> list[int]:
         """Turn newly read messages into jobs until `room` of them are deliverable, and return those."""
-        jobs, state, vacancies = self._jobs, self.state, self.vacancies
+        jobs = self._jobs
+        state = self.state
+        vacancies = self.vacancies
         if dues or state.ahead:
             chosen: list[int] = []
             count = len(offsets)
@@ -253,7 +262,8 @@ class QueueStateMachine(JobLeaseTracker):
                 if len(chosen) >= min(room, vacancies):
                     count = index
                     break
-                due, known = dues.get(offset, 0), offset in state.ahead
+                due = dues.get(offset, 0)
+                known = offset in state.ahead
                 key = keys[index] if state.ordered else NO_KEY
                 if due and isinstance(due, int):
                     # A small number of delayed jobs is cheaper to keep in memory than to read again.
@@ -303,7 +313,8 @@ class QueueStateMachine(JobLeaseTracker):
 
     def _assign(self, offsets: list[int], *, redelivery: bool) -> list[JobAssignment]:
         """Divide jobs evenly among workers, least busy first, since those can start soonest."""
-        shares, at = [], 0
+        shares = []
+        at = 0
         while at < len(offsets):
             workers = sorted(self._available, key=_held)
             each = -((at - len(offsets)) // len(workers))
@@ -344,7 +355,9 @@ class QueueStateMachine(JobLeaseTracker):
 
     def _identify(self, first: int, next_offset: int, keys: Mapping[int, int]) -> None:
         """Make the unidentified jobs of a read the owners of their keys, or park them."""
-        jobs, order, unread = self._jobs, self._order, self._next_unidentified()
+        jobs = self._jobs
+        order = self._order
+        unread = self._next_unidentified()
         if not unread or unread[0] < first:
             return
         found = between(unread, first, next_offset)
@@ -387,8 +400,10 @@ class QueueStateMachine(JobLeaseTracker):
         """
         if begin <= self._begin:
             return
-        self._begin, self._purged = begin, purged
-        jobs, state = self._jobs, self.state
+        self._begin = begin
+        self._purged = purged
+        jobs = self._jobs
+        state = self.state
         waiting = (*between(jobs.ready, 0, begin), *jobs.suspects, *jobs.deferred, *jobs.delayed)
         self._note_removed({each for each in waiting if each < begin and self.letter_of(each) == NO_LETTER})
         for span in [each for each in state.spans if each.end <= begin]:
@@ -410,9 +425,11 @@ class QueueStateMachine(JobLeaseTracker):
 
         Call this right after loading, with `Log.epochs`. Returns whether the queue was rewound.
         """
-        state, jobs = self.state, self._jobs
+        state = self.state
+        jobs = self._jobs
         if state.copied_end is not None:
-            next_offset, self.changed = min(next_offset, state.copied_end), True
+            next_offset = min(next_offset, state.copied_end)
+            self.changed = True
         kept = min((next_offset, *(first for epoch, first in epochs if epoch > state.log_epoch)))
         if kept >= max(state.next, max(state.ahead, default=0) + bool(state.ahead)):
             return False
@@ -429,8 +446,10 @@ class QueueStateMachine(JobLeaseTracker):
         # A restored or mirrored stream never received these messages, so they do not count as removed there.
         if state.copied_end is None:
             self._count_removed(count, lost=0)
-        state.next, state.ahead = min(kept, state.next), {each for each in state.ahead if each < kept}
-        self._reused_from, self.changed = kept, True
+        state.next = min(kept, state.next)
+        state.ahead = {each for each in state.ahead if each < kept}
+        self._reused_from = kept
+        self.changed = True
         return True
 
     def letter_of(self, offset: int) -> int:
@@ -485,7 +504,8 @@ class QueueStateMachine(JobLeaseTracker):
         letters = self.state.letters
         if stream_id == letters.stream_id:
             return
-        letters.stream_id, letters.until = stream_id, 0
+        letters.stream_id = stream_id
+        letters.until = 0
         self.skip_letters(0)
         letters.settled.clear()
         self._counts.dead = 0
@@ -550,7 +570,8 @@ class QueueStateMachine(JobLeaseTracker):
 
     def forget_dead(self) -> int:
         """Discard all dead jobs, so that they cannot be retried, and return their number."""
-        count, self._counts.dead = self._counts.dead, 0
+        count = self._counts.dead
+        self._counts.dead = 0
         self.skip_letters(self.state.letters.until)
         return count
 

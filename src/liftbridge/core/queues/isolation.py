@@ -71,9 +71,12 @@ class PoisonJobIsolator:
     """
 
     def __init__(self, state: QueueState, changed: Callable[[WorkerState], None], now: int) -> None:
-        self.partition, self.partitions = 0, 1
+        self.partition = 0
+        self.partitions = 1
         self.trials: dict[WorkerState, WorkerIsolationPeriod] = {}
-        self._state, self._jobs, self._changed = state, state.jobs, changed
+        self._state = state
+        self._jobs = state.jobs
+        self._changed = changed
         # For each other partition: the workers that it is isolating, and when that request expires.
         self._reserved: dict[int, tuple[set[str], int]] = {}
         for worker in state.workers.values():  # keep isolating workers that already run suspect jobs
@@ -134,7 +137,8 @@ class PoisonJobIsolator:
         else:
             isolated = not worker.held and (trial.quiet or self.partitions == 1)
             if isolated or trial.begun or now > trial.deadline:
-                trial.begun, trial.isolated = True, isolated
+                trial.begun = True
+                trial.isolated = isolated
                 trial.batch, trial.size, trial.deadline = set(), first.batch, now + _time_limit(first)
 
     def next_batch(self, written: int) -> tuple[WorkerIsolationPeriod, list[int]] | None:

@@ -64,7 +64,9 @@ class JobLeaseTracker:
         self.updates: dict[WorkerCallState, None] = {}
         self.changed = self.urgent = False
         self.begun = self.written = 0
-        self._jobs, self._counts, self._workers = state.jobs, state.counts, state.workers
+        self._jobs = state.jobs
+        self._counts = state.counts
+        self._workers = state.workers
         self._order = state.order
         self._awaited_write = 0  # no job is delivered until the state write with this number completes
         self._workers_changed = self._dead_changed = False
@@ -130,7 +132,9 @@ class JobLeaseTracker:
         worker.heard = worker.asked = now.steady
         call.received = request.sequence
         if not worker.active:
-            worker.active, worker.known_from, worker.lost_reserve = True, self.begun + 1, False
+            worker.active = True
+            worker.known_from = self.begun + 1
+            worker.lost_reserve = False
             self._workers_changed = self.changed = self.urgent = True
         if request.start:
             self._start(worker, self._own(call, request.start) - worker.started)
@@ -179,7 +183,8 @@ class JobLeaseTracker:
 
         Call this a few times per second while there are workers.
         """
-        frozen, self._ticked = now.steady - self._ticked.steady, now
+        frozen = now.steady - self._ticked.steady
+        self._ticked = now
         for worker in list(self._workers.values()):
             if frozen > FREEZE_THRESHOLD:
                 worker.heard = min(now.steady, worker.heard + frozen)
@@ -200,7 +205,8 @@ class JobLeaseTracker:
         self.isolation.expire(now.steady)
         self._jobs.wake(now.wall)
         if self._counts.lost and now.wall > self.state.lost_at + LOST_REPORT_TIME:
-            self._counts.lost, self.changed = 0, True
+            self._counts.lost = 0
+            self.changed = True
         if not self._jobs.ready:
             self._released.clear()
 
@@ -213,7 +219,8 @@ class JobLeaseTracker:
         return now > expiry
 
     def _worker(self, name: str, lease_ms: int, now: ClockReading) -> WorkerState:
-        worker, lease_ms = self._workers.get(name), lease_ms or DEFAULT_LEASE_MS
+        worker = self._workers.get(name)
+        lease_ms = lease_ms or DEFAULT_LEASE_MS
         if worker is None:
             if len(self._workers) >= MAX_WORKERS:
                 text = (
@@ -370,7 +377,8 @@ class JobLeaseTracker:
         return offsets
 
     def _give_back(self, worker: WorkerState, offsets: set[int]) -> set[int]:
-        started, reserve = offsets & worker.started, offsets & worker.reserve
+        started = offsets & worker.started
+        reserve = offsets & worker.reserve
         worker.started -= started
         worker.reserve -= reserve
         self._jobs.make_ready(started | reserve)
@@ -440,7 +448,8 @@ class JobLeaseTracker:
         deliveries = {each.offset: each.delivery for each in working}
         self._start(worker, worker.reserve & deliveries.keys())
         asked = {offset for offset in deliveries.keys() - worker.started if not self._is_done(offset)}
-        jobs, order = self._jobs, self._order
+        jobs = self._jobs
+        order = self._order
         free = asked - jobs.dying.keys()
         if self._reused_from is not None:
             free = {offset for offset in free if offset < self._reused_from}
@@ -501,14 +510,17 @@ class JobLeaseTracker:
         self.state.spans.changed_parts.clear()
         self._order.begin_write()
         self._workers_changed = self._dead_changed = self.changed = self.urgent = False
-        self._confirming, self._unconfirmed = self._unconfirmed, {}
-        self._results_writing, self._results = self._results, 0
+        self._confirming = self._unconfirmed
+        self._unconfirmed = {}
+        self._results_writing = self._results
+        self._results = 0
         self.begun += 1
         return parts
 
     def end_write(self) -> None:
         """Record that the write in progress is committed, and confirm the results that it contains."""
-        self.written, self._results_writing = self.begun, 0
+        self.written = self.begun
+        self._results_writing = 0
         for call, sequence in self._confirming.items():
             call.confirmed = sequence
             self.updates[call] = None

@@ -158,7 +158,9 @@ class KeyOrder:
         return free, missing
 
     def _line_up(self, jobs: Iterable[tuple[int, int]], most: int) -> tuple[list[int], list[int]]:
-        taken, owned, lines = self._taken, self._owned, self._lines
+        taken = self._taken
+        owned = self._owned
+        lines = self._lines
         free: list[int] = []
         behind: list[int] = []
         for offset, key in jobs if most else ():
@@ -237,7 +239,8 @@ class KeyOrder:
         return len(removed)
 
     def begin_write(self) -> None:
-        self._ending_in_write, self._ending = self._ending, set()
+        self._ending_in_write = self._ending
+        self._ending = set()
         self.backlog.changed_parts.clear()
 
     def end_write(self) -> tuple[list[int], list[int]]:
@@ -245,7 +248,9 @@ class KeyOrder:
 
         Returns the new owners: those that leave the backlog, and those that were parked.
         """
-        lines, ended, self._ending_in_write = self._lines, self._ending_in_write, set()
+        lines = self._lines
+        ended = self._ending_in_write
+        self._ending_in_write = set()
         awaited = lines.keys() & ended
         self._taken -= ended - awaited
         opened: list[int] = []

@@ -27,7 +27,12 @@ from liftbridge.core.queues.state import (
 )
 from liftbridge.proto import queue_state_pb2 as pb
 
-HEAD, WORKERS, DEAD, PAGE, SPAN, BACKLOG = "head", "workers", "dead", "page", "span", "backlog"
+HEAD = "head"
+WORKERS = "workers"
+DEAD = "dead"
+PAGE = "page"
+SPAN = "span"
+BACKLOG = "backlog"
 # The feature level required to store ranges of delayed jobs, the paused flag, and individually retried or
 # dropped dead letters. Older servers would ignore these fields.
 FORMAT_LEVEL = 5
@@ -45,7 +50,8 @@ def ranges_of(offsets: Iterable[int]) -> list[int]:
     index = end = 0
     count = len(rising)
     while index < count:
-        first, stop = rising[index], index + 1
+        first = rising[index]
+        stop = index + 1
         if stop < count and rising[stop] == first + 1:
             # Within a range, the difference between an offset and its index is constant.
             stop = bisect_right(range(count), first - index, stop, key=lambda at: rising[at] - at)
@@ -66,7 +72,8 @@ def offsets_of(pairs: Sequence[int]) -> set[int]:
 
 def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
     """Encode the parts of a queue's state that have to be written. An empty value deletes its part."""
-    jobs, letters = state.jobs, state.letters
+    jobs = state.jobs
+    letters = state.letters
     head = pb.Head(
         next=state.next,
         absent=state.absent,
@@ -204,15 +211,19 @@ def _decode_order(parts: Mapping[str, bytes]) -> KeyOrder:
 def _add_page(jobs: OpenJobTable, page: pb.Page, started: set[int], now: ClockReading) -> None:
     for dying in page.dying:
         job = jobs.change(dying.offset)
-        job.reason, job.since = dying.reason, dying.since
+        job.reason = dying.reason
+        job.since = dying.since
         jobs.dying[dying.offset] = 0
     for troubled in page.troubled:
         job = jobs.change(troubled.offset)
-        job.crashes, job.batch, job.releases = troubled.crashes, troubled.batch, troubled.releases
+        job.crashes = troubled.crashes
+        job.batch = troubled.batch
+        job.releases = troubled.releases
     for offset, failures, due, letter in zip(
         page.offsets, page.failures, page.due, page.letters, strict=True
     ):
         job = jobs.change(offset)
-        job.failures, job.letter = failures, letter
+        job.failures = failures
+        job.letter = letter
         if due > now.wall and offset not in started and offset not in jobs.dying:
             jobs.delay(offset, due)

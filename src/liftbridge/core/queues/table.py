@@ -90,11 +90,14 @@ class QueueStateTable:
         answer = Answer(parts=parts, added=asked.name.partition >= fence.partitions)
         if request.kind == Request.READ or fence.run == asked.run:
             return answer, []
-        fence.epoch, fence.run, fence.number = asked.epoch, asked.run, 0
+        fence.epoch = asked.epoch
+        fence.run = asked.run
+        fence.number = 0
         return answer, [(_key(asked.name, FENCE), fence.SerializeToString())]
 
     def _create(self, asked: pb.Fence) -> tuple[Answer, list[Record]]:
-        name, partitions = asked.name, self._streams.get(asked.name.stream, {})
+        name = asked.name
+        partitions = self._streams.get(asked.name.stream, {})
         if len(partitions.get(name.partition, ())) >= MAX_GROUPS:
             return Answer(outcome=Answer.TOO_MANY), []
         fence = pb.Fence()
@@ -108,7 +111,8 @@ class QueueStateTable:
         return Answer(added=name.partition >= fence.partitions), records
 
     def _copy(self, request: Request, fence: pb.Fence) -> list[Record]:
-        asked, stored = request.fence, self._parts(request.fence.name)
+        asked = request.fence
+        stored = self._parts(request.fence.name)
         is_loaded = fence.stream_id == asked.stream_id and fence.run != 0
         is_of_later_stream = fence.stream_id != asked.stream_id and fence.epoch > asked.epoch
         if is_loaded or is_of_later_stream:

@@ -40,10 +40,12 @@ def exported(parts: Mapping[str, bytes], dead_stream_id: bytes) -> backup_pb2.Qu
     """
     if HEAD not in parts:
         return None
-    head, fence = pb.Head.FromString(parts[HEAD]), pb.Fence.FromString(parts[FENCE])
+    head = pb.Head.FromString(parts[HEAD])
+    fence = pb.Fence.FromString(parts[FENCE])
     has_letters = bool(dead_stream_id) and head.dead_stream_id == dead_stream_id
     head.ClearField("started")
-    head.log_epoch, head.origin = _ANY_EPOCH, head.origin or fence.stream_id
+    head.log_epoch = _ANY_EPOCH
+    head.origin = head.origin or fence.stream_id
     queue = backup_pb2.Queue(
         parts={name: part for name, part in parts.items() if name not in (FENCE, WORKERS)},
         partitions=fence.partitions,

@@ -75,7 +75,8 @@ def encode_message(message: RaftMessageBase) -> bytes:
         for entry in message.entries:
             body.entries.add(index=entry.index, term=entry.term, kind=entry.kind, data=entry.data)
     elif isinstance(message, SnapshotChunk):
-        body.meta.index, body.meta.term = message.meta.index, message.meta.term
+        body.meta.index = message.meta.index
+        body.meta.term = message.meta.term
         body.meta.members.ParseFromString(encode_members(message.meta.members))
     return written.SerializeToString(deterministic=True)
 
@@ -126,7 +127,8 @@ def _check_term(term: int, of_message: int) -> None:
 
 def _entries(body: internal_pb2.RaftAppend, of_message: int) -> tuple[RaftLogEntry, ...]:
     entries: list[RaftLogEntry] = []
-    index, term = body.prev_index, body.prev_term
+    index = body.prev_index
+    term = body.prev_term
     _check_number("index", index + len(body.entries))
     for read in body.entries:
         index += 1

@@ -276,7 +276,8 @@ class RaftStateMachine:
         A snapshot older than one installed by the leader in the meantime is ignored. Raises InvariantError if
         the snapshot does not follow an applied entry of the log.
         """
-        index, term = snapshot.meta.index, snapshot.meta.term
+        index = snapshot.meta.index
+        term = snapshot.meta.term
         if index < self.log.base_index:
             return
         if index > self._applied or self.log.term_at(index) != term:
@@ -310,7 +311,9 @@ class RaftStateMachine:
         snapshot = None if self._install_handed else self._installing
         entries = self.log.after(max(self._entries_handed, self.log.base_index))
         self._pending.append(PendingWrite(self._token, self._hard, self.log.last_index, snapshot))
-        self._hard_handed, self._entries_handed, self._install_handed = self._hard, self.log.last_index, True
+        self._hard_handed = self._hard
+        self._entries_handed = self.log.last_index
+        self._install_handed = True
         committed: Sequence[RaftLogEntry] = ()
         if self._applied < self._applicable:
             committed = self.log.after(self._applied, self._applicable - self._applied)
@@ -326,7 +329,10 @@ class RaftStateMachine:
             reads=self._reads,
             unanswered=self._unanswered,
         )
-        self._messages, self._after_write, self._reads, self._unanswered = [], [], [], []
+        self._messages = []
+        self._after_write = []
+        self._reads = []
+        self._unanswered = []
         return ready
 
     def persisted(self, token: int) -> None:
@@ -337,7 +343,8 @@ class RaftStateMachine:
         if not self._pending or self._pending[0].token != token:
             raise InvariantError(f"Ready {token} was reported as persisted out of order")
         pending = self._pending.pop(0)
-        hard, snapshot = pending.hard, pending.snapshot
+        hard = pending.hard
+        snapshot = pending.snapshot
         self._hard_persisted = hard
         if snapshot is not None and self._installing is snapshot:
             self._installing = None
@@ -371,7 +378,8 @@ class RaftStateMachine:
         """Request votes: in a pre-vote, or in a new term."""
         assert self._lead is None
         self._ballot += 1
-        self._granted, self._refused = set(), set()
+        self._granted = set()
+        self._refused = set()
         self.leader = None
         if pre:
             self.role = RaftNodeRole.PRE_CANDIDATE
@@ -452,7 +460,8 @@ class RaftStateMachine:
 
     def _become_leader(self) -> None:
         assert self.role is RaftNodeRole.CANDIDATE
-        self.role, self.leader = RaftNodeRole.LEADER, self.node_id
+        self.role = RaftNodeRole.LEADER
+        self.leader = self.node_id
         self._lead = RaftLeaderState(self)
         self._lead.begin()
         self._step_down_if_removed()
@@ -466,7 +475,8 @@ class RaftStateMachine:
             self._unanswered += self._lead.reads
             self._lead = None
             self._reset_timer()
-        self.role, self.leader = RaftNodeRole.FOLLOWER, leader
+        self.role = RaftNodeRole.FOLLOWER
+        self.leader = leader
 
     def _step_down_if_removed(self) -> None:
         """Step down once this node's removal from the voters is committed."""
@@ -498,7 +508,8 @@ class RaftStateMachine:
 
     def _on_append(self, message: AppendEntriesRequest) -> None:
         log = self.log
-        prev, entries = message.prev_index, message.entries
+        prev = message.prev_index
+        entries = message.entries
         if prev < log.base_index:
             # Skip the entries that this node has compacted. They are committed, so they match the leader's.
             entries = entries[log.base_index - prev :]
@@ -570,7 +581,8 @@ class RaftStateMachine:
 
     def _install(self, snapshot: RaftStateSnapshot) -> None:
         self.log.restore(snapshot.meta)
-        self._installing, self._install_handed = snapshot, False
+        self._installing = snapshot
+        self._install_handed = False
         # Entries after the snapshot need no rewrite: they are on disk or will be in a later `RaftReadyBatch`.
         self._entries_handed = max(min(self._entries_handed, self.log.last_index), snapshot.meta.index)
 

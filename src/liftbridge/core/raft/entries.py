@@ -150,7 +150,8 @@ class InMemoryRaftLog:
         assert term is not None
         members = self.members_at(index)
         del self._entries[: index - self.base_index]
-        self.base_index, self.base_term = index, term
+        self.base_index = index
+        self.base_term = term
         self._members = [(index, members), *(known for known in self._members if known[0] > index)]
 
     def restore(self, meta: SnapshotMeta) -> None:
@@ -166,7 +167,8 @@ class InMemoryRaftLog:
             self.forget(meta.index)
             self._members[0] = (meta.index, meta.members)
         else:
-            self.base_index, self.base_term = meta.index, meta.term
+            self.base_index = meta.index
+            self.base_term = meta.term
             self._entries = []
             self._members = [(meta.index, meta.members)]
         self.commit = meta.index

@@ -155,7 +155,8 @@ class RaftLeaderState:
 
     def _send(self, node: NodeId, progress: RaftFollowerProgress) -> None:
         """Send missing entries to a follower, as far as its mode and the limits allow."""
-        log, options = self._log, self._options
+        log = self._log
+        options = self._options
         if progress.mode is not ReplicationMode.SNAPSHOT and log.term_at(progress.next - 1) is None:
             assert self._core.snapshot is not None, (
                 "entries were removed from the log although no snapshot covers them"
@@ -426,7 +427,8 @@ class RaftLeaderState:
         """
         if node == self._core.node_id or node not in self._log.members.voters or not self.established:
             return False
-        self.successor, self._transfer_ticks = node, 0
+        self.successor = node
+        self._transfer_ticks = 0
         self._maybe_transfer()
         return True
 

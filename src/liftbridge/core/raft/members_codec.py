@@ -26,7 +26,8 @@ def decode_members(data: bytes) -> RaftMembership:
         message.ParseFromString(data)
     except DecodeError as error:
         raise MembershipDecodeError("the members of the cluster cannot be decoded") from error
-    voters, learners = frozenset(message.voters), frozenset(message.learners)
+    voters = frozenset(message.voters)
+    learners = frozenset(message.learners)
     if voters & learners or 0 in voters | learners:
         raise MembershipDecodeError(
             "the members of the cluster contradict each other: id 0, or a voter that is a learner"

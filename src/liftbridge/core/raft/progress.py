@@ -117,12 +117,15 @@ class RaftFollowerProgress:
         Only a responsive follower counts, so that chunks are not resent to an unreachable one forever.
         """
         idle = self.waiting and self._chunk_at_heartbeat == self.chunk and self.responsive
-        self._chunk_at_heartbeat, self.responsive = self.chunk, False
+        self._chunk_at_heartbeat = self.chunk
+        self.responsive = False
         return idle
 
     def _enter(self, mode: ReplicationMode, sequence: int) -> None:
-        self.mode, self.since = mode, sequence
+        self.mode = mode
+        self.since = sequence
         self.waiting = False
         self.in_flight.clear()
         self.in_flight_bytes = 0
-        self.snapshot, self.offset = None, 0
+        self.snapshot = None
+        self.offset = 0

@@ -30,7 +30,8 @@ class SnapshotReceiver:
         Data with a wrong checksum is discarded, so that the leader resends it from the beginning.
         """
         if self._first is None or not _same_snapshot(self._first, chunk):
-            self._first, self._data = chunk, bytearray()
+            self._first = chunk
+            self._data = bytearray()
         if chunk.offset == len(self._data):
             self._data += chunk.data
         if len(self._data) < chunk.total:
@@ -41,7 +42,8 @@ class SnapshotReceiver:
         return state if whole else None
 
     def clear(self) -> None:
-        self._first, self._data = None, bytearray()
+        self._first = None
+        self._data = bytearray()
 
     def clear_up_to(self, index: int) -> None:
         """Discard the partial snapshot unless it covers entries beyond `index`."""

@@ -120,7 +120,8 @@ class TakeoverPlan(NamedTuple):
     is_covered: bool = False
 
 
-_QUEUE, _MERGE = IntakeEvent.START, IntakeEvent.START_MERGE
+_QUEUE = IntakeEvent.START
+_MERGE = IntakeEvent.START_MERGE
 _FIRST = TakeoverPlan(_QUEUE, is_covered=True)
 _JOIN = TakeoverPlan(_QUEUE, joins=True, takes=True, is_covered=True)
 # Matching cannot tell equal messages apart, so a merge proves nothing for messages that nobody will retry.

@@ -104,7 +104,8 @@ class LeaderStateMachine(LeaderSteadyState):
         self.broker = broker
         self.epoch = partition.leader_epoch
         self.epoch_start = log.next_offset
-        self._guarantees, self._durable = guarantees, guarantees.synced
+        self._guarantees = guarantees
+        self._durable = guarantees.synced
         self._log = log
         self._replicas = partition.replicas
         self.high_watermark = min(high_watermark, log.next_offset - 1)
@@ -137,7 +138,8 @@ class LeaderStateMachine(LeaderSteadyState):
 
     def _compare(self, fetch: FetchPosition) -> FetchResponse | None:
         """Return the refusal of a fetch position; None if the follower's log is a prefix of the leader's."""
-        log, end = self._log, fetch.next_offset
+        log = self._log
+        end = fetch.next_offset
         start = log.start_offset
         if end < start:
             return LogStartAheadResponse(self.epoch, fetch.session, start)
@@ -221,7 +223,8 @@ class LeaderStateMachine(LeaderSteadyState):
 
     def apply_guarantees(self, guarantees: DurabilitySettings) -> None:
         """Apply a change of the stream's durability settings. Call `commit` afterwards."""
-        self._guarantees, self._durable = guarantees, guarantees.synced
+        self._guarantees = guarantees
+        self._durable = guarantees.synced
         self._count_isr()
 
     def apply_metadata(

@@ -106,7 +106,9 @@ class ListenerState:
         return self.is_aligning and self._first is None and has_sample
 
     def _align_again(self) -> None:
-        self._aligned_at, self._first, self._uncommitted = math.inf, None, None
+        self._aligned_at = math.inf
+        self._first = None
+        self._uncommitted = None
         self._samples.clear()
 
     def _sample_at(self, time: float) -> _Sample:
@@ -116,7 +118,8 @@ class ListenerState:
         """Note that the listener has read all that NATS had sent to it at the time `began`."""
         unheard = self._buffer.forget_records(self._sample_at(began - MAX_SKEW).position)
         if (unheard and self._is_complete) or self._buffer.evicted != self._evicted:
-            self._is_complete, self._evicted = False, self._buffer.evicted
+            self._is_complete = False
+            self._evicted = self._buffer.evicted
             self._align_again()
         self._samples.append(_Sample(now, self._buffer.position))
         while len(self._samples) > 1 and self._samples[1].time <= began - MAX_SKEW:
@@ -157,7 +160,8 @@ class ListenerState:
 
         Returns the period in which this listener has heard messages that the leader has missed, if any.
         """
-        checkpoint, missed = self._uncommitted, None
+        checkpoint = self._uncommitted
+        missed = None
         if checkpoint is not None and checkpoint.end <= committed:
             self._uncommitted = None
             self.covered_until = checkpoint.asked
@@ -170,7 +174,9 @@ class ListenerState:
         position = checkpoint.probably_stored.position
         if (first := self._first) is not None:
             self._buffer.align(first.probably_stored.position, first.end, position, checkpoint.end)
-            self._first, self._aligned_at, self._is_complete = None, checkpoint.asked, True
+            self._first = None
+            self._aligned_at = checkpoint.asked
+            self._is_complete = True
             return None
         self._buffer.forget_doubtful(position)
         missed = self._buffer.forget_messages(checkpoint.surely_stored.position)

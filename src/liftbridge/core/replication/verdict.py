@@ -68,7 +68,9 @@ class Verdict(NamedTuple):
     claims_hole: bool
 
 
-_C, _S, _A = LogCondition, Standing, AwaitedReplicas
+_C = LogCondition
+_S = Standing
+_A = AwaitedReplicas
 _INTACT = Verdict(Duty.NONE, _A.NONE, claims_hole=True)
 TABLE = {
     **{(_C.INTACT_END, standing): _INTACT for standing in Standing},
@@ -129,7 +131,9 @@ def verdict_on(condition: LogCondition, partition: PartitionRecord, broker: str,
 
 def election_position(log: LogView, committed: int, verdict: Verdict) -> LogEndPosition:
     """Return the position with which a log is compared. The offsets below `committed` are committed."""
-    epoch, end, holes = log.last_epoch, log.next_offset, log.holes
+    epoch = log.last_epoch
+    end = log.next_offset
+    holes = log.holes
     if holes and holes[-1][1] == end > committed and not verdict.claims_hole:
         end = max(holes[-1][0], committed)
         epoch = epoch_before(log.epochs, end + 1)

@@ -33,7 +33,8 @@ cdef class LogAppendState:
     def segments(self, segments):
         # Freeing the old segments can run Python code and switch threads. Keep them alive until all fields are
         # updated, so that no thread sees only some of the changes.
-        before, start_offset = self._segments, segments.start
+        before = self._segments
+        start_offset = segments.start
         self.active = segments.active
         self.start_offset = start_offset
         self._segments = segments
@@ -106,7 +107,8 @@ cdef class LogAppender:
             self.used = True
             if active.count and state.is_full(builder.length, builder.base_timestamp):
                 active = self._roll_full(builder.base_timestamp)
-            offset, keys = active.next_offset, state.keys
+            offset = active.next_offset
+            keys = state.keys
             if keys is not None:
                 keys.step_pending(builder, offset, KEYS_LINK)
             try:
@@ -133,7 +135,8 @@ cdef class LogAppender:
         cdef size_t at, stop
         cdef uint64_t before
         assert count <= received.number, (count, received.number)
-        at, known = received.number - count, self._state.deduplication
+        at = received.number - count
+        known = self._state.deduplication
         if state.active.fd < 0:
             self._make_room()
         with state.lock:

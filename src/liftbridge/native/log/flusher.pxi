@@ -33,8 +33,11 @@ cdef class FlushScheduler:
     cdef readonly double seconds
 
     def __init__(self, read_cycle, progress):
-        self._read_cycle, self.progress = read_cycle, progress
-        self._requests, self._due, self.in_thread = {}, {}, {}
+        self._read_cycle = read_cycle
+        self.progress = progress
+        self._requests = {}
+        self._due = {}
+        self.in_thread = {}
         self._slow = -INFINITY, 0.0
         self.counts = [0] * (len(LATENCY_BOUNDS) + 1)
 

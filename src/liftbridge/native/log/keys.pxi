@@ -82,7 +82,8 @@ cdef class KeyTable:
         memcpy(table.secret, PyBytes_AS_STRING(secret), 16)
         table.scatter = int.from_bytes(os.urandom(8), "little") | 1
         table.complete_from = table.expiry_margin = INT64_MAX
-        table.part, table.parts = part, parts
+        table.part = part
+        table.parts = parts
 
     def __dealloc__(self):
         cdef key_table* table = <key_table*> self.table
@@ -258,7 +259,8 @@ cdef class NewestOffsets:
 
     def __cinit__(self, KeyTable table not None, int64_t first, int64_t limit, *, bint tombstones):
         assert 0 <= first <= limit, (first, limit)
-        self.first, self.size = first, limit - first
+        self.first = first
+        self.size = limit - first
         self.bits = <uint64_t*> calloc(self.size // 64 + 1, sizeof(uint64_t))
         if self.bits == NULL:
             raise MemoryError

@@ -10,7 +10,8 @@ cdef class LogOffsets:
     cdef readonly LogAppender writer
 
     def __init__(self, LogAppendState state not None, LogAppender writer not None):
-        self._state, self.writer = state, writer
+        self._state = state
+        self.writer = writer
 
     @property
     def start_offset(self):
@@ -40,7 +41,8 @@ cdef class ActiveSegmentReader:
     cdef readonly LogAppender _writer
 
     def __init__(self, LogAppendState state not None, LogAppender writer not None):
-        self._state, self._writer = state, writer
+        self._state = state
+        self._writer = writer
 
     cdef LogSegment active_with(self, int64_t offset):
         """Return the active segment if it is open and has this offset, and otherwise None."""

@@ -93,7 +93,9 @@ cdef class FilterIndex:
         cdef size_t size = 512
         while size * 8 < <size_t> len(self.owners) * 2 * BITS_PER_TERM:
             size *= 2
-        self.bits, self.mask, self.marked = bytearray(size), size * 8 - 1, 0
+        self.bits = bytearray(size)
+        self.mask = size * 8 - 1
+        self.marked = 0
         for term in self.owners:
             self._mark(term)
         return 0

@@ -182,7 +182,8 @@ cdef class LinkCodec:
         self.partitions = {}
 
     cdef int declare(self, LinkedPartition partition) except -1:
-        partition.alias, partition.is_declared = self.next_alias, True
+        partition.alias = self.next_alias
+        partition.is_declared = True
         self.partitions[partition.alias] = partition
         self.next_alias += 1
         return 0
@@ -221,7 +222,8 @@ cdef class FollowerCodec(LinkCodec):
                 "<BI7Q", BEGINS, partition.alias, fetch.broker_epoch, fetch.leader_epoch, fetch.session,
                 fetch.next_offset, fetch.last_epoch, fetch.synced_offset, fetch.log_start,
             )
-        record[0], record[5] = MOVES, 0
+        record[0] = MOVES
+        record[5] = 0
         out = put_number(record + 1, partition.alias, 4) + 1
         out = put_changed(out, before.next_offset, fetch.next_offset, &record[5], NEW_NEXT_OFFSET)
         out = put_changed(out, before.last_epoch, fetch.last_epoch, &record[5], NEW_LAST_EPOCH)
@@ -388,7 +390,8 @@ cdef class LeaderCodec(LinkCodec):
     cdef FetchPosition take_position(self, Cursor* cursor, LinkedPartition partition, int64_t kind):
         cdef FetchPosition before = partition.position, fetch = FetchPosition.__new__(FetchPosition)
         cdef int64_t all_flags = NEW_NEXT_OFFSET | NEW_LAST_EPOCH | NEW_SYNCED_OFFSET | NEW_LOG_START, flags = all_flags
-        fetch.broker, fetch.leader_time = self.broker, -INFINITY
+        fetch.broker = self.broker
+        fetch.leader_time = -INFINITY
         if kind == BEGINS:
             fetch.broker_epoch = take_number(cursor, 8)
             fetch.leader_epoch = take_number(cursor, 8)
@@ -397,7 +400,8 @@ cdef class LeaderCodec(LinkCodec):
             flags = take_number(cursor, 1)
             if before is None or flags & ~all_flags:
                 raise CodecError(f"a follower's position has bad flags {hex(flags)}, or its session was not begun")
-            fetch.broker_epoch, fetch.leader_epoch = before.broker_epoch, before.leader_epoch
+            fetch.broker_epoch = before.broker_epoch
+            fetch.leader_epoch = before.leader_epoch
             fetch.session = before.session
         fetch.next_offset = take_number(cursor, 8) if flags & NEW_NEXT_OFFSET else before.next_offset
         fetch.last_epoch = take_number(cursor, 8) if flags & NEW_LAST_EPOCH else before.last_epoch
@@ -412,13 +416,17 @@ cdef class LeaderCodec(LinkCodec):
         if not partition.is_declared:
             return b""
         if isinstance(answer, FetchAcceptedResponse):
-            kind, rest = ACCEPTS, struct.pack("<q", answer.high_watermark)
+            kind = ACCEPTS
+            rest = struct.pack("<q", answer.high_watermark)
         elif isinstance(answer, LogDivergedResponse):
-            kind, rest = DIVERGES, struct.pack("<qQ", answer.epoch, answer.end_offset)
+            kind = DIVERGES
+            rest = struct.pack("<qQ", answer.epoch, answer.end_offset)
         elif isinstance(answer, LogStartAheadResponse):
-            kind, rest = BEGINS_AT, struct.pack("<Q", answer.log_start)
+            kind = BEGINS_AT
+            rest = struct.pack("<Q", answer.log_start)
         else:
-            kind, rest = FENCES, struct.pack("B", FENCE_REASONS.index(answer.reason) + 1)
+            kind = FENCES
+            rest = struct.pack("B", FENCE_REASONS.index(answer.reason) + 1)
         return struct.pack("<BIQQ", kind, partition.alias, answer.leader_epoch, answer.session) + rest
 
     cpdef bytes data(self, LinkedPartition last, ReplicationDataMessage data):
@@ -433,18 +441,23 @@ cdef class LeaderCodec(LinkCodec):
         if not last.is_declared:
             return b""
         assert count <= MAX_BATCHES, count
-        record[0], record[5] = HAS_DATA, 0
+        record[0] = HAS_DATA
+        record[5] = 0
         put_number(record + 1, last.alias, 4)
         out = put_number(record + 6, count, 2)
         if last.session != data.session or last.leader_epoch != data.leader_epoch:
             record[5] = NEW_SESSION
-            last.session, last.leader_epoch, last.next_offset, last.epoch = data.session, data.leader_epoch, -1, -1
+            last.session = data.session
+            last.leader_epoch = data.leader_epoch
+            last.next_offset = -1
+            last.epoch = -1
             out = put_number(put_number(out, data.leader_epoch, 8), data.session, 8)
             out = put_number(put_number(out, data.high_watermark, 8), data.log_start, 8)
         else:
             out = put_changed(out, last.high_watermark, data.high_watermark, &record[5], NEW_HIGH_WATERMARK)
             out = put_changed(out, last.log_start, data.log_start, &record[5], NEW_START)
-        last.high_watermark, last.log_start = data.high_watermark, data.log_start
+        last.high_watermark = data.high_watermark
+        last.log_start = data.log_start
         for batch in data.batches:
             out = put_description(out, <BatchInfo?> batch, last)
         return record[:out - record]
@@ -459,5 +472,6 @@ cdef uint8_t* put_description(uint8_t* record, BatchInfo batch, LinkedPartition 
     if span > UINT32_MAX:
         record[0] |= IS_WIDE
         out = put_number(out, span, 8)
-    last.next_offset, last.epoch = batch.next_offset, batch.epoch
+    last.next_offset = batch.next_offset
+    last.epoch = batch.epoch
     return out

@@ -35,7 +35,8 @@ cdef class CreditScheduler:
 
     def __init__(self, int64_t window, int64_t quantum):
         assert window > 0 and quantum > 0, (window, quantum)
-        self.credit, self.quantum = window, quantum
+        self.credit = window
+        self.quantum = quantum
         self.turns = OrderedDict()
         self.balances = {}
 
@@ -74,7 +75,8 @@ cdef class CreditScheduler:
             key = next(iter(self.turns))
             balance = self.balances.get(key, 0) + self.quantum
             if balance > 0:
-                self.turn, self.offered_in_turn = key, False
+                self.turn = key
+                self.offered_in_turn = False
                 return key, min(balance, self.credit)
             if has_paid:
                 self.balances[key] = balance

@@ -41,7 +41,10 @@ cdef class TailSender:
     cdef public int64_t offset
 
     def __init__(self, partition, outlet, framing, scan, *, bint replica):
-        self._partition, self._outlet, self._framing, self._scan = partition, outlet, framing, scan
+        self._partition = partition
+        self._outlet = outlet
+        self._framing = framing
+        self._scan = scan
         self.may_follow = replica
 
     def serve(self) -> bool:
@@ -57,7 +60,8 @@ cdef class TailSender:
             return False
         if (log := replica._log) is None or self.offset < max(log.start_offset, partition.metadata.purged):
             return False  # messages were removed, and the task reports the gap
-        limit, most = replica.high_watermark + 1, self._outlet.room
+        limit = replica.high_watermark + 1
+        most = self._outlet.room
         if partition.subscribers > 1 or self._scan is not None:
             most = min(most, MAX_SERVED_BYTES)
         if self.offset >= limit or most <= 0:

@@ -14,7 +14,10 @@ cdef class BatchReceiver:
     cdef public bint _stopped
 
     def __init__(self, server, partition, listener, FollowerSteadyState machine not None):
-        self._server, self.partition, self._listener, self.machine = server, partition, listener, machine
+        self._server = server
+        self.partition = partition
+        self._listener = listener
+        self.machine = machine
         self._log = partition.log
 
     def receive(self, message, bytes payload not None) -> None:

@@ -99,7 +99,8 @@ cdef class FollowerSteadyState:
                     continue
                 if action is not None:
                     return action
-            end, epoch = batch.next_offset, batch.epoch
+            end = batch.next_offset
+            epoch = batch.epoch
             count += 1
         self._leader_committed = max(self._leader_committed, data.high_watermark)
         if count:

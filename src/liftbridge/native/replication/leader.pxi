@@ -81,9 +81,11 @@ cdef class LeaderSteadyState:
         if progress is None or progress.session != session:
             return None
         if sent:
-            first, last = sent[0], sent[-1]
+            first = sent[0]
+            last = sent[-1]
             assert first.first == progress.sent_offset, (first, progress.sent_offset)
-            progress.sent_offset, progress.sent_epoch = last.next_offset, last.epoch
+            progress.sent_offset = last.next_offset
+            progress.sent_epoch = last.epoch
         return ReplicationDataMessage(self.epoch, session, sent, self.high_watermark, self._log.start_offset, now)
 
     # -- committing

@@ -24,7 +24,8 @@ cdef class FollowerLinkEnd:
     cdef LeaderUpdate announced  # the message that describes the next one, which is a payload
 
     def __init__(self, LinkOutput output not None, int64_t window, int64_t max_payload):
-        self.link_output, self.max_payload = output, max_payload
+        self.link_output = output
+        self.max_payload = max_payload
         self.codec, self.receipts = FollowerCodec(), FlowCreditReturner(window)
 
     cpdef send(self, LinkedPartition partition, FetchPosition fetch):
@@ -90,7 +91,8 @@ cdef class LeaderLinkEnd:
     cdef int64_t in_flight  # bytes sent for which the follower has not returned credit yet
 
     def __init__(self, LinkOutput output not None, str broker not None, int64_t window, int64_t quantum):
-        self.link_output, self.broker = output, broker
+        self.link_output = output
+        self.broker = broker
         self.codec, self.turns = LeaderCodec(broker), CreditScheduler(window, quantum)
         self.followed_at = self.sent_clock = -INFINITY
 

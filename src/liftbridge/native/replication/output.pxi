@@ -35,9 +35,14 @@ cdef class LinkOutput:
     cdef bint is_due, is_closed
 
     def __init__(self, send_at_once, wake, lose, read_cycle, double max_queued):
-        self.send_at_once, self.wake, self.lose, self.read_cycle = send_at_once, wake, lose, read_cycle
+        self.send_at_once = send_at_once
+        self.wake = wake
+        self.lose = lose
+        self.read_cycle = read_cycle
         self.max_queued = max_queued
-        self.queue, self.records, self.parts = deque(), [], []
+        self.queue = deque()
+        self.records = []
+        self.parts = []
 
     cpdef add_record(self, bytes record):
         """Add a record to the current message."""
@@ -65,7 +70,8 @@ cdef class LinkOutput:
     cdef end_records(self):
         if self.records:
             self.add_part(message_prefix(self.records_size) + b"".join(self.records))
-            self.records, self.records_size = [], 0
+            self.records = []
+            self.records_size = 0
 
     cdef add_part(self, bytes part):
         if self.parts_size + len(part) > MAX_FRAME_BYTES:
@@ -77,7 +83,8 @@ cdef class LinkOutput:
 
     cdef send_parts(self):
         cdef bytes frame = b"".join(self.parts)
-        self.parts, self.parts_size = [], 0
+        self.parts = []
+        self.parts_size = 0
         try:
             if not frame or self.is_closed or (not self.queue and self.send_at_once(frame)):
                 return

@@ -53,7 +53,8 @@ cdef class FollowerProgress:
         return self.verified and fetch.next_offset < self.next_offset
 
     cdef void note_fetch(self, FetchPosition fetch, double now) noexcept:
-        self.broker_epoch, self.session = fetch.broker_epoch, fetch.session
+        self.broker_epoch = fetch.broker_epoch
+        self.session = fetch.session
         self.last_fetch = now
         self.followed_at = max(self.followed_at, fetch.leader_time)
 
@@ -66,7 +67,8 @@ cdef class FollowerProgress:
     cpdef stated(self, FetchPosition fetch, int64_t end, bint durable, double now):
         """Record a fetch position that matches the leader's log, which ends at `end`."""
         if not self.verified or self.renewed(fetch):
-            self.sent_offset, self.sent_epoch = fetch.next_offset, fetch.last_epoch
+            self.sent_offset = fetch.next_offset
+            self.sent_epoch = fetch.last_epoch
             self.mark_offset = NO_MARK
         self.note_fetch(fetch, now)
         self.verified = True
@@ -95,4 +97,5 @@ cdef class FollowerProgress:
             if position < self.mark_offset:
                 return
             self.last_caught_up = max(self.last_caught_up, self.mark_time)
-        self.mark_offset, self.mark_time = end, now
+        self.mark_offset = end
+        self.mark_time = now

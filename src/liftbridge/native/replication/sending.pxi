@@ -37,7 +37,8 @@ cdef class SendCycle:
     cdef dict due
 
     def __cinit__(self):
-        self.due, self._awaiting_lease = {}, {}
+        self.due = {}
+        self._awaiting_lease = {}
 
     def send_due(self) -> None:
         """Let the links send. They share their reads, because the followers of a partition need the same batches."""
@@ -67,8 +68,10 @@ cdef class BatchSender:
     cdef dict unsent_watermarks  # the partitions whose new high watermark waits for the next frame
 
     def __init__(self, LeaderLinkEnd link not None, SendCycle led not None):
-        self.link, self._led = link, led
-        self.held_back, self.unsent_watermarks = {}, {}
+        self.link = link
+        self._led = led
+        self.held_back = {}
+        self.unsent_watermarks = {}
 
     def on_fetch(self, LinkedPartition partition, FetchPosition fetch) -> None:
         cdef FetchSession session = partition.receiver
@@ -140,7 +143,10 @@ cdef class FollowerSessions:
     cdef readonly dict _sessions  # by `BatchSender`
 
     def __init__(self, SendCycle led not None, partition, key, LeaderSteadyState machine not None):
-        self._led, self.partition, self.key, self.machine = led, partition, key, machine
+        self._led = led
+        self.partition = partition
+        self.key = key
+        self.machine = machine
         self._reader = partition.log.reader
         self._sessions = {}
 
@@ -194,7 +200,8 @@ cdef class FollowerSessions:
             session.sent_high_watermark, session.sent_log_start
         ):
             return 0
-        session.sent_high_watermark, session.sent_log_start = data.high_watermark, data.log_start
+        session.sent_high_watermark = data.high_watermark
+        session.sent_log_start = data.log_start
         return link.send_data(session.partition, data, payload)
 
     def commit(self) -> HighestAckableOffsets:
@@ -246,7 +253,10 @@ cdef class FollowerSessions:
     cdef begin_session(self, BatchSender sender, LinkedPartition partition, int64_t number):
         cdef FetchSession session = FetchSession.__new__(FetchSession)
         self.end_session(sender)
-        session.followers, session.sender, session.partition, session.number = self, sender, partition, number
+        session.followers = self
+        session.sender = sender
+        session.partition = partition
+        session.number = number
         session.sent_high_watermark = NOT_SENT
         self._sessions[sender] = partition.receiver = session
 

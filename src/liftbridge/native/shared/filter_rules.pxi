@@ -54,11 +54,13 @@ cdef class FilterRules:
     cdef readonly size_t comparisons  # the number of wildcard subjects and headers to check per message
 
     def __cinit__(self, subjects=(), keys=(), headers=()):
-        plain, patterns = [], []
+        plain = []
+        patterns = []
         for subject in subjects:
             tokens = subject.split(b".")
             (patterns if b"*" in tokens or b">" in tokens else plain).append(subject)
-        names, values = [bytes(name) for name, _ in headers], [value for _, value in headers]
+        names = [bytes(name) for name, _ in headers]
+        values = [value for _, value in headers]
         self.texts = (tuple([bytes(key) for key in keys]), tuple(plain), tuple(patterns), tuple(names), tuple(values))
         fill_list(&self.rules.keys, self.texts[0])
         fill_list(&self.rules.subjects, self.texts[1])

@@ -24,7 +24,9 @@ cdef class PartitionScanCursor:
         size_t max_message_bytes=UINT32_MAX,
     ):
         self.next_offset, self.first_taken, self.last = first, -1, min(last, INT64_MAX - 1)
-        self.since, self.until, self.limit = since, until, max_message_bytes
+        self.since = since
+        self.until = until
+        self.limit = max_message_bytes
         self.done = first > last
 
     def restart(self):

@@ -7,7 +7,11 @@ cdef inline int decode_ack(const uint8_t* p, size_t length, DecodedAck* ack) noe
     cdef ProtoField field
     ack.data = ack.stream.data = ack.correlation.data = ack.reason.data = ack.text.data = p
     ack.stream.length = ack.correlation.length = ack.reason.length = ack.text.length = 0
-    ack.length, ack.error, ack.offset, ack.reception, ack.duplicate = length, ACK_OK, 0, 0, False
+    ack.length = length
+    ack.error = ACK_OK
+    ack.offset = 0
+    ack.reception = 0
+    ack.duplicate = False
     while p < end:
         p = get_field(p, end, &field)
         if p == NULL:

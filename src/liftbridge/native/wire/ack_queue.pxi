@@ -17,9 +17,13 @@ cdef class AckEncoder:
     """The encoder of one partition's acks, each of which is a complete NATS PUB command of at most `max_bytes`."""
 
     def __init__(self, bytes stream not None, bytes base_subject not None, size_t max_bytes):
-        self.stream, self.base_subject, self.max_bytes = stream, base_subject, max_bytes
-        self.stream_data, self.stream_length = stream, len(stream)
-        self.base_data, self.base_length = base_subject, len(base_subject)
+        self.stream = stream
+        self.base_subject = base_subject
+        self.max_bytes = max_bytes
+        self.stream_data = stream
+        self.stream_length = len(stream)
+        self.base_data = base_subject
+        self.base_length = len(base_subject)
 
     def __dealloc__(self):
         bytes_free(&self.answer)
@@ -282,8 +286,10 @@ cdef class AckQueue:
             envelope.correlation_length = entry.correlation_length
             envelope.policy = entry.policy
             envelope.json = entry.json
-            message.subject, message.subject_length = self.data.data + (entry.subject - self.base), entry.subject_length
-            message.timestamp, message.offset = entry.reception, entry.offset
+            message.subject = self.data.data + (entry.subject - self.base)
+            message.subject_length = entry.subject_length
+            message.timestamp = entry.reception
+            message.offset = entry.offset
             encoder.refuse(&message, refusal, now)
         end = self.entries[keep - 1].end if keep > self.head else self.base
         self.count = keep

@@ -74,7 +74,8 @@ cdef Py_ssize_t length_after_key(const uint8_t* subject, size_t size, const uint
     """Return how many bytes of a subject follow the tokens that match a key, or -1 if they do not match it."""
     cdef size_t wanted, given
     while True:
-        wanted, given = tokens_length(subject, size, 1), tokens_length(key, length, 1)
+        wanted = tokens_length(subject, size, 1)
+        given = tokens_length(key, length, 1)
         if wanted == 1 and subject[0] == c">":
             return 0
         if not (wanted == 1 and subject[0] == c"*") and not bytes_equal(subject, wanted, key, given):
@@ -83,5 +84,7 @@ cdef Py_ssize_t length_after_key(const uint8_t* subject, size_t size, const uint
             return size - wanted
         if wanted == size:
             return -1
-        subject, size = subject + wanted + 1, size - wanted - 1
-        key, length = key + given + 1, length - given - 1
+        subject = subject + wanted + 1
+        size = size - wanted - 1
+        key = key + given + 1
+        length = length - given - 1

@@ -20,7 +20,8 @@ cdef Py_ssize_t decode_batch(const uint8_t* p, const uint8_t* end, DecodedReques
     cdef Py_ssize_t count = 0
     memset(common, 0, sizeof(DecodedRequest))
     common.start = common.key = common.value = common.stream = common.correlation = common.inbox = p
-    common.end, common.expected_offset = end, -1
+    common.end = end
+    common.expected_offset = -1
     message.headers_size = 0
     while p < end:
         p = get_field(p, end, &field)
@@ -43,7 +44,8 @@ cdef inline int decode_batch_message(const ProtoField* message, DecodedRequest* 
     cdef const uint8_t* p = message.data
     cdef ProtoField field
     field.value = 0
-    request.start, request.end = p, p + message.length
+    request.start = p
+    request.end = p + message.length
     while p < request.end:
         p = get_field(p, request.end, &field)
         if p == NULL:
@@ -108,8 +110,11 @@ cdef class PendingBatch:
 
     def __cinit__(self, bytes correlation not None, uint32_t count):
         cdef uint32_t index
-        self.correlation, self.count, self.unanswered = correlation, count, count
-        self.refusals, self.failures = {}, {}
+        self.correlation = correlation
+        self.count = count
+        self.unanswered = count
+        self.refusals = {}
+        self.failures = {}
         self.results = <MessageResult*> calloc(count + 1, sizeof(MessageResult))
         if self.results == NULL:
             raise MemoryError
@@ -166,7 +171,8 @@ cdef class PendingBatch:
             end_field(b, indexes)
             put_field(b, BATCH_REFUSAL_ERROR_FIELD, error, len(error))
             end_field(b, refusal)
-        end, b.length = b.length, start
+        end = b.length
+        b.length = start
         put_grpc_prefix(b, end - start - GRPC_PREFIX)
         b.length = end
         return 0

@@ -52,10 +52,14 @@ cdef class BatchCommitter:
     def __init__(self, role, ReplicaProgress replica not None, intake):
         data = <object> replica
         services = data.services
-        self.role, self.intake = role, intake
+        self.role = role
+        self.intake = intake
         self.replica = replica
         self.log = data.log.writer
-        self.space, self.ingest, self.acks, self.clock = data.space, services.ingest, services.acks, services.clock
+        self.space = data.space
+        self.ingest = services.ingest
+        self.acks = services.acks
+        self.clock = services.clock
         self.ack_latency = services.ingest.ack_latency
         self.gatherer = BatchGatherer()
 
@@ -70,7 +74,8 @@ cdef class BatchCommitter:
         if replica.metadata is not self.metadata or replica.stream is not self.stream:
             self.epoch = replica.metadata.leader_epoch
             self.enough_in_sync = len(replica.metadata.isr) >= replica.metadata.required_isr(replica.stream.guarantees)
-            self.metadata, self.stream = replica.metadata, replica.stream
+            self.metadata = replica.metadata
+            self.stream = replica.stream
         return 0
 
     def end(self) -> None:
@@ -165,7 +170,8 @@ cdef class BatchCommitter:
             self.ingest.batch_count += 1
             self.gatherer.record_batch_number(self.ingest.batch_count)
             if not self.timed_end:
-                self.timed_end, self.timed_since = end, replica.active_at
+                self.timed_end = end
+                self.timed_since = replica.active_at
                 self.timed_commit = sink.commit_acks.data.length > 0 or len(sink.parts.awaiting_commit) > 0
         if not replica.acks_need_sync:
             self.commit(end)

@@ -15,7 +15,8 @@ cdef int timing_header(const ProtoField* entry, ProtoField* value) noexcept nogi
     cdef const uint8_t* end = p + entry.length
     cdef ProtoField field
     cdef int kind = 0
-    value.data, value.length = p, 0
+    value.data = p
+    value.length = 0
     while p < end:
         p = get_field(p, end, &field)
         if p == NULL:
@@ -90,7 +91,8 @@ cdef int64_t read_two_digits(const uint8_t** p, const uint8_t* end, const char* 
 cdef int64_t days_before(int64_t year, int64_t month) noexcept nogil:
     """Return the days from 1970 to the first day of a month. Month 13 is January of the next year."""
     if month < 3:  # years begin with March here, so that the leap day is the last day of the year
-        year, month = year - 1, month + 12
+        year = year - 1
+        month = month + 12
     return year * 365 + year // 4 - year // 100 + year // 400 + (153 * (month - 3) + 2) // 5 - 719468
 
 
@@ -173,7 +175,8 @@ cdef JobDelay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, 
     cdef ProtoField field, value
     cdef int64_t at = 0
     cdef int kind
-    found.delay, found.ttl = 0, TTL_NONE
+    found.delay = 0
+    found.ttl = TTL_NONE
     while p != NULL and p < end:
         p = get_field(p, end, &field)
         kind = timing_header(&field, &value) if p != NULL and field.number == number and field.wire == 2 else 0
@@ -223,4 +226,6 @@ cdef class JobDelayTracker:
         if 0 < found.ttl <= found.delay:
             self.expiring_until = max(self.expiring_until, until)
         elif found.delay >= self.longest or now >= self.until:
-            self.longest, self.offset, self.until = found.delay, offset, until
+            self.longest = found.delay
+            self.offset = offset
+            self.until = until

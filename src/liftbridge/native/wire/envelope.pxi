@@ -72,14 +72,18 @@ cdef int decode_event(const ProtoField* event, Envelope* envelope, ByteBuffer* h
     cdef const uint8_t* p = event.data
     cdef ProtoField field
     cdef int status
-    envelope.value, envelope.value_length, envelope.headers, envelope.ttl = NULL, 0, 0, TTL_NONE
+    envelope.value = NULL
+    envelope.value_length = 0
+    envelope.headers = 0
+    envelope.ttl = TTL_NONE
     headers.length = 0
     while p < event.data + event.length:
         p = get_field(p, event.data + event.length, &field)
         if p == NULL:
             return -1
         if field.wire == 2 and field.number == EVENT_VALUE_FIELD:
-            envelope.value, envelope.value_length = field.data if field.length else NULL, field.length
+            envelope.value = field.data if field.length else NULL
+            envelope.value_length = field.length
         elif field.wire == 2 and field.number == EVENT_HEADERS_FIELD:
             status = decode_header(field.data, field.length, envelope, headers)
             if status < 0:

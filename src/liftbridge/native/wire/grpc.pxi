@@ -13,10 +13,14 @@ cdef void find_whole(const uint8_t* data, size_t size, size_t max_message, Messa
         p = data + end
         length = message_length(p)
         if p[0] != 0 or length > max_message or size - end - GRPC_PREFIX < length:
-            found.end, found.flag, found.length = end, p[0], length
+            found.end = end
+            found.flag = p[0]
+            found.length = length
             return
         end += GRPC_PREFIX + length
-    found.end, found.flag, found.length = end, 0, -1
+    found.end = end
+    found.flag = 0
+    found.length = -1
 
 
 def whole_messages(data, size_t max_message):

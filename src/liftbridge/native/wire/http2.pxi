@@ -247,7 +247,8 @@ cdef class Http2FrameReader:
             self.fill_rest(FRAME_HEADER)
             if self.rest.length >= FRAME_HEADER and (length := frame_length(self.rest.data)) <= self.max_frame_size:
                 self.fill_rest(FRAME_HEADER + length)
-            self.p, self.size = self.rest.data, self.rest.length
+            self.p = self.rest.data
+            self.size = self.rest.length
         return self
 
     cdef int fill_rest(self, size_t wanted) except -1:
@@ -296,7 +297,8 @@ cdef class Http2FrameReader:
             self.progress = True
             if p[3] == FRAME_DATA and not p[4] & FLAG_END_STREAM and not self.in_header_block:
                 if stream_id != known:
-                    known, stream = stream_id, self.streams.get(stream_id)
+                    known = stream_id
+                    stream = self.streams.get(stream_id)
                 if stream is not None and self.put_data(stream, p[4], p + FRAME_HEADER, length):
                     continue
             self.notify_streams()
@@ -304,7 +306,8 @@ cdef class Http2FrameReader:
                 if self.flow.handle_control_frame(p):
                     continue
             if p[3] == FRAME_HEADERS and p[4] == FLAG_END_HEADERS and self.take_whole_call(p, length, stream_id):
-                known, stream = 0, None
+                known = 0
+                stream = None
                 continue
             return p[3], p[4], stream_id, PyBytes_FromStringAndSize(<char*> p + FRAME_HEADER, length)
         self.keep_rest()
@@ -358,7 +361,8 @@ cdef class Http2FrameReader:
         cdef InboundHttp2Stream stream
         cdef list touched
         if self.touched:
-            touched, self.touched = self.touched, []
+            touched = self.touched
+            self.touched = []
             for stream in touched:
                 stream.touched = False
                 stream.on_data()
@@ -463,7 +467,8 @@ cdef class ConnectionFlowControl:
     cpdef int answer_probe(self) except -1:
         """Answer the delayed bandwidth probe, if there is one."""
         if self.probe_waits and self.writer.is_open:
-            self.probe_waits, self.sent_since_probe = False, 0
+            self.probe_waits = False
+            self.sent_since_probe = 0
             self.writer.write_urgent(PING_ACK_HEADER + PROBE_PAYLOAD)
         return 0
 

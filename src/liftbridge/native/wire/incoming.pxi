@@ -12,20 +12,26 @@ cdef inline int decode_incoming(
         status = decode_message(encoded, length - (encoded - payload), envelope, headers)
         if status == -2:
             return out_of_memory()
-    message.size, message.enveloped, message.has_conditions = length, status == 0, False
+    message.size = length
+    message.enveloped = status == 0
+    message.has_conditions = False
     message.outcome = NULL
     if message.enveloped:
         if envelope.mark != NULL:
             message.size -= MARK_BYTES
         return 0
     memset(envelope, 0, sizeof(Envelope))
-    envelope.key_length, envelope.ttl = -1, TTL_NONE
-    envelope.value, envelope.value_length = payload, length
+    envelope.key_length = -1
+    envelope.ttl = TTL_NONE
+    envelope.value = payload
+    envelope.value_length = length
     headers.length = 0
     if json:
         envelope.inbox = envelope.correlation = message.reply
         envelope.inbox_length = message.reply_length
-        envelope.json, envelope.policy, envelope.expected_offset = True, POLICY_ALL, -1
+        envelope.json = True
+        envelope.policy = POLICY_ALL
+        envelope.expected_offset = -1
     return 0
 
 

@@ -141,7 +141,8 @@ cdef class SubjectFilterSink(SubscriptionSink):
     cdef FilterRules accepted
 
     def __cinit__(self, SubscriptionSink target not None, subjects):
-        self.target, self.filters = target, True
+        self.target = target
+        self.filters = True
         self.accepted = FilterRules([subject.encode() for subject in subjects])
 
 
@@ -160,7 +161,10 @@ cdef class KeyRouterSink(SubscriptionSink):
 
     def __cinit__(self, uint32_t partitions, uint32_t key_tokens, bytes skipped not None):
         assert partitions and skipped
-        self.routes, self.partitions, self.key_tokens, self.owned = True, partitions, key_tokens, {}
+        self.routes = True
+        self.partitions = partitions
+        self.key_tokens = key_tokens
+        self.owned = {}
         self.sinks = <PyObject**> calloc(partitions, sizeof(PyObject*))
         if self.sinks == NULL or bytes_reserve(&self.skipped, len(skipped)) < 0:
             raise MemoryError

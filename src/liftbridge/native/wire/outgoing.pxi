@@ -113,23 +113,37 @@ cdef int store_directly(
     cdef Envelope* envelope = &message.envelope
     cdef const uint8_t* p = request.start
     cdef ProtoField field
-    message.subject, message.subject_length = layout.subject, layout.subject_length
-    message.reply, message.reply_length = layout.subject, 0
-    message.size, message.timestamp, message.enveloped, message.has_conditions = layout.size, now, True, False
+    message.subject = layout.subject
+    message.subject_length = layout.subject_length
+    message.reply = layout.subject
+    message.reply_length = 0
+    message.size = layout.size
+    message.timestamp = now
+    message.enveloped = True
+    message.has_conditions = False
     message.outcome = outcome
     message.is_no_ack = False
     envelope.key, envelope.key_length = request.key, <Py_ssize_t> request.key_length or -1
-    envelope.value, envelope.value_length = request.value, request.value_length
+    envelope.value = request.value
+    envelope.value_length = request.value_length
     if not request.value_length:
         envelope.value = NULL
-    envelope.inbox, envelope.inbox_length = layout.inbox, layout.inbox_length
-    envelope.correlation, envelope.correlation_length = request.correlation, request.correlation_length
-    envelope.stream, envelope.stream_length = request.stream, request.stream_length
-    envelope.expected_offset, envelope.policy = request.expected_offset, request.policy
+    envelope.inbox = layout.inbox
+    envelope.inbox_length = layout.inbox_length
+    envelope.correlation = request.correlation
+    envelope.correlation_length = request.correlation_length
+    envelope.stream = request.stream
+    envelope.stream_length = request.stream_length
+    envelope.expected_offset = request.expected_offset
+    envelope.policy = request.policy
     envelope.numbered = request.numbered
     envelope.append = request.append
-    envelope.headers, envelope.headers_refused, envelope.ttl = 0, False, TTL_NONE
-    envelope.json, envelope.relayed, envelope.mark = False, True, NULL
+    envelope.headers = 0
+    envelope.headers_refused = False
+    envelope.ttl = TTL_NONE
+    envelope.json = False
+    envelope.relayed = True
+    envelope.mark = NULL
     sink.headers.length = 0
     while request.headers_size and p < request.end:
         p = get_field(p, request.end, &field)
@@ -156,10 +170,12 @@ cdef Py_ssize_t plain_copies(ByteBuffer* b, const DecodedRequest* request, Strea
     for _ in range(max(request.append.events, 1)):
         if request.append.events:
             p = next_event(&request.append, p, &event)
-            plain, inner = PlainMessage(event.data, p, EVENT_HEADERS_FIELD, p, 0), event.data
+            plain = PlainMessage(event.data, p, EVENT_HEADERS_FIELD, p, 0)
+            inner = event.data
             while inner < p and (inner := get_field(inner, p, &field)) != NULL:
                 if field.number == EVENT_VALUE_FIELD and field.wire == 2:
-                    plain.value, plain.value_length = field.data, field.length
+                    plain.value = field.data
+                    plain.value_length = field.length
         block = plain_block_size(&plain, len(route.marks))
         if block < 0:
             return -1

@@ -155,8 +155,11 @@ cdef class PartitionSink(SubscriptionSink):
                 partition then receives all messages, and skips those of the others.
             tombstones: whether a message without a value deletes its key.
         """
-        self.keys, self.tombstones = keys, tombstones
-        self.partition, self.partitions, self.key_tokens = partition, partitions, key_tokens
+        self.keys = keys
+        self.tombstones = tombstones
+        self.partition = partition
+        self.partitions = partitions
+        self.key_tokens = key_tokens
         self.keyed = self.builder.linked = keyed
         self.subjects = b"".join([each + b" " for each in subjects]) if key_tokens else b""
         self.subjects_data = self.subjects
@@ -173,7 +176,8 @@ cdef class PartitionSink(SubscriptionSink):
         Envelopes arrive on subjects that begin with `prefix`, which is stripped. Messages whose headers contain `mark`
         are plain copies of those envelopes, and are skipped.
         """
-        self.private, self.plain_mark = prefix, mark
+        self.private = prefix
+        self.plain_mark = mark
         self.private_data, self.private_length = <const uint8_t*> PyBytes_AS_STRING(prefix), len(prefix)
         self.plain_data = <const uint8_t*> PyBytes_AS_STRING(mark)
 
@@ -248,8 +252,11 @@ cdef class PartitionSink(SubscriptionSink):
             self.plain_data, subject, subject_length, payload, payload_length, self.header_size
         ):
             return 0
-        message.subject, message.subject_length = subject, subject_length
-        message.reply, message.reply_length, message.timestamp = reply, reply_length, now
+        message.subject = subject
+        message.subject_length = subject_length
+        message.reply = reply
+        message.reply_length = reply_length
+        message.timestamp = now
         decode_incoming(&message, payload, payload_length, self.acks.json_length > 0, &self.headers)
         if message.envelope.mark != NULL:
             self.take_copy(&message.envelope)  # the parser has dropped this partition's own copies
@@ -279,15 +286,18 @@ cdef class PartitionSink(SubscriptionSink):
         cdef bint is_done
         if not (message.is_no_ack and has_text_subjects(message) and self.validate(message).error == ACK_OK):
             return self.standby.offer_awaited(delivery, &self.headers, message.timestamp)
-        ids.headers, ids.length = self.headers.data, self.headers.length
+        ids.headers = self.headers.data
+        ids.length = self.headers.length
         ids.key, ids.key_length = message.envelope.key, self.id_key_length(message) if ids.length else 0
-        ids.number[0], ids.number[1] = numbered.producer, numbered.number
+        ids.number[0] = numbered.producer
+        ids.number[1] = numbered.number
         ids.has_stored_number = (
             numbered.producer != 0 and self.deduplication.find_number(numbered.producer, numbered.number) >= 0
         )
         self.use_key_subject(message, buffer)
         is_done = self.standby.offer(delivery, message, &ids)
-        message.subject, message.subject_length = subject, length
+        message.subject = subject
+        message.subject_length = length
         return is_done
 
     cdef inline bint is_no_ack(self, const IncomingMessage* message) noexcept nogil:
@@ -364,7 +374,8 @@ cdef class PartitionSink(SubscriptionSink):
         cdef size_t length = message.subject_length
         if message.timestamp < self.last_timestamp <= message.timestamp + MAX_CLOCK_STEP_BACK:
             message.timestamp = self.last_timestamp
-        message.offset, message.has_new_id = self.batch_offset + self.builder.count, False
+        message.offset = self.batch_offset + self.builder.count
+        message.has_new_id = False
         message.refusal = self.validate(message)
         if message.refusal.error == ACK_OK and self.answer_by_id(message):
             return False
@@ -552,7 +563,8 @@ cdef class PartitionSink(SubscriptionSink):
         if strcspn(self.subjects_data, b" ") == length and memcmp(self.subjects_data, message.subject, length) == 0:
             size = subject_of_key(self.subjects_data, message.envelope.key, message.envelope.key_length, buffer)
             if size:
-                message.subject, message.subject_length = buffer, size
+                message.subject = buffer
+                message.subject_length = size
 
     cdef inline size_t id_key_length(self, const IncomingMessage* message) noexcept nogil:
         """Return the length of the key for which a message's id counts, or 0 if it counts for the partition."""

@@ -76,9 +76,11 @@ cdef const uint8_t* next_plain_header(const PlainMessage* message, const uint8_t
         while inner != NULL and inner < p:
             inner = get_field(inner, p, &field)
             if inner != NULL and field.wire == 2 and field.number == MAP_KEY_FIELD:
-                header.name, header.name_length = field.data, field.length
+                header.name = field.data
+                header.name_length = field.length
             elif inner != NULL and field.wire == 2 and field.number == MAP_VALUE_FIELD:
-                header.value, header.value_length = field.data, field.length
+                header.value = field.data
+                header.value_length = field.length
         if not (
             bytes_equal(header.name, header.name_length, b"subject", 7)
             or bytes_equal(header.name, header.name_length, b"reply", 5)

@@ -219,7 +219,8 @@ cdef class EpollLoop:
         """Run the callbacks of `ReadCycle.when_idle`."""
         cdef ReadCycle read_cycle
         if self.resting:
-            resting, self.resting = self.resting, {}
+            resting = self.resting
+            self.resting = {}
             for read_cycle in resting:
                 read_cycle.rest()
         return 0

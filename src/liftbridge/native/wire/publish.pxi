@@ -65,12 +65,15 @@ cdef class PublishCall(InlineRequestHandler):
 
         `permit` is called with a stream name. It returns None to allow the stream, and otherwise the error message.
         """
-        self.permit, self.permitted = permit, permitted
+        self.permit = permit
+        self.permitted = permitted
 
     def inherit(self, PublishCall template not None) -> None:
         """Reuse the cached permissions and the quota meter of `template`. Calls that share a meter must not wait
         for a quota."""
-        self.permit, self.permitted, self.meter = template.permit, template.permitted, template.meter
+        self.permit = template.permit
+        self.permitted = template.permitted
+        self.meter = template.meter
 
     def place_producer(self, list next_numbers not None) -> None:
         """Handle PRODUCER_UNPLACED. For each earlier partition count under which the producer has stored messages,

@@ -72,7 +72,8 @@ cdef class QuotaMeter:
         cdef str owner
         cdef Py_ssize_t i
         if not self.timed:
-            self.now, self.timed = self.clock(), True
+            self.now = self.clock()
+            self.timed = True
         for i in range(len(self.quotas)):
             quota = self.quotas[i]
             owner = stream if quota.of_streams else self.client

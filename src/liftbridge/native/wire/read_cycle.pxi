@@ -59,12 +59,14 @@ cdef class ReadCycle:
         """End the read cycle: run its callbacks and flush the send buffers."""
         cdef SendBuffer each
         while self.last:
-            last, self.last = self.last, {}
+            last = self.last
+            self.last = {}
             for call in last:
                 call_contained(call)
         self.is_open = self.stored = False
         if self.outgoing:
-            outgoing, self.outgoing = self.outgoing, []
+            outgoing = self.outgoing
+            self.outgoing = []
             for each in outgoing:
                 each.due = False
                 try:
@@ -72,7 +74,8 @@ cdef class ReadCycle:
                 except Exception as error:
                     report_callback_failure(error)
         if self.calls:
-            calls, self.calls = self.calls, {}
+            calls = self.calls
+            self.calls = {}
             for call in calls:
                 call_contained(call)
         return 0
@@ -117,7 +120,8 @@ cdef class ReadCycle:
             self.when_idle(call)
 
     cdef int rest(self) except -1:
-        self.last, self.resting = self.resting, {}
+        self.last = self.resting
+        self.resting = {}
         self.begin()
         return self.end()
 
@@ -201,7 +205,8 @@ cdef class SendBuffer:
 
     cdef int notify(self) except -1:
         if self.waiters:
-            waiters, self.waiters = self.waiters, {}
+            waiters = self.waiters
+            self.waiters = {}
             for call in waiters:
                 call()
         return 0

@@ -22,10 +22,13 @@ cdef int decode_request(const uint8_t* p, const uint8_t* end, bint appends, Deco
     cdef ProtoField field
     memset(request, 0, sizeof(DecodedRequest))
     request.start = request.key = request.value = request.stream = request.correlation = request.inbox = p
-    request.end, request.size = end, end - p
+    request.end = end
+    request.size = end - p
     if appends:
-        request.append.start, request.append.end = p, end
-        request.policy, request.expected_offset = POLICY_ALL, -1
+        request.append.start = p
+        request.append.end = end
+        request.policy = POLICY_ALL
+        request.expected_offset = -1
     while p < end:
         p = get_field(p, end, &field)
         if p == NULL:

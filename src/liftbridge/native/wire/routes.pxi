@@ -18,8 +18,11 @@ cdef class StreamRoute:
         self.stream_id = stream_id
         self.group = group
         self.has_grown = has_grown
-        self.keyed, self.shares_subject = keyed, shares_subject
-        self.plain, self.private, self.is_copied = plain, private or plain, private is None
+        self.keyed = keyed
+        self.shares_subject = shares_subject
+        self.plain = plain
+        self.private = private or plain
+        self.is_copied = private is None
         self.marks = plain.mark if plain is not None and self.is_copied else None
         self.name = name
         self.quota_owner = name.decode()

@@ -45,7 +45,9 @@ cdef class NonBlockingSocket:
         old.count(-<int64_t> (self.unsent.length - self.start))
         old.connection = None
         old.notify()
-        self.output, output.connection, output.is_open = output, self, self.error is None
+        self.output = output
+        output.connection = self
+        output.is_open = self.error is None
         output.count(self.unsent.length - self.start)
         output.flush()
         return old
@@ -168,7 +170,8 @@ cdef class NonBlockingSocket:
         self.output.count(-<int64_t> sent)
         if self.start > left - sent:  # compact the buffer, because urgent writes could keep it from ever draining
             memmove(self.unsent.data, self.unsent.data + self.start, left - sent)
-            self.start, self.unsent.length = 0, left - sent
+            self.start = 0
+            self.unsent.length = left - sent
         self.wait_writable()
         self.output.notify()
 
@@ -199,7 +202,9 @@ cdef class SocketReader:
     cdef readonly bint wanted  # the last result of `on_data`
 
     def __init__(self, NonBlockingSocket connection not None, on_data):
-        self.connection, self.on_data, self.wanted = connection, on_data, True
+        self.connection = connection
+        self.on_data = on_data
+        self.wanted = True
 
     def __call__(self) -> bool:
         if (data := self.connection.read_once()) is not None:

@@ -106,7 +106,8 @@ cdef class StandbyBuffer:
         while self.size:
             self.remove_oldest(&self.messages if self.messages.oldest != NULL else &self.records)
         self.resize(MIN_SLOTS)
-        self.is_aligned, self.evicted = False, 0
+        self.is_aligned = False
+        self.evicted = 0
 
     # -- messages and records
 
@@ -149,12 +150,14 @@ cdef class StandbyBuffer:
             return True
         if slot.oldest != NULL and slot.oldest.is_record:
             entry = self.unindex(slot)
-            offset, entry.offset = entry.offset, SETTLED
+            offset = entry.offset
+            entry.offset = SETTLED
         if self.mode == STANDBY_LEAD:
             return offset != NO_RECORD
         if offset == NO_RECORD and ids != NULL and ids.has_stored_number:
             return True  # it was sent again, and gets no second record
-        content.length, content.capacity = 0, delivery.subject_length + delivery.reply_length + delivery.size + encoded
+        content.length = 0
+        content.capacity = delivery.subject_length + delivery.reply_length + delivery.size + encoded
         content.capacity += NUMBER_BYTES * is_numbered
         entry = self.append(&self.messages, hash, content.capacity)
         if entry == NULL:
@@ -162,7 +165,8 @@ cdef class StandbyBuffer:
         entry.subject_length, entry.reply_length = <uint32_t> delivery.subject_length, <uint32_t> delivery.reply_length
         entry.header_size, entry.size = <uint32_t> delivery.header_size, <uint32_t> delivery.size
         entry.timestamp = now
-        entry.is_awaited, entry.is_doubtful = ids == NULL, ids != NULL and not self.is_aligned
+        entry.is_awaited = ids == NULL
+        entry.is_doubtful = ids != NULL and not self.is_aligned
         content.data = <uint8_t*> (entry + 1)
         put(&content, delivery.subject, delivery.subject_length)
         put(&content, delivery.reply, delivery.reply_length)
@@ -197,7 +201,8 @@ cdef class StandbyBuffer:
             return 0
         entry = self.append(&self.records, hash, 0)
         if entry != NULL:
-            entry.is_record, entry.is_awaited = True, is_awaited
+            entry.is_record = True
+            entry.is_awaited = is_awaited
             self.index(entry)
             entry.offset = offset
         return 0
@@ -236,7 +241,8 @@ cdef class StandbyBuffer:
             entry = self.records.oldest if kind else self.messages.oldest
             while entry != NULL:
                 if not entry.is_awaited and SETTLED < entry.offset < NO_RECORD:
-                    record.offset, record.hash = entry.offset, entry.hash
+                    record.offset = entry.offset
+                    record.hash = entry.hash
                     found += (<char*> &record)[:sizeof(fingerprint)]
                     entry.offset = <int64_t> SETTLED if entry.is_record else NO_RECORD
                 if is_unmatched(entry):
@@ -272,7 +278,8 @@ cdef class StandbyBuffer:
         cdef int64_t first = NO_RECORD, last = 0
         while entry != NULL and entry.position < position:
             if not entry.is_awaited and self.settle(entry):
-                first, last = min(first, entry.timestamp), max(last, entry.timestamp)
+                first = min(first, entry.timestamp)
+                last = max(last, entry.timestamp)
             entry = entry.newer
         return None if first == NO_RECORD else (first, last)
 
@@ -317,7 +324,8 @@ cdef class StandbyBuffer:
             entry = <StandbyEntry*> <size_t> address
             if not is_unmatched(entry) and self.slot_of(entry.hash).oldest == NULL:
                 self.index(entry)
-                entry.offset, entry.is_doubtful = NO_RECORD, True
+                entry.offset = NO_RECORD
+                entry.is_doubtful = True
 
     def newest_match(self) -> int:
         """Return the position of the newest message that is matched with a record, or 0."""
@@ -374,7 +382,9 @@ cdef class StandbyBuffer:
         if entry == NULL:
             out_of_memory()
         memset(entry, 0, sizeof(StandbyEntry))
-        entry.hash, entry.position, entry.offset = hash, self.position, SETTLED
+        entry.hash = hash
+        entry.position = self.position
+        entry.offset = SETTLED
         if entries.oldest == NULL:
             entries.oldest = entry
         else:
@@ -418,7 +428,8 @@ cdef class StandbyBuffer:
         cdef size_t at, count = self.capacity
         if slots == NULL:
             return out_of_memory()
-        self.slots, self.capacity = slots, capacity
+        self.slots = slots
+        self.capacity = capacity
         for at in range(count):
             if before[at].oldest != NULL:
                 self.slot_of(before[at].hash)[0] = before[at]
@@ -431,12 +442,14 @@ cdef class StandbyBuffer:
             self.resize(self.capacity * 2)
         slot = self.slot_of(entry.hash)
         if slot.oldest == NULL:
-            slot.hash, slot.oldest = entry.hash, entry
+            slot.hash = entry.hash
+            slot.oldest = entry
             self.occupied += 1
         else:
             entry.is_doubtful |= slot.newest.is_doubtful
             slot.newest.next_equal = entry
-        slot.newest, entry.next_equal = entry, NULL
+        slot.newest = entry
+        entry.next_equal = NULL
         return 0
 
     cdef StandbyEntry* unindex(self, EqualEntries* slot) noexcept nogil:
@@ -450,7 +463,8 @@ cdef class StandbyBuffer:
         while self.slots[at].oldest != NULL:
             if (at - self.slots[at].hash) & mask >= (at - hole) & mask:
                 self.slots[hole] = self.slots[at]
-                self.slots[at].oldest, hole = NULL, at
+                self.slots[at].oldest = NULL
+                hole = at
             at = (at + 1) & mask
         return entry
 

@@ -41,7 +41,9 @@ cdef class MessageIntake(InlineRequestHandler):
     cdef double max_work
 
     def __init__(self, handle, on_invalid, double max_work):
-        self.handle, self.on_invalid, self.max_work = handle, on_invalid, max_work
+        self.handle = handle
+        self.on_invalid = on_invalid
+        self.max_work = max_work
 
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1:
         cdef size_t used = 0, length
@@ -253,6 +255,8 @@ cdef class GrpcCallStream(InboundHttp2Stream):
             put_frame_header(headers[count], length, FRAME_DATA, 0, self.id)
             parts[2 * count] = iovec(&headers[count][0], FRAME_HEADER)
             parts[2 * count + 1] = iovec(<void*> data, length)
-            data, size, count = data + length, size - length, count + 1
+            data = data + length
+            size = size - length
+            count = count + 1
         writer.hand_over()
         return socket.send_parts(parts, 2 * count)

@@ -250,7 +250,8 @@ class NatsConnection:
 
     async def can_move_to_first(self) -> bool:
         """Return whether the first of `servers` responds, and is not the one in use."""
-        link, first = self._link, self.servers[0]
+        link = self._link
+        first = self.servers[0]
         if link is None or link.opened.address.url == first.url or not self.may_move():
             return False
         return await identify(first, self._name, self._credentials) not in (None, link.info.get("server_id"))
@@ -541,7 +542,8 @@ class NatsConnection:
                     since = trio.current_time()
                     await self._use(links, opened)
                     self.reconnects += 1
-                    before, lost = lost, self.last_error or "NATS closed it"
+                    before = lost
+                    lost = self.last_error or "NATS closed it"
                     stable = trio.current_time() - since > STABLE_SECONDS
                     if stable:
                         backoff.reset()
@@ -595,7 +597,9 @@ class NatsConnection:
 
     def _adopt(self, link: NatsLink) -> None:
         """Make `link` the current link."""
-        self._link, self._parser, self.connected = link, link.parser, True
+        self._link = link
+        self._parser = link.parser
+        self.connected = True
         self.on_info(link)
         if link.is_outdated and self.warns_if_outdated and link.info["version"] != self._outdated_version:
             self._outdated_version = link.info["version"]
@@ -636,7 +640,8 @@ class NatsConnection:
                 f"; let the NATS user of this server publish there "
                 f"({self._unlogged_refusals} such refusals since the last report)"
             )
-            self._unlogged_refusals, self._refusal_logged_at = 0, now
+            self._unlogged_refusals = 0
+            self._refusal_logged_at = now
         else:
             link.error = text
         self._log.error("NATS says: %s", text)
@@ -659,7 +664,8 @@ class NatsConnection:
             self._received += link.parser.messages
         is_current = link is self._link
         if is_current:
-            self._link, self.connected = None, False
+            self._link = None
+            self.connected = False
             self.last_error = link.error
             self._is_restoring = True
         if not link.is_drained:

@@ -18,7 +18,8 @@ from liftbridge.util.user_text import TextDecodingError, decode
 
 MAX_FILE_BYTES = 1 << 20
 _BLOCK = re.compile(r"-{3,}\s*BEGIN ([A-Z ]+?)\s*-{3,}\s*([A-Za-z0-9._=+/\-]+?)\s*-{3,}\s*END \1\s*-{3,}")
-_JWT, _SEED = "NATS USER JWT", "USER NKEY SEED"
+_JWT = "NATS USER JWT"
+_SEED = "USER NKEY SEED"
 
 
 class CredentialsError(ValueError):

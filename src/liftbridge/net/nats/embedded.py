@@ -198,7 +198,8 @@ class EmbeddedNats:
                 f"nats.embedded.program: {program} is not an executable file; give the path of a "
                 "nats-server program, or remove the setting to use the installed one"
             )
-        announced, backoff = False, ExponentialBackoff(_BACKOFF_FIRST_SECONDS, _BACKOFF_MAX_SECONDS)
+        announced = False
+        backoff = ExponentialBackoff(_BACKOFF_FIRST_SECONDS, _BACKOFF_MAX_SECONDS)
         while True:
             try:
                 result = await self._run_once(program, None if announced else task_status)
@@ -363,7 +364,8 @@ class EmbeddedNats:
                 while chunk := await process.stderr.receive_some():
                     *lines, pending = (pending + chunk).split(b"\n")
                     if len(pending) > _LINE_MAX_BYTES:
-                        lines, pending = [*lines, pending], b""
+                        lines = [*lines, pending]
+                        pending = b""
                     for line in lines:
                         self._forward_line(line)
         if pending:

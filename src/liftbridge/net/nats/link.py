@@ -208,7 +208,8 @@ class NatsLink:
         """Handle data from the NATS server, and return whether reading may continue without a pause."""
         self.parser.feed(data)
         self._last_received = trio.current_time()
-        was_silent, self._unanswered = self._unanswered >= SILENT_PINGS, 0
+        was_silent = self._unanswered >= SILENT_PINGS
+        self._unanswered = 0
         if was_silent:
             self._owner.on_silence_over(self)
         self._parse()
@@ -244,10 +245,12 @@ class NatsLink:
 
     def _on_pong(self, ping: PendingPing) -> None:
         self.covered_until = ping.sent_ns
-        subscription, table = ping.subscription, self._subscriptions
+        subscription = ping.subscription
+        table = self._subscriptions
         if subscription is not None and (displaced := table.displaced_by(subscription, ping.refusal)):
             self.writer.write(b"UNSUB %d\r\n" % displaced.sid + subscription.command + b"PING\r\n")
-            refusal, ping.refusal = ping.refusal, ""
+            refusal = ping.refusal
+            ping.refusal = ""
             self.displacements += 1
             self.pings.append(ping)  # its caller waits for the second attempt
             table.resolve(displaced, refusal)

@@ -39,7 +39,8 @@ class OutageLogger:
         """Record a failed connection attempt. `failures` has the reason for each NATS server."""
         now = trio.current_time()
         if not self._waiting:
-            self._cause, self._silent_until = frozenset(), now
+            self._cause = frozenset()
+            self._silent_until = now
             self._backoff.reset()
         self._waiting.add(connection)
         cause = frozenset(failures)  # connections may try the servers in different orders

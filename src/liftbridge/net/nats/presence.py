@@ -125,6 +125,7 @@ class SubscriberPresenceProbe:
         """Ignore the parser's notification, because `_ask` takes the messages from the sink."""
 
     def _close(self) -> None:
-        opened, self._opened = self._opened, None
+        opened = self._opened
+        self._opened = None
         if opened is not None:
             opened.stream.close()

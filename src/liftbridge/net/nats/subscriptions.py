@@ -158,7 +158,8 @@ class SubscriptionTable:
 
     def resolve(self, subscription: NatsSubscription, refusal: str) -> None:
         """Record the response to a subscription: the reason for a refusal, or "" if NATS has accepted it."""
-        sid, before = subscription.sid, subscription.refusal
+        sid = subscription.sid
+        before = subscription.refusal
         if sid not in self._wanted:
             return
         self._missing.pop(sid, None)
@@ -200,7 +201,8 @@ class SubscriptionTable:
     def report(self) -> None:
         """Log the changes: a line for all refused subscriptions, and one for all that NATS accepted again."""
         self._wakeup = trio.Event()
-        changed, self._changed = self._changed, []
+        changed = self._changed
+        self._changed = []
         changed = [(each, refusal) for each, refusal in changed if each.sid in self._wanted]
         refused = [f"{each.subject!r}: {refusal}" for each, refusal in changed if refusal]
         taken = [repr(each.subject) for each, refusal in changed if not refusal]

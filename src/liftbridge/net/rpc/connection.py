@@ -248,7 +248,8 @@ class GrpcServerConnection:
         its responses."""
         self._timeouts.last_received = self._now()
         if self._preface:
-            start, data = data[: len(self._preface)], data[len(self._preface) :]
+            start = data[: len(self._preface)]
+            data = data[len(self._preface) :]
             if not self._preface.startswith(start):
                 raise Http2ConnectionFailure(
                     Http2ErrorCode.PROTOCOL_ERROR, "the client does not speak HTTP/2"
@@ -417,7 +418,8 @@ class GrpcServerConnection:
     def _start_incomplete_calls(self) -> None:
         """Start tasks for the calls that could not be served inline because their requests are
         still incomplete."""
-        undecided, self._inline_candidates = self._inline_candidates, {}
+        undecided = self._inline_candidates
+        self._inline_candidates = {}
         for stream_id, method in undecided.items():
             self._start(method, self._streams[stream_id])
 
@@ -429,7 +431,9 @@ class GrpcServerConnection:
         if not flags & http2.END_HEADERS:
             self._header_block = bytearray(block)
             self._frames.in_header_block = True
-            self._header_stream, self._header_flags, self._continuations = stream_id, flags, 0
+            self._header_stream = stream_id
+            self._header_flags = flags
+            self._continuations = 0
         else:
             self._on_header_block(flags, stream_id, bytes(block))
         if self_dependent:
@@ -444,7 +448,8 @@ class GrpcServerConnection:
             raise Http2ConnectionFailure(Http2ErrorCode.ENHANCE_YOUR_CALM, "too many CONTINUATION frames")
         self._header_block += payload
         if flags & http2.END_HEADERS:
-            block, self._header_block = bytes(self._header_block), None
+            block = bytes(self._header_block)
+            self._header_block = None
             self._frames.in_header_block = False
             self._on_header_block(self._header_flags, stream_id, block)
 
@@ -520,7 +525,8 @@ class GrpcServerConnection:
 
     def respond_without_stream(self, stream_id: int, data: bytes) -> bool:
         """Send the response of a call that has no stream. Returns False if flow control does not allow it."""
-        flow, size = self.flow, len(data)
+        flow = self.flow
+        size = len(data)
         if size > self._peer_initial_window or size > flow.frame_size or size > flow.send_room():
             return False
         flow.respond(stream_id, self.header_prefix() + headers.RESPONSE_HEADERS, data, headers.TRAILERS_OK)

@@ -227,19 +227,23 @@ def simple_fields(block: bytes) -> "list[tuple[int, int, bytes, bytes]] | None":
     octets. Indexes are not resolved against the compression table.
     """
     fields = []
-    position, end = 0, len(block)
+    position = 0
+    end = len(block)
     try:
         while position < end:
             first = block[position]
             position += 1
             if first & 0x80:
-                kind, prefix = _FIELD, 0x7F
+                kind = _FIELD
+                prefix = 0x7F
             elif first & 0x40:
-                kind, prefix = _ENTRY, 0x3F
+                kind = _ENTRY
+                prefix = 0x3F
             elif first & 0x20:
                 return None
             else:
-                kind, prefix = _LITERAL, 0x0F
+                kind = _LITERAL
+                prefix = 0x0F
             index = first & prefix
             if index == prefix:
                 index += block[position]
@@ -291,7 +295,8 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Parsed
     pseudo, regular, size = _split(headers)
     if b":method" not in pseudo or b":scheme" not in pseudo or not pseudo.get(b":path"):
         raise MalformedHeadersError("a request needs :method, :scheme and :path")
-    scheme, path = pseudo[b":scheme"].decode("latin-1"), pseudo[b":path"].decode("latin-1")
+    scheme = pseudo[b":scheme"].decode("latin-1")
+    path = pseudo[b":path"].decode("latin-1")
     if pseudo[b":method"] != b"POST":
         return _refused(scheme, path, 405, Reason.INTERNAL, "gRPC calls use POST")
     if size > max_size:

@@ -166,7 +166,8 @@ class RpcServer:
         await self._all_closed.wait()
 
     async def _serve_socket(self, stream: trio.SocketStream) -> None:
-        peer, address = "unknown", ""
+        peer = "unknown"
+        address = ""
         try:
             peer = _peer_name(stream.socket)
             address = client_address(peer)
@@ -304,7 +305,8 @@ class _ConnectionSlot:
 
     def leave(self) -> None:
         """Release the slot. This is idempotent."""
-        address, self._address = self._address, None
+        address = self._address
+        self._address = None
         if address is None:
             return
         self.scope.deadline = math.inf

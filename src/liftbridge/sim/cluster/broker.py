@@ -68,7 +68,8 @@ from liftbridge.sim.raft.host import RaftHost, RaftHostCallbacks
 from liftbridge.sim.world import SimulatedWorld
 
 _MAX_BUFFERED_MESSAGES = 200  # messages buffered for a suspended process, like a socket buffer
-_CLEAN, _BOOT = "clean", "boot"
+_CLEAN = "clean"
+_BOOT = "boot"
 _LINKED = (FollowerMessage, LeaderMessage)  # the messages of replication
 
 
@@ -344,8 +345,10 @@ class SimulatedBroker:
             return
         self.host.resume()
         process = self._process
-        deferred, self._deferred = self._deferred, []
-        inbox, self._inbox = self._inbox, []
+        deferred = self._deferred
+        self._deferred = []
+        inbox = self._inbox
+        self._inbox = []
         for action, arguments in deferred:
             self._fire(process, action, arguments)
         for source, message in inbox:

@@ -385,7 +385,8 @@ class ClusterInvariantChecker:
             )
         history.leader_starts.append((leader.epoch, self._world.scheduler.now))
         replica.exposed = leader.high_watermark
-        log, exposed = replica.log, history.exposed
+        log = replica.log
+        exposed = history.exposed
         if history.losses_unknown and leader.epoch >= history.unclean:
             history.given_up = history.unclean
             history.losers.discard(name)
@@ -424,7 +425,8 @@ class ClusterInvariantChecker:
 
     def _could_lead(self, replica: CheckableReplicaProtocol, last: int) -> list[str]:
         """Return the candidates of the last election that have every committed record up to `last`."""
-        history, where = replica.history, replica.where
+        history = replica.history
+        where = replica.where
         logs = {name: self._brokers[name].logs.get(where) for name in history.choice}
         return [
             name
@@ -436,7 +438,9 @@ class ClusterInvariantChecker:
 
     def appended(self, replica: CheckableReplicaProtocol, batch: SimulatedBatch, *, led: bool) -> None:
         """Check a batch that was appended to a log. `led` is true if the replica is the leader."""
-        name, history, log = replica.broker.name, replica.history, replica.log
+        name = replica.broker.name
+        history = replica.history
+        log = replica.log
         if led and history.appenders.get(batch.epoch) != name:
             self.fail(f"J-10: {name} appends in epoch {batch.epoch} of {history.appenders.get(batch.epoch)}")
         before = log.record(batch.first - 1)
@@ -452,7 +456,8 @@ class ClusterInvariantChecker:
 
     def cuts(self, replica: CheckableReplicaProtocol, offset: int) -> None:
         """Check a truncation by a follower, or the removal of its log."""
-        history, log = replica.history, replica.log
+        history = replica.history
+        log = replica.log
         if replica.epoch < history.unclean or history.losses_unknown or history.unclean > log.last_epoch:
             return
         after = self.partitions.get(replica.where)
@@ -468,7 +473,8 @@ class ClusterInvariantChecker:
         """Check a replica's high watermark after any step that may have moved it."""
         role = replica.role
         assert role is not None
-        mark, log = role.high_watermark, replica.log
+        mark = role.high_watermark
+        log = replica.log
         if mark >= log.next_offset:
             self.fail(f"J-15: {replica.broker.name} exposes {mark}, its log ends at {log.next_offset}")
         history = replica.history
@@ -529,7 +535,8 @@ class ClusterInvariantChecker:
         before: object,
     ) -> None:
         """Check a leader's response to a fetch. `before` is the `follower_state` from before the fetch."""
-        name, after = replica.broker.name, follower_state(leader, fetch.broker)
+        name = replica.broker.name
+        after = follower_state(leader, fetch.broker)
         stated = (fetch.broker_epoch, fetch.session, fetch.next_offset)
         if isinstance(answer, FetchFencedResponse):
             if before != after:
@@ -580,7 +587,8 @@ class ClusterInvariantChecker:
         self, replica: CheckableReplicaProtocol, offset: int, record: int, policy: str, expected: int
     ) -> None:
         """Check an ack of a leader."""
-        leader, history = replica.role, replica.history
+        leader = replica.role
+        history = replica.history
         name = replica.broker.name
         assert isinstance(leader, LeaderStateMachine)
         if expected not in (-1, offset):
@@ -629,7 +637,8 @@ class ClusterInvariantChecker:
 
         `committed` is the number of records that were committed when the read arrived.
         """
-        role, history = replica.role, replica.history
+        role = replica.role
+        history = replica.history
         assert role is not None
         if role.epoch < history.unclean or history.losses_unknown:
             return
@@ -640,7 +649,8 @@ class ClusterInvariantChecker:
 
     def read(self, replica: CheckableReplicaProtocol, start: int, records: list[tuple[int, int]]) -> None:
         """Check that the records that a client reads from offset `start` on are the committed ones."""
-        role, history = replica.role, replica.history
+        role = replica.role
+        history = replica.history
         assert role is not None
         if role.epoch < history.unclean or history.losses_unknown:
             return

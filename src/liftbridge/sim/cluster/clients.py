@@ -121,7 +121,9 @@ class SimulatedProducer(SimulatedClient):
         expected = self._next_offset if policy == "all" and random.random() < 0.1 else -1
         unclean = self.cluster.checks.histories[self.where].unclean
         if unclean != self._unclean:
-            self._unclean, self._acked_to, self._floor = unclean, -1, 0
+            self._unclean = unclean
+            self._acked_to = -1
+            self._floor = 0
         publish = PublishRequest(self.where, 0, tuple(range(first, first + count)), policy, expected)
         self._send(publish, 0, self._acked_to, unclean)
 

@@ -126,7 +126,9 @@ class SimulatedCluster:
         placed = place(partitions, factor, [BrokerLoad(name, 0, 0) for name in self.brokers], Topology())
         state.apply(state.applied_index + 1, self._creation(placed, guarantees))
         machine = SimulatedMetadataStore(self.decoded, lambda *_: None)
-        machine.index, machine.term, machine.cluster = state.applied_index, 1, state
+        machine.index = state.applied_index
+        machine.term = 1
+        machine.cluster = state
         self.checks.begin(state.snapshot(), machine.index, self.brokers)
         nodes = frozenset((broker.host.number + 1) * 100 + 1 for broker in self.brokers.values())
         first = RaftStateSnapshot(SnapshotMeta(machine.index, 1, RaftMembership(nodes)), machine.state())

@@ -190,7 +190,8 @@ class ClusterFaultInjector(FaultScheduler[SimulatedBroker]):
     def _cut_between(self, one: SimulatedBroker | None, other: SimulatedBroker | None) -> None:
         if one is None or other is None or one is other:
             return
-        a, b = one.host.number, other.host.number
+        a = one.host.number
+        b = other.host.number
         ways = self._random.choice((((a, b),), ((b, a),), ((a, b), (b, a))))
         for source, target in ways:
             self._world.network.cut([source], [target])
@@ -204,11 +205,13 @@ class ClusterFaultInjector(FaultScheduler[SimulatedBroker]):
 
     def _cut_link(self) -> None:
         """Disconnect a follower and its leader, sometimes only for replication messages."""
-        leader, follower = self._leader(), self._follower()
+        leader = self._leader()
+        follower = self._follower()
         if self._random.random() < 0.5:
             self._cut_between(leader, follower)
         elif leader is not None and follower is not None:
-            one, other = leader.host.number, follower.host.number
+            one = leader.host.number
+            other = follower.host.number
             pairs = {(one, other), (other, one)}
             self._cluster.unlinked |= pairs
             self._later(
@@ -220,7 +223,8 @@ class ClusterFaultInjector(FaultScheduler[SimulatedBroker]):
 
     def _leader_and_friend(self) -> None:
         """Disconnect a leader and one follower from all others."""
-        leader, friend = self._leader(), self._follower()
+        leader = self._leader()
+        friend = self._follower()
         if leader is not None and friend is not None:
             inside = [leader.host.number, friend.host.number]
             self._world.network.isolate(inside)

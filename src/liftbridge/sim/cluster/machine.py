@@ -56,7 +56,8 @@ class SimulatedMetadataStore:
         self._applied = applied
 
     def apply(self, entry: RaftLogEntry) -> None:
-        self.index, self.term = entry.index, entry.term
+        self.index = entry.index
+        self.term = entry.term
         if entry.kind is not EntryKind.COMMAND:
             return
         operation = self._decoded(entry.data)

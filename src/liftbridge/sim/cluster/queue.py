@@ -33,7 +33,8 @@ from liftbridge.sim.scheduler import MILLISECOND
 _TICK = 20 * MILLISECOND
 _NS = 1000  # nanoseconds per unit of simulated time
 _STEP = 30 * MILLISECOND
-_BAD, _FLAKY = 17, 7  # jobs at multiples of `_BAD` always fail, those at multiples of `_FLAKY` fail once
+_BAD = 17  # jobs at multiples of this offset always fail
+_FLAKY = 7  # and jobs at multiples of this one fail once
 # A job is delayed if its offset is a multiple of one of these keys. The longer delay makes the queue track
 # the job in a range of offsets instead of individually (`core/queues/spans.py`).
 _DELAYS = {13: 50 * MILLISECOND, 11: 1500 * MILLISECOND}
@@ -63,7 +64,8 @@ class OrderedPipe:
         if not self._passes():
             self._queue.later(_TICK, self._arrive)
             return
-        arrived, self._waiting = self._waiting, deque()
+        arrived = self._waiting
+        self._waiting = deque()
         for action, arguments in arrived:
             action(*arguments)
 
@@ -153,7 +155,8 @@ class SimulatedQueueLeader:
 
     def receive(self, connection: WorkerConnection, request: pb.WorkRequest | None) -> None:
         """Handle a request. None means that the connection is broken."""
-        core, call = self.core, connection.call
+        core = self.core
+        call = connection.call
         if core is None or not self.runs or (call is not None and call.worker.call is not call):
             connection.down.send(connection.worker.broken, connection)
         elif request is not None:
@@ -172,18 +175,21 @@ class SimulatedQueueLeader:
             core.disconnect(call)
 
     def _step(self) -> None:
-        core, log = self.core, self._replica.log
+        core = self.core
+        log = self._replica.log
         assert core is not None
         core.end = self._role.high_watermark + 1
         core.trim(log.start_offset)
         leased = self._role.has_lease(self.broker.lease, self.broker.now)
         while leased and (wanted := core.wanted()) is not None:
-            now, offsets = self._now(), list(range(*wanted))
+            now = self._now()
+            offsets = list(range(*wanted))
             dues = {offset: due * _NS for offset in offsets if (due := self.queue.due(offset))}
             keys = [_key_of(offset) for offset in offsets]
             for call, part, deliveries in core.offer(*wanted, offsets, dues, now, keys):
                 self._respond(call, leased, [*zip(part, deliveries or [1] * len(part), strict=True)])
-        updates, core.updates = core.updates, {}
+        updates = core.updates
+        core.updates = {}
         for call in updates:
             self._respond(call, leased, [])
         if core.changed and core.begun == core.written:
@@ -200,7 +206,8 @@ class SimulatedQueueLeader:
         if call.ended:
             connection.down.send(connection.worker.broken, connection)
             return
-        lost, call.lost = call.lost, set()
+        lost = call.lost
+        call.lost = set()
         updates = jobs, lost, call.received if leased else 0, call.confirmed
         connection.down.send(connection.worker.receive, connection, *updates)
 
@@ -232,7 +239,8 @@ class SimulatedQueue:
         self.where = where
         self.rng = Random(f"queue {cluster.world.seed}")
         self.later = cluster.world.scheduler.after
-        self.scheduler, self.network = cluster.world.scheduler, cluster.world.network
+        self.scheduler = cluster.world.scheduler
+        self.network = cluster.world.network
         self.host = host
         self.max_open: int = self.rng.choice((60, 1000))
         # A job lease may or may not outlast a leader election.
@@ -326,7 +334,8 @@ class SimulatedQueue:
 
     def check(self) -> None:
         """Check that every job was completed, dead-lettered or removed, exactly once."""
-        core, fail = self._core(), self._cluster.checks.fail
+        core = self._core()
+        fail = self._cluster.checks.fail
         if self._history.unclean or core is None or not self.is_finished():
             return
         counts = core.state.counts
@@ -381,7 +390,8 @@ class SimulatedWorker:
         self._results: dict[int, tuple[int, bool, int]] = {}
 
     def _step(self) -> None:
-        queue, rng = self._queue, self._queue.rng
+        queue = self._queue
+        rng = self._queue.rng
         now = queue.scheduler.now
         queue.later(int(rng.random() * 2 * _STEP), self._step)
         if self.frozen:
@@ -398,11 +408,14 @@ class SimulatedWorker:
         self._work(now)
 
     def _work(self, now: int) -> None:
-        queue, request = self._queue, pb.WorkRequest(extend=True)
+        queue = self._queue
+        request = pb.WorkRequest(extend=True)
         if self._connection is None:
             if (leader := queue.leader()) is None:
                 return
-            self._connection, self._sent, self._heard = WorkerConnection(self, leader), [], now
+            self._connection = WorkerConnection(self, leader)
+            self._sent = []
+            self._heard = now
             request.credit = queue.rng.choice((20, 100)) if queue.faulty else 500
             request.open.MergeFrom(
                 pb.Open(worker=self._id, lease_ms=queue.lease_ms, ordered=queue.ordered, attempt=now)
@@ -456,12 +469,12 @@ class SimulatedWorker:
         if received:
             # A tenth of the lease allows for the drift of the leader's clock.
             self._leased_until = self._sent[received - 1] + self._queue.lease_ms * MILLISECOND * 9 // 10
-            self._fresh_until, self._heard = (
-                self._sent[received - 1] + self._queue.reserve,
-                self._queue.scheduler.now,
-            )
+            self._fresh_until = self._sent[received - 1] + self._queue.reserve
+            self._heard = self._queue.scheduler.now
 
     def broken(self, connection: WorkerConnection) -> None:
         """Handle the end of a call by dropping its connection and its unstarted jobs."""
         if connection is self._connection:
-            self._connection, self._reserve, self._fresh_until = None, {}, 0
+            self._connection = None
+            self._reserve = {}
+            self._fresh_until = 0

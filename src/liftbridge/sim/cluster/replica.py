@@ -149,7 +149,8 @@ class SimulatedReplica:
 
     def end_role(self) -> None:
         """End the current role, and refuse all messages that still wait for an ack."""
-        role, self.role = self.role, None
+        role = self.role
+        self.role = None
         if role is None:
             return
         self._high_watermark = role.high_watermark
@@ -169,14 +170,16 @@ class SimulatedReplica:
 
         A follower in the ISR is safe only once it knows that it has every committed record.
         """
-        partition, name = self.partition, self.broker.name
+        partition = self.partition
+        name = self.broker.name
         if partition is None or name not in partition.isr or partition.leader in ("", name):
             return True
         return isinstance(self.role, FollowerStateMachine) and self.role.complete
 
     def _begin(self, active: dict[str, int]) -> None:
         """Take the role that the metadata assigns."""
-        partition, broker = self.partition, self.broker
+        partition = self.partition
+        broker = self.broker
         assert partition is not None and self.role is None
         if not partition.leader or partition.leader_epoch < self.epoch:
             return
@@ -208,7 +211,8 @@ class SimulatedReplica:
         )
         self.role = leader
         self.fetches = {}
-        self._cursors, self._cursors_to = {}, self.log.start_offset
+        self._cursors = {}
+        self._cursors_to = self.log.start_offset
         broker.note("lead", self.epoch, self.log.next_offset, mark)
         broker.checks.leads(self, leader)
         broker.checks.appended(self, batch, led=True)
@@ -300,7 +304,8 @@ class SimulatedReplica:
 
     def stated(self, source: int, message: FollowerMessage) -> None:
         """Handle a follower's fetch position."""
-        role, fetch = self.role, message.fetch
+        role = self.role
+        fetch = message.fetch
         if not isinstance(role, LeaderStateMachine):
             known = self.partition.leader_epoch if self.partition is not None else 0
             early = fetch.leader_epoch > max(known, self.epoch) or (
@@ -363,7 +368,8 @@ class SimulatedReplica:
 
     def _send(self, leader: LeaderStateMachine, name: str, *, beat: bool = False) -> None:
         """Send missing batches to a follower, within its window. With `beat`, send at least a heartbeat."""
-        settings, log = self.broker.settings, self.log
+        settings = self.broker.settings
+        log = self.log
         while (place := leader.send_from(name)) is not None:
             batches: list[SimulatedBatch] = []
             ahead = place.next_offset - leader.followers[name].next_offset
@@ -396,7 +402,8 @@ class SimulatedReplica:
             self.broker.report("commit", self.where)
 
     def _ack(self, waiting: _PendingAck) -> None:
-        publish, first = waiting.publish, waiting.first
+        publish = waiting.publish
+        first = waiting.first
         for offset, record in enumerate(publish.records, first):
             expected = publish.expected if offset == first else -1
             self.broker.checks.acks(self, offset, record, publish.policy, expected)
@@ -410,7 +417,8 @@ class SimulatedReplica:
 
     def publish(self, client: int, publish: PublishRequest) -> None:
         """Handle a published message. NATS delivers these only to leaders."""
-        leader, log = self.role, self.log
+        leader = self.role
+        log = self.log
         if not isinstance(leader, LeaderStateMachine) or leader.retired:
             self._refuse(client, publish, "not the leader")
             return
@@ -487,7 +495,8 @@ class SimulatedReplica:
 
     def received(self, source: int, message: LeaderMessage) -> None:
         """Handle a message of the leader."""
-        link, role = self._link, self.role
+        link = self._link
+        role = self.role
         if not isinstance(role, FollowerStateMachine) or link is None:
             return
         if message.link != link.number and not self.broker.settings.datagrams:
@@ -551,7 +560,8 @@ class SimulatedReplica:
 
     def fetch(self, client: int, fetch: ReadRequest) -> None:
         """Handle a request for committed records, which followers serve, too."""
-        role, log = self.role, self.log
+        role = self.role
+        log = self.log
         follower = isinstance(role, FollowerStateMachine)
         if role is None or (isinstance(role, FollowerStateMachine) and not role.readable):
             return
@@ -574,7 +584,9 @@ class SimulatedReplica:
 
         The real cursor service does the same, so that a deposed leader never returns a stale cursor.
         """
-        leader, questions, log = self.role, self._cursor_reads, self.log
+        leader = self.role
+        questions = self._cursor_reads
+        log = self.log
         if not isinstance(leader, LeaderStateMachine) or not (leader.established and self._leads(leader)):
             return
         while questions and questions[0][0] <= self.broker.refreshed_at:

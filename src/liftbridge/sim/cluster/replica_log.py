@@ -24,7 +24,8 @@ LOG = "log"
 START = "start"
 LOST = "lost"
 _FIRST = attrgetter("first")
-_BATCH_BYTES, _RECORD_BYTES = 50, 10
+_BATCH_BYTES = 50
+_RECORD_BYTES = 10
 
 
 class SimulatedBatch(NamedTuple):
@@ -181,7 +182,8 @@ class SimulatedLog:
 
     def sync(self, done: Callable[[], None]) -> None:
         """Sync the log, advance `synced_offset`, and call `done`."""
-        cuts, count = self._cuts, len(self.batches)
+        cuts = self._cuts
+        count = len(self.batches)
 
         def over() -> None:
             if cuts == self._cuts and count > self._synced:
@@ -216,7 +218,10 @@ class SimulatedLog:
         self._disk.replace(LOG, [(offset, 0)])
         self._disk.replace(START, [offset])
         self._base = self.next_offset = self.start_offset = self.synced_offset = offset
-        self.batches, self._records, self._starts, self._epochs = [], [], [], None
+        self.batches = []
+        self._records = []
+        self._starts = []
+        self._epochs = None
         self._synced = 0
         self._cuts += 1
 

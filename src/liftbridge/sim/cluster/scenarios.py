@@ -489,7 +489,9 @@ class ScenarioRunner:
 
     def end(self) -> None:
         """Abort the current scenario, if any, and repair all links."""
-        scenario, self._scenario, self._moment = self._scenario, None, ""
+        scenario = self._scenario
+        self._scenario = None
+        self._moment = ""
         if scenario is not None and self._context is not None:
             scenario.close()
             self._context.mend()
@@ -497,7 +499,8 @@ class ScenarioRunner:
 
     def happened(self, what: str, where: PartitionKey) -> None:
         """Continue the current scenario if it is waiting for this replica event."""
-        scenario, context = self._scenario, self._context
+        scenario = self._scenario
+        context = self._context
         if scenario is not None and context is not None and what == self._moment and where == context.where:
             self._advance(scenario, self._steps)
 

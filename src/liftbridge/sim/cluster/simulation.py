@@ -151,7 +151,9 @@ class ClusterSimulation(SimulationBase):
 
     def _failover(self) -> None:
         """Kill one of three brokers, usually the leader or the controller, and check that acks resume."""
-        cluster, scheduler, random = self.cluster, self.world.scheduler, self.world.random
+        cluster = self.cluster
+        scheduler = self.world.scheduler
+        random = self.world.random
         scheduler.run(int(random.uniform(0.6, 1.0) * SECOND))
         if not cluster.acks:
             raise InvariantViolation("J-22: nothing is acked although nothing has gone wrong")
@@ -165,7 +167,8 @@ class ClusterSimulation(SimulationBase):
         )
         self.world.note("fault", "kill", victim)
         victim.host.kill()
-        died, before = scheduler.now, cluster.acks
+        died = scheduler.now
+        before = cluster.acks
         while cluster.acks < before + 3:
             if scheduler.now - died > _FAILOVER_TIMEOUT:
                 raise InvariantViolation(
@@ -176,7 +179,8 @@ class ClusterSimulation(SimulationBase):
 
     def _recover(self) -> None:
         """Heal all faults, and check that the cluster recovers and has lost nothing."""
-        cluster, checks = self.cluster, self.cluster.checks
+        cluster = self.cluster
+        checks = self.cluster.checks
         cluster.publishing = False
         self.faults.heal()
         self.queue.faulty = False

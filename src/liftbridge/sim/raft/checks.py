@@ -97,14 +97,16 @@ class RaftInvariantChecker(RaftHostCallbacks):
     def bootstrap(self, index: int, term: int, chain: int) -> None:
         """Record the entry and the state that all nodes start with."""
         self.committed_to = index
-        self._committed[index], self._chains[index] = term, chain
+        self._committed[index] = term
+        self._chains[index] = chain
         self._entries[index, term] = (EntryKind.EMPTY, b"", 0)
 
     # ---- processes ----
 
     def started(self, host: RaftHost) -> None:
         """Check that a restarted core has exactly the state that is on its disk."""
-        core, storage = host.core, host.storage
+        core = host.core
+        storage = host.storage
         assert core is not None and storage is not None and host.node is not None
         if (core.term, core.vote) != (storage.durable.hard.term, storage.durable.hard.vote):
             self.fail(f"{host} starts in term {core.term}, but its disk has {storage.durable.hard}")
@@ -350,7 +352,8 @@ class RaftInvariantChecker(RaftHostCallbacks):
                 new = decode_members(entry.data)
                 if core.is_leader and entry.term == core.term:
                     self._changes(host, core, entry, at, members, new)
-                at, members = entry.index, new
+                at = entry.index
+                members = new
 
     def _changes(
         self,
@@ -393,7 +396,8 @@ class RaftInvariantChecker(RaftHostCallbacks):
             self._commits(host, core, before)
 
     def _elected(self, host: RaftHost, core: RaftStateMachine) -> None:
-        term, node = core.term, core.node_id
+        term = core.term
+        node = core.node_id
         first = self._leaders.setdefault(term, node)
         self._world.note("leader", host.number, node, term)
         if first != node:
@@ -420,7 +424,8 @@ class RaftInvariantChecker(RaftHostCallbacks):
 
     def _commits(self, host: RaftHost, core: RaftStateMachine, seen: tuple[int, int, bool]) -> None:
         before = seen[1]
-        log, commit = core.log, core.commit
+        log = core.log
+        commit = core.commit
         term = log.term_at(commit)
         # A leader steps down as soon as it commits its own removal, so its previous role counts too.
         if (core.is_leader or seen == (core.term, before, True)) and commit > self.committed_to:
@@ -452,7 +457,8 @@ class RaftInvariantChecker(RaftHostCallbacks):
     def idle(self, host: RaftHost, core: RaftStateMachine) -> None:
         """Check that an idle core has handed its whole log, membership and hard state to the storage."""
         assert host.storage is not None
-        view, log = host.storage.view, core.log
+        view = host.storage.view
+        log = core.log
         if (log.last_index, log.last_term) != (view.last_index, view.last_term):
             self.fail(
                 f"{host} has a log up to {log.last_index} of term {log.last_term}, "

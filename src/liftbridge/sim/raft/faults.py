@@ -127,7 +127,8 @@ class RaftFaultInjector(FaultScheduler[RaftHost]):
 
     def _blind_follower(self) -> None:
         """Drop the leader's messages to one follower, but not those in the other direction."""
-        leader, host = self._leader(), self._one()
+        leader = self._leader()
+        host = self._one()
         if leader is not None and host is not None:
             self._world.network.cut([leader.number], [host.number])
 
@@ -388,7 +389,8 @@ class RaftFaultInjector(FaultScheduler[RaftHost]):
 
     def _leave_behind(self) -> None:
         """Isolate a follower until it needs a snapshot, then connect it again."""
-        leader, host = self._cluster.leader, self._one()
+        leader = self._cluster.leader
+        host = self._one()
         if leader is None or host is None or host is leader:
             return
         self._world.network.isolate([host.number])

@@ -205,7 +205,9 @@ class RaftHost:
         random = self._world.random
         incarnation = random.getrandbits(32)
         self.core = RaftStateMachine(self.node, incarnation, stored, self.options, random.getrandbits(16))
-        self.last_tick, self.led, self.last_messages = 0, 0, {}
+        self.last_tick = 0
+        self.led = 0
+        self.last_messages = {}
         self._checks.started(self)
         self.clock.after(int(random.random() * self._tick_time), self._tick, self._process)
 
@@ -235,16 +237,19 @@ class RaftHost:
             return
         self._world.note("go on", self.number)
         self.stopped = False
-        inbox, self._inbox = self._inbox, []
+        inbox = self._inbox
+        self._inbox = []
         for message in inbox:
             self._take(message)
 
     def _gone(self, *, power: bool) -> None:
         self._process += 1
         self.core = self.storage = None
-        self.stopped, self.snapshotting = False, False
+        self.stopped = False
+        self.snapshotting = False
         self._inbox.clear()
-        waiting, self.waiting = self.waiting, {}
+        waiting = self.waiting
+        self.waiting = {}
         for _, on_result in waiting.values():
             on_result(None)
         self._checks.gone(self, power=power)

@@ -54,11 +54,13 @@ class ChecksumStateMachine:
         self.numbers: dict[int, int] = {}
 
     def apply(self, entry: RaftLogEntry) -> None:
-        self.index, self.term = entry.index, entry.term
+        self.index = entry.index
+        self.term = entry.term
         if entry.kind is not EntryKind.COMMAND:
             return
         client, _, number = entry.data.partition(b":")
-        who, which = int(client), int(number)
+        who = int(client)
+        which = int(number)
         if which <= self.numbers.get(who, 0):
             return
         self.numbers[who] = which

@@ -31,7 +31,9 @@ from liftbridge.core.raft import (
 )
 from liftbridge.sim.disk import DAMAGED, DiskFullError, InjectedCrashError, SimulatedDisk
 
-JOURNAL, SNAPSHOT, IDENTITY = "journal", "snapshot", "identity"
+JOURNAL = "journal"
+SNAPSHOT = "snapshot"
+IDENTITY = "identity"
 _COMPACTION_THRESHOLD = 60  # the journal is compacted when it has this many records
 
 _Record: TypeAlias = "tuple[RaftHardState | RaftLogEntry | SnapshotMeta, int]"
@@ -88,8 +90,10 @@ class JournalState:
             del self.terms[: meta.index - self.base_index]
             later = [known for known in self.members if known[0] > meta.index]
         else:
-            self.terms, later = [], []
-        self.base_index, self.base_term = meta.index, meta.term
+            self.terms = []
+            later = []
+        self.base_index = meta.index
+        self.base_term = meta.term
         self.members = [(meta.index, meta.members), *later]
 
     def take(self, value: RaftHardState | RaftLogEntry | SnapshotMeta) -> None:
@@ -172,8 +176,10 @@ class RaftStorage:
         def over() -> None:
             self._synced_records = length
             self.durable.hard = self.view.hard
-            self.durable.base_index, self.durable.base_term = self.view.base_index, self.view.base_term
-            self.durable.terms, self.durable.members = list(self.view.terms), list(self.view.members)
+            self.durable.base_index = self.view.base_index
+            self.durable.base_term = self.view.base_term
+            self.durable.terms = list(self.view.terms)
+            self.durable.members = list(self.view.members)
             self._busy = False
             self._synced(self, ())
             done()
@@ -251,7 +257,8 @@ class RaftStorage:
 
     def _write(self, values: list[Any], dones: list[_Done], *, last: bool = True) -> None:
         """Append records, sync them, and run the callbacks. If `last` is true, then start the next jobs."""
-        values, self._missing = [*self._missing, *values], []
+        values = [*self._missing, *values]
+        self._missing = []
         if not values and self._disk.unsynced == 0:
             self._finish(values, 0, dones, last=last)
             return

@@ -223,7 +223,8 @@ class LeadershipTransfer:
     @asynccontextmanager
     async def _clients_blocked(self, keys: Sequence[PartitionKey]) -> AsyncIterator[None]:
         """Block publishers to the partitions on all servers, after flushing the messages in flight."""
-        request, others = _request_for(keys), self._requests.linked()
+        request = _request_for(keys)
+        others = self._requests.linked()
         try:
             await self._hold_clients(request)
             yield

@@ -283,7 +283,8 @@ class StandbyCoordinator:
             return
         if answer.partitions and any(each.is_first_checkpoint(asked) for each in states):
             await self.nats_paths.drain.ask()
-        heard, same_nats = trio.current_time(), answer.nats_server == self._connection.server_name
+        heard = trio.current_time()
+        same_nats = answer.nats_server == self._connection.server_name
         async for named in in_slices(answer.partitions):
             partition = self._replica_for(named)
             if partition is None or (standby := partition.intake.standby) is None:
@@ -375,7 +376,8 @@ class StandbyCoordinator:
                 intake.is_subscribed and role.stores_messages
             ):
                 continue
-            named.end, named.unneeded = partition.log.next_offset, not intake.may_need_listeners
+            named.end = partition.log.next_offset
+            named.unneeded = not intake.may_need_listeners
             if not named.unneeded:
                 standby = intake.activate(is_recent=False)
                 named.alignment_generation = standby.alignment_generation
@@ -411,7 +413,8 @@ class StandbyCoordinator:
 
     async def restore(self, intake: NatsIntake) -> None:
         """Make one attempt to store what a leader holds, and to end its gap."""
-        role, connection = intake.replica.role, self._connection
+        role = intake.replica.role
+        connection = self._connection
         if not isinstance(role, LeaderRole):
             return
         intake.set_write_problem(role.write_problem)
@@ -426,7 +429,8 @@ class StandbyCoordinator:
 
 def _update(intake: NatsIntake) -> None:
     """Begin to listen, end or show a gap, and drop a standby that is no longer needed."""
-    role, standby = intake.replica.role, intake.standby
+    role = intake.replica.role
+    standby = intake.standby
     if isinstance(role, FollowerRole):
         intake.listen()
     elif isinstance(role, LeaderRole):

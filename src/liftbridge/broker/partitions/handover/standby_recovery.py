@@ -42,7 +42,8 @@ NO_MEMORY = "no replica has held them all; raise nats.standby.max.bytes"
 
 def describe(intake: NatsIntake) -> standby_pb2.Partition:
     """Return the name and the leader epoch of a partition, for a request or an answer."""
-    stream, metadata = intake.replica.stream, intake.replica.metadata
+    stream = intake.replica.stream
+    metadata = intake.replica.metadata
     return standby_pb2.Partition(
         stream_id=stream.stream_id.bytes, partition=metadata.id, leader_epoch=metadata.leader_epoch
     )
@@ -80,7 +81,8 @@ class StandbyRecovery:
 
     async def run(self) -> None:
         """Recover, unless the leader fails again meanwhile, or cannot tell that it leads."""
-        intake, standby = self._intake, self._standby
+        intake = self._intake
+        standby = self._standby
         first = self._replica.log.next_offset
         try:
             was_complete = standby.state.is_complete
@@ -109,7 +111,8 @@ class StandbyRecovery:
             self._replica.services.role_changes.info("%s has stored %d held messages", self._replica, count)
 
     def _may_be_deposed(self) -> bool:
-        now, lease = trio.current_time(), self._replica.services.replicator.lease
+        now = trio.current_time()
+        lease = self._replica.services.replicator.lease
         return now >= lease.until and self._replica.followed_at < now - self._timeout
 
     def _check(self) -> None:
@@ -120,7 +123,8 @@ class StandbyRecovery:
             raise _InterruptedError
 
     def _report_gap(self) -> None:
-        intake, standby = self._intake, self._standby
+        intake = self._intake
+        standby = self._standby
         if standby.has_overflowed and intake.coverage.open is None:
             intake.begin_gap(standby.held_since, "its leader had to hold them back")
         if intake.coverage.open is not None:
@@ -141,7 +145,9 @@ class StandbyRecovery:
         """Store what a listener holds until the own standby is complete. Returns whether it is."""
         self._standby.mark_incomplete()
         self._standby.alignment_generation += 1
-        state, position, evicted = self._standby.state, 0, self._buffer.evicted
+        state = self._standby.state
+        position = 0
+        evicted = self._buffer.evicted
         while self._buffer.evicted == evicted:
             began = trio.current_time()
             await self._connection.flush()
@@ -155,7 +161,8 @@ class StandbyRecovery:
             self._intake.cancel_held(held.messages)
             self._intake.store_recovered(held.messages)
             self._check()
-            position, end = held.position, self._replica.log.next_offset
+            position = held.position
+            end = self._replica.log.next_offset
             if not held.more:
                 if state.is_first_checkpoint(asked):
                     await self._drain_at(self._requests.own)

@@ -45,12 +45,16 @@ class Takeover:
         self._connection = self._replica.services.ingest.connection
         self._key = key_of(partition)
         self._was_readonly = partition.metadata.readonly
-        self._previous, partition.predecessor = partition.predecessor, ""
+        self._previous = partition.predecessor
+        partition.predecessor = ""
 
     async def run(self) -> None:
         """Take over. If the role ends meanwhile, the predecessor's messages go to the next leader."""
-        role, intake, log = self._role, self._intake, self._replica.log
-        newest_epoch, since = epoch_before(log.epochs, log.next_offset), self._covered_until()
+        role = self._role
+        intake = self._intake
+        log = self._replica.log
+        newest_epoch = epoch_before(log.epochs, log.next_offset)
+        since = self._covered_until()
         if ends_with_no_ack(self._replica):
             intake.announce_no_ack()
         await self._drain_listener()
@@ -61,7 +65,8 @@ class Takeover:
             self._replica.services.paths.copies.expect_late_copies()
         plan = plan_takeover(predecessor, self._listening())
         group = group if plan.joins else ""
-        held, left = self._handover.take_own(self._key, group, newest_epoch), None
+        held = self._handover.take_own(self._key, group, newest_epoch)
+        left = None
         interruptions = self._connection.interruptions
         if not plan.is_covered:
             self._begin_gap(since, predecessor)
@@ -123,7 +128,8 @@ class Takeover:
 
     async def _find_predecessor(self) -> tuple[Predecessor, str]:
         """Return what the previous leader can hand over, and its queue group."""
-        log, intake = self._replica.log, self._intake
+        log = self._replica.log
+        intake = self._intake
         if self._previous and intake.complete_standby is not None:
             return Predecessor.SEPARATE, ""
         offer = await self._handover.join(self._previous, self._key) if self._previous else None
@@ -141,7 +147,8 @@ class Takeover:
         return Predecessor.SEPARATE, ""
 
     def _begin_gap(self, since: int, predecessor: Predecessor) -> None:
-        intake, replica = self._intake, self._replica
+        intake = self._intake
+        replica = self._replica
         if intake.standby is not None and intake.complete_standby is None:
             # What the previous leader has missed before it stored later messages would be out of order.
             buffer = intake.standby.buffer

@@ -118,7 +118,8 @@ class LogCleaner:
         clock_lead: Callable[[], int] = lambda: 0,
         compacted: Callable[[PartitionReplica, int], Awaitable[None]] | None = None,
     ) -> None:
-        self._clock, self._clock_lead = clock, clock_lead
+        self._clock = clock
+        self._clock_lead = clock_lead
         self._throttle = throttle
         self._compacted = compacted
         self._wait_current = wait_current
@@ -302,10 +303,12 @@ class LogCleaner:
         """Return a blocking function that removes old segments and counts them, or None if there are none."""
         if partition.state not in _CLEANED:
             return None
-        log, committed = partition.log.maintenance, partition.replica_log.high_watermark + 1
+        log = partition.log.maintenance
+        committed = partition.replica_log.high_watermark + 1
         # Purged messages are already unreadable. This removes the segments that contain nothing else.
         start = min(partition.metadata.purged, committed)
-        now, lead = self._clock(), self._clock_lead()
+        now = self._clock()
+        lead = self._clock_lead()
         retains = partition.state is ReplicaState.LEADING and log.needs_retention(now)
         if partition.state is ReplicaState.FOLLOWING:
             start = max(start, partition.leader_start)
@@ -361,7 +364,8 @@ class LogCleaner:
 
     async def _run_compaction(self, entry: _PartitionCleaningState, nursery: trio.Nursery) -> None:
         partition = entry.partition
-        stream, done = partition.stream.stream_id, None
+        stream = partition.stream.stream_id
+        done = None
         self._compacting[stream] += 1
         try:
             await self._wait_current()
@@ -404,7 +408,8 @@ class LogCleaner:
 
     async def _compact(self, entry: _PartitionCleaningState) -> CompactionResult | None:
         """Run one compaction pass, and return its result if it has succeeded."""
-        partition, agreed = entry.partition, entry.partition.metadata.deletions
+        partition = entry.partition
+        agreed = entry.partition.metadata.deletions
         if partition.state not in _CLEANED or not partition.settings.log.compact:
             return None
         log = partition.log

@@ -55,21 +55,29 @@ class DeletionCoordinator:
         clock: Callable[[], int],
         clocks: ClockSkewMonitor,
     ) -> None:
-        self._controller, self._requests, self._clocks = controller, requests, clocks
-        self._find, self._compact_below, self._clock = find, compact_below, clock
+        self._controller = controller
+        self._requests = requests
+        self._clocks = clocks
+        self._find = find
+        self._compact_below = compact_below
+        self._clock = clock
         self._held_back: set[PartitionKey] = set()
         requests.serve(COMPACTION, self._answer)
 
     async def advance(self, partition: PartitionReplica, deletions_end: int) -> None:
         """Take the next step if all replicas allow it. Otherwise the next cleaning tries again."""
-        stream, metadata, now = partition.stream, partition.metadata, self._clock()
-        key, before = (stream.stream_id, metadata.id), metadata.deletions
+        stream = partition.stream
+        metadata = partition.metadata
+        now = self._clock()
+        key = (stream.stream_id, metadata.id)
+        before = metadata.deletions
         self._held_back.discard(key)
         # A jump of this machine's clock does not count as time that has passed.
         history = partition.replica_log.services.log_resources.clock.history
         retention = now - history.smallest_since(now - partition.settings.log.tombstone_retention_ns)
         own = CompactionReport(partition.replica_log.high_watermark + 1, now)
-        announced, newest = announced_until(partition), partition.replica_log.newest_offset
+        announced = announced_until(partition)
+        newest = partition.replica_log.newest_offset
         decide = partial(
             next_agreement, before, deletions_end, retention_ns=retention, announced_ns=announced
         )
@@ -94,9 +102,11 @@ class DeletionCoordinator:
                 )
 
     async def _answer(self, question: internal_pb2.CompactionQuestion) -> internal_pb2.CompactionAnswer:
-        partition, clean = self._find(decode_key(question.partition)), 0
+        partition = self._find(decode_key(question.partition))
+        clean = 0
         if partition is not None and partition.readable:
-            log, committed = partition.log, partition.replica_log.high_watermark + 1
+            log = partition.log
+            committed = partition.replica_log.high_watermark + 1
             if not log.options.compact:
                 clean = committed  # this server is configured to keep the deletions
             else:
@@ -109,7 +119,8 @@ class DeletionCoordinator:
 
     def problem(self) -> ServerProblem | None:
         """Return the problem that replicas are away and hold back a step, or None."""
-        waiting, away = [], set[str]()
+        waiting = []
+        away = set[str]()
         for key in list(self._held_back):
             if (partition := self._find(key)) is None:
                 self._held_back.remove(key)

@@ -22,10 +22,12 @@ from liftbridge.protocol.names import MESSAGE_ID_HEADER
 
 def ids_without_keys(log: Log, entries: Iterable[bytes]) -> list[bytes]:
     """Convert `ERASED_ID` entries. One whose message is gone or damaged stays as it is. Blocks."""
-    anything, converted = RecordFilter(), []
+    anything = RecordFilter()
+    converted = []
     anything.keep_placeholders()
     for offset, timestamp, scoped, crc in map(ERASED_ID.unpack, entries):
-        digest, frames = scoped, b""
+        digest = scoped
+        frames = b""
         if offset >= log.start_offset:
             with suppress(CorruptBatchError):
                 frames = log.reader.read_frames(offset, offset + 1, b"", only=anything)[0]

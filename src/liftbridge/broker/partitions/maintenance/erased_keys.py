@@ -40,7 +40,8 @@ def stored_messages(
 
 def emptied_keys(log: Log, offsets: Collection[int], committed: int) -> dict[bytes, int]:
     """Return the keys whose newest committed message is at one of these offsets, each with that offset."""
-    anything, last = RecordFilter(), dict[bytes, int]()
+    anything = RecordFilter()
+    last = dict[bytes, int]()
     anything.keep_placeholders()
     for offset in sorted(each for each in offsets if log.start_offset <= each <= committed):
         for message in messages_in(log.reader.read_frames(offset, offset + 1, b"", only=anything)[0]):

@@ -131,7 +131,8 @@ class LogEraser:
 
     def state(self, partition: PartitionReplica, offsets: Collection[int]) -> tuple[bool, str]:
         """Return whether the offsets are gone from all files and, if not, the reason for any delay."""
-        progress, erasures = self._progress(partition), partition.metadata.erasures
+        progress = self._progress(partition)
+        erasures = partition.metadata.erasures
         if progress is None:
             return False, partition.offline_reason
         if progress.confirmed is None or progress.confirmed < erasures.forgotten:
@@ -186,7 +187,8 @@ class LogEraser:
             or partition.offline_role is not None
         ):
             return None
-        log, progress = replica_log.log, self._partitions[partition]
+        log = replica_log.log
+        progress = self._partitions[partition]
         if progress is None or progress.log is not log or progress.replacements != log.replacements:
             progress = self._partitions[partition] = _ErasureProgress(log, log.replacements)
         return progress
@@ -212,7 +214,8 @@ class LogEraser:
             delay = report_failure("erasure", partition, error)
         finally:
             self._busy.pop(partition).set()
-        progress.hindrance, progress.attempted = hindrance, erasures
+        progress.hindrance = hindrance
+        progress.attempted = erasures
         if hindrance:
             progress.not_before = trio.current_time() + delay
         else:
@@ -226,7 +229,8 @@ class LogEraser:
 
         Returns the reason why some remain, or "". Raises OSError and LogError.
         """
-        log, hindrance = progress.log, ""
+        log = progress.log
+        hindrance = ""
         if progress.confirmed is None:
             progress.confirmed = await trio.to_thread.run_sync(read_completed, log.directory)
         erasures = partition.metadata.erasures
@@ -269,14 +273,16 @@ class LogEraser:
 
 def _reached_given_up(partition: PartitionReplica, progress: _ErasureProgress) -> list[tuple[int, int]]:
     """Return the ranges that are given up and may be in the log. It would copy later ones from its leader."""
-    ranges, end = partition.metadata.erasures.given_up, progress.log.next_offset
+    ranges = partition.metadata.erasures.given_up
+    end = progress.log.next_offset
     return [each for each in ranges if each[1] <= end and each not in progress.given_up]
 
 
 def _complete(partition: PartitionReplica, progress: _ErasureProgress) -> int:
     """Return the number of completed erasures. Old erasures that were dropped from the metadata count as
     completed."""
-    erasures, committed = partition.metadata.erasures, partition.replica_log.high_watermark
+    erasures = partition.metadata.erasures
+    committed = partition.replica_log.high_watermark
     complete = takewhile(lambda each: each in progress.gone and each <= committed, erasures.offsets)
     return erasures.forgotten + sum(1 for _ in complete)
 

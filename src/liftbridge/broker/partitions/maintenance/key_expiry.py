@@ -69,8 +69,11 @@ class KeyExpirer:
         update_index: Callable[[PartitionReplica], None],
         is_only_server: Callable[[], bool],
     ) -> None:
-        self._clocks, self._clock, self._update_index = clocks, clock, update_index
-        self._corrector, self._is_only_server = corrector, is_only_server
+        self._clocks = clocks
+        self._clock = clock
+        self._update_index = update_index
+        self._corrector = corrector
+        self._is_only_server = is_only_server
         self._partitions: dict[PartitionReplica, None] = {}
         self._busy: set[PartitionReplica] = set()
         self._added = trio.Event()
@@ -125,7 +128,8 @@ class KeyExpirer:
         table.set_expiry_margin(lead + jump, until)
 
     def _is_clock_verified(self, partition: PartitionReplica) -> bool:
-        metadata, compared = partition.metadata, self._clocks.compared
+        metadata = partition.metadata
+        compared = self._clocks.compared
         return compared.issuperset(metadata.isr) and (len(compared) > 1 or self._is_only_server())
 
     async def _expire(self, partition: PartitionReplica, leader: LeaderRole, table: KeyTable) -> None:
@@ -149,7 +153,9 @@ class KeyExpirer:
         self, partition: PartitionReplica, leader: LeaderRole, table: KeyTable, offsets: memoryview
     ) -> int:
         """Append tombstones for the messages at these offsets. Returns how many have not expired."""
-        scan, at, unexpired = FilteredScan(SubscriptionFilter(), reports=False), 0, 0
+        scan = FilteredScan(SubscriptionFilter(), reports=False)
+        at = 0
+        unexpired = 0
         scan.only.keep_placeholders()
         while at < len(offsets) and _may_append(partition, leader, table):
             part = offsets[at : bisect_left(offsets, offsets[at] + SLICE_OFFSETS)]
@@ -172,7 +178,9 @@ class KeyExpirer:
     def _append_tombstones(
         self, partition: PartitionReplica, leader: LeaderRole, table: KeyTable, expired: list[api_pb2.Message]
     ) -> None:
-        log, builder, now = partition.log, BatchBuilder(), self._clock()
+        log = partition.log
+        builder = BatchBuilder()
+        now = self._clock()
         builder.linked = True
         for message in expired:
             if table.newest(message.key) != message.offset:

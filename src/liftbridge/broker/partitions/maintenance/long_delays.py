@@ -31,7 +31,8 @@ class RetentionMaxAgeCache(dict[bytes, int]):
     pipeline reads it."""
 
     def __init__(self, config: ServerConfig, controller: MetadataController) -> None:
-        self._config, self._state = config, controller.state
+        self._config = config
+        self._state = controller.state
         controller.subscribe(lambda *_: self.clear(), self.clear)
 
     def __missing__(self, name: bytes) -> int:
@@ -51,7 +52,8 @@ class RetentionMaxAgeCache(dict[bytes, int]):
 
 def delay_beyond_retention(partition: PartitionReplica, delay: int) -> ServerProblem | None:
     """Return a health problem if a job with this delay would outlive the partition's retention."""
-    retention, name = partition.settings.log.retention_max_age_ns, partition.stream.name
+    retention = partition.settings.log.retention_max_age_ns
+    name = partition.stream.name
     if not 0 < retention < delay:
         return None
     return ServerProblem(

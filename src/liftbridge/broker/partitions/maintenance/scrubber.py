@@ -189,7 +189,8 @@ class LogScrubber:
 
     async def _compare_values(self, partition: PartitionReplica) -> None:
         """Compare the current values if that is due. A difference is compared again at each poll."""
-        leader, difference = partition.leader_role, None
+        leader = partition.leader_role
+        difference = None
         if partition.state is not ReplicaState.LEADING:
             return
         if not partition.settings.log.compact or len(partition.metadata.isr) < 2:

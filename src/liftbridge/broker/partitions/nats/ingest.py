@@ -79,7 +79,8 @@ class IngestConnection:
         is needed."""
         messages = self.connection.messages
         flood = messages - self._messages >= FLOOD_MESSAGES and not self.acks_awaited
-        self._messages, self.acks_awaited = messages, False
+        self._messages = messages
+        self.acks_awaited = False
         if not flood and not self.paused_by and self._acks.writer.queued < MAX_PENDING:
             return None
         return self._pause(flood=flood)

@@ -41,7 +41,8 @@ class NatsAckSubjectLookup:
         if stream is None or (group and group == stream.group):
             return False
         if self._index != self._state.applied_index:
-            self._index, self._subjects = self._state.applied_index, {}
+            self._index = self._state.applied_index
+            self._subjects = {}
         if stream.name not in self._subjects:
             self._subjects[stream.name] = RecordedSubjectSet([stream] if self._answers(stream) else [])
         return subject.decode(errors="replace") in self._subjects[stream.name]
@@ -64,7 +65,8 @@ class NatsAckSubjectLookup:
         """Return one warning for each kind of conflict with streams that share subjects with `stream`."""
         index = SubjectIndex()
         index.put_stream(stream)
-        neighbours, warnings = self._neighbours(stream), []
+        neighbours = self._neighbours(stream)
+        warnings = []
         for describe in (self._ack_conflict, _copy_conflict):
             for other in neighbours:
                 if (warning := describe(stream, other)) and _overlaps(other, index):

@@ -79,7 +79,9 @@ class NatsRepublishQueue(NatsRepublishBuffer):
             await self._connection.wait_connected()
             self.is_urgent = False
             self.send()
-            generation, size, count = self.generation, self.size, self.count
+            generation = self.generation
+            size = self.size
+            count = self.count
             with suppress(NatsUnavailableError):
                 await self._connection.flush()
                 if self.generation == generation:  # otherwise the PONG came from a new connection

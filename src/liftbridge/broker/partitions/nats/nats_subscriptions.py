@@ -97,7 +97,8 @@ class SubjectSubscriptions(Generic[Sink]):
 
     def set_subjects(self, subjects: Sequence[str]) -> None:
         """Change the subscribed subjects. Before `begin`, this only records them."""
-        before, self._subjects = self._subjects, subjects
+        before = self._subjects
+        self._subjects = subjects
         if self._on_change is None or self._ended or subjects == before:
             return
         self._request()
@@ -195,8 +196,10 @@ class SubjectSubscriptions(Generic[Sink]):
     def detach(self) -> Sequence[int]:
         """Give up ownership of the subscriptions without ending them, and return their ids."""
         sids = [*self._sids.values(), *self._leaving]
-        self._sids, self._leaving = {}, {}
-        self._ended, self.active = True, False
+        self._sids = {}
+        self._leaving = {}
+        self._ended = True
+        self.active = False
         return sids
 
     def end(self) -> None:

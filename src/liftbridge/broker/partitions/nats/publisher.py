@@ -53,7 +53,8 @@ class NatsPublisher:
     def __init__(self, connection: NatsConnection, namespace: str, read_cycle: ReadCycle) -> None:
         self._read_cycle = read_cycle
         self.connection = connection
-        connection.on_lost, connection.on_refused = self._on_lost, self._on_refused
+        connection.on_lost = self._on_lost
+        connection.on_refused = self._on_refused
         self._refused: set[str] = set()  # subjects that NATS has refused in this read cycle
         self.copies = NatsRepublishQueue(connection, read_cycle)
         self.routes = RouteTable(self.copies)
@@ -83,7 +84,8 @@ class NatsPublisher:
 
     def _answer_refused(self) -> None:
         """Fail the messages whose subjects NATS has refused in this read cycle."""
-        refused, self._refused = self._refused, set()
+        refused = self._refused
+        self._refused = set()
         for subject in refused:
             text = (
                 f"NATS does not permit this server to publish to {shown(subject)}; "

@@ -133,7 +133,8 @@ class _Member(NatsSubscriptions):
             self._on_change()
 
     def _join(self) -> None:
-        stream_id, number = self._replica.stream.stream_id, self._replica.metadata.id
+        stream_id = self._replica.stream.stream_id
+        number = self._replica.metadata.id
         is_new = stream_id not in self._streams
         if is_new:
             self._streams[stream_id] = _StreamSubscriptions(self._connection, self._spawn, self._replica)
@@ -191,7 +192,9 @@ class _Member(NatsSubscriptions):
             await self._shared.subscriptions.wait_changed()
 
     def release(self) -> None:
-        shared, self._shared, number = self._shared, None, self._replica.metadata.id
+        shared = self._shared
+        self._shared = None
+        number = self._replica.metadata.id
         if shared is None:
             return
         shared.router.set_sink(number, None)

@@ -98,7 +98,8 @@ async def _values_below(
     wanted: SubscriptionRange,
     delivery: Delivery,
 ) -> AsyncIterator[EncodedGrpcMessages]:
-    scan, offset = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False), wanted.start
+    scan = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False)
+    offset = wanted.start
     while offset < end:
         check_running(partition, wanted)
         log = partition.log

@@ -40,7 +40,8 @@ from liftbridge.protocol.reasons import Reason
 
 PAGE_BYTES = 1 << 20
 # How many reads of the log a page may take in the event loop, and in a worker thread.
-_LOOP_READS, _THREAD_READS = 64, 1024
+_LOOP_READS = 64
+_THREAD_READS = 1024
 
 
 def check_keyed(stream: StreamRecord) -> None:
@@ -78,13 +79,16 @@ def read_page(
 
     Raises the errors of `LogReader.read_frames`.
     """
-    log, floor = partition.log, max(partition.replica_log.start_offset, request.startOffset)
-    wanted, reverse = range(floor, offset + 1), request.newestOnly or not request.oldestFirst
+    log = partition.log
+    floor = max(partition.replica_log.start_offset, request.startOffset)
+    wanted = range(floor, offset + 1)
+    reverse = request.newestOnly or not request.oldestFirst
     only = RecordFilter(keys=[request.key])
     if request.newestOnly:
         deletes = log.options.compact
         only.keep_newest(expired_deletes=deletes, tombstone_deletes=deletes and log.options.tombstones)
-    linked, page = FilteredLogReader(only, keys=[request.key]), _Page(request.limit, max_bytes)
+    linked = FilteredLogReader(only, keys=[request.key])
+    page = _Page(request.limit, max_bytes)
     # Links lead backwards, so a forward read does without them for as long as it finds messages.
     search, offset, bound = (
         (linked, offset, floor) if reverse else (FilteredLogReader(only), floor, offset + 1)
@@ -111,7 +115,8 @@ def read_page(
     else:
         if nowait:
             raise BlockingIOError(f"the messages of this key in {partition} take long to read")
-    rest, has_more = api_pb2.FetchKeyResponse(), offset in wanted
+    rest = api_pb2.FetchKeyResponse()
+    has_more = offset in wanted
     if reverse:
         rest.before = offset + 1 if has_more else 0
     else:
@@ -154,7 +159,8 @@ def _is_truncated(
     partition: PartitionReplica, request: api_pb2.FetchKeyRequest, page: _Page, end: int
 ) -> bool | None:
     """Return whether the key had messages between the requested start and a page, or None if unknown."""
-    start, log = max(request.startOffset, 0), partition.log
+    start = max(request.startOffset, 0)
+    log = partition.log
     previous = page.previous if page.count or log.keys is None else log.keys.newest(request.key)
     if previous >= end:
         return None  # the key has got a message during the read

@@ -83,7 +83,8 @@ async def _start(partition: PartitionReplica, request: api_pb2.SubscribeRequest)
     elif position == api_pb2.EARLIEST:
         start = partition.replica_log.oldest_offset
     elif position == api_pb2.LATEST:
-        start, erased = newest, set(partition.metadata.erasures.offsets)
+        start = newest
+        erased = set(partition.metadata.erasures.offsets)
         while start in erased:
             start -= 1
     elif position == api_pb2.TIMESTAMP:

@@ -32,7 +32,8 @@ async def with_reader_state(
     """Return the range with the state of its reader. Raises RpcFailedError if that cannot continue."""
     if request.reverse:
         return wanted
-    metadata, stream_id = partition.metadata, partition.stream.stream_id.int
+    metadata = partition.metadata
+    stream_id = partition.stream.stream_id.int
     state = ReaderState(
         metadata.deletions.clean, stream_id, metadata.unclean_epoch, _epochs(partition)[-MAX_EPOCHS:]
     )
@@ -72,7 +73,8 @@ def _has_start_offset(request: api_pb2.SubscribeRequest) -> bool:
 
 def _epochs(partition: PartitionReplica) -> Epochs:
     """Return the epochs of a log, including that of a single replica that has stored nothing in it yet."""
-    log, epoch = partition.log, partition.metadata.leader_epoch
+    log = partition.log
+    epoch = partition.metadata.leader_epoch
     if partition.serves_as_leader and log.last_epoch < epoch:
         return (*log.epochs, (epoch, log.next_offset))
     return log.epochs

@@ -136,7 +136,8 @@ class FilteredScan:
         """Advance over offsets that are known not to match. `timestamp` is that of the last one."""
         if self.reports:
             self._skipped += next_offset - offset
-            self._offset, self._timestamp = next_offset - 1, timestamp
+            self._offset = next_offset - 1
+            self._timestamp = timestamp
 
     @property
     def deadline(self) -> float:
@@ -151,5 +152,6 @@ class FilteredScan:
         if not self._skipped:
             return b""
         report = api_pb2.Message(offset=self._offset, timestamp=self._timestamp, skipped=self._skipped)
-        self._skipped, self._reported = 0, trio.current_time()
+        self._skipped = 0
+        self._reported = trio.current_time()
         return EMPTY_MESSAGE + message_frame(report.SerializeToString())

@@ -181,7 +181,8 @@ async def forward(
         if wanted.stop is not None and offset > wanted.stop:
             return
         check_running(partition, wanted)
-        log, begin = partition.log, _begin(partition)
+        log = partition.log
+        begin = _begin(partition)
         if offset < begin:
             offset = begin if wanted.stop is None else min(begin, wanted.stop + 1)
             if wanted.due is not None:
@@ -225,7 +226,8 @@ def _tail_of(
     """Return what follows the end of the log while the task sleeps. `deliver` closes a watcher."""
     if wanted.stop is not None:
         return None
-    scan, sender = wanted.scan, _LiveMessageSender(partition, wanted, delivery)
+    scan = wanted.scan
+    sender = _LiveMessageSender(partition, wanted, delivery)
     if scan is not None and scan.is_indexable:
         return delivery.watchers.watch(partition, scan, sender, delivery.outlet)
     return None if scan is not None and scan.slow else sender
@@ -290,7 +292,8 @@ class _LiveMessageSender(TailSender):
         return self._cache.read_at_once(content, self.offset, limit, read)
 
     def _serve_filtered(self, limit: int, most: int) -> bool:
-        scan, reader = self._scan, self._partition.log.reader
+        scan = self._scan
+        reader = self._partition.log.reader
         assert scan is not None
         scan.only.reset()
         data, next_offset = reader.read_frames(self.offset, limit, self._framing, most, True, scan.only)
@@ -313,7 +316,8 @@ def _shareable(partition: PartitionReplica, offset: int) -> bool:
 async def _backward(
     partition: PartitionReplica, wanted: SubscriptionRange, delivery: Delivery
 ) -> AsyncIterator[EncodedGrpcMessages]:
-    offset, scan = wanted.start, wanted.scan
+    offset = wanted.start
+    scan = wanted.scan
     floor = wanted.stop
     assert floor is not None, "a reverse range always has an end"
     # Retention or a purge may advance the log start during the loop. The subscription then ends there.

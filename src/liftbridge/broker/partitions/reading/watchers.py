@@ -59,7 +59,10 @@ class Watcher:
         sender: LiveSender,
         outlet: NonblockingResponseSender,
     ) -> None:
-        self._group, self.scan, self.sender, self.outlet = group, scan, sender, outlet
+        self._group = group
+        self.scan = scan
+        self.sender = sender
+        self.outlet = outlet
         self.number = group.add(self)
 
     def close(self) -> None:
@@ -102,14 +105,16 @@ class _PartitionWatchers:
     """The watchers of one partition. It calls `on_empty` and stops when the last one is removed."""
 
     def __init__(self, partition: PartitionReplica, on_empty: Callable[[], object]) -> None:
-        self._partition, self._on_empty = partition, on_empty
+        self._partition = partition
+        self._on_empty = on_empty
         self._index = FilterIndex()
         self._members, self._numbers = 0, count()
         self._sleeping: dict[Watcher, trio.lowlevel.Task] = {}
         self._next_offset = self._timestamp = 0  # the shared position
         self._restarts = 0  # how often the position was set anew, which outdates a read in progress
         self._report_queue: dict[Watcher, None] = {}  # the sleeping watchers that want reports
-        self._reported_at, self._reports_due = trio.current_time(), math.inf
+        self._reported_at = trio.current_time()
+        self._reports_due = math.inf
         self._scope, self._timer = trio.CancelScope(), trio.CancelScope()
         partition.waiters.on_change = self._wake_all
 
@@ -228,7 +233,8 @@ class _PartitionWatchers:
             self.update(watcher)
             if served >= MAX_CALLBACKS_PER_COMMIT or watcher.scan.slow or not watcher.sender.serve():
                 self._wake(watcher)
-        self._next_offset, self._timestamp = next_offset, self._index.timestamp
+        self._next_offset = next_offset
+        self._timestamp = self._index.timestamp
         self._schedule_reports()
 
     # -- reports ---------------------------------------------------------------------------------------
@@ -238,7 +244,8 @@ class _PartitionWatchers:
             self._reports_due = self._reported_at + REPORT_SECONDS
 
     def _send_reports(self) -> None:
-        self._reported_at, self._reports_due = trio.current_time(), math.inf
+        self._reported_at = trio.current_time()
+        self._reports_due = math.inf
         for watcher in list(islice(filter(self._has_skipped, self._report_queue), MAX_REPORTS)):
             self._schedule_reports()  # others may be left
             if watcher in self._sleeping and watcher.outlet.room >= _REPORT_BYTES:

@@ -52,14 +52,16 @@ class Coverage:
 
     def begin(self, since_ns: int, reason: str, *, lasts_ns: int = 0) -> None:
         """Open a gap, or extend the open one. Internal streams get no messages from other programs."""
-        stream, now = self._replica.stream, self._replica.services.clock()
+        stream = self._replica.stream
+        now = self._replica.services.clock()
         if stream.name not in RESERVED_NAMES:
             gap = Gap(min(max(since_ns, stream.creation_ns), now), now + lasts_ns, reason)
             self.open = gap.extended(self.open)
 
     def discard(self) -> None:
         """Drop the open gap, because a standby has filled it or the next leader will judge it."""
-        self.open, self._is_shown = None, False
+        self.open = None
+        self._is_shown = False
 
     def show(self) -> None:
         """Show the open gap as far as it has lasted."""
@@ -71,7 +73,8 @@ class Coverage:
         """Keep the open gap in the record while it lasts, in case this leader fails."""
         if self.open is None:
             return
-        gap, record = self._until_now(self.open), self.record
+        gap = self._until_now(self.open)
+        record = self.record
         if not any(each is not None and each.contains(gap) for each in (record.reported, record.unreported)):
             gap = gap._replace(until_ns=gap.until_ns + RECORDED_AHEAD_NS)
             if is_reported:

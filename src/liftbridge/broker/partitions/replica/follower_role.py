@@ -40,11 +40,9 @@ class FollowerRole(ReplicaRole):
 
     def follow(self) -> None:
         """Start fetching from the leader in the current metadata, unless the replica already does."""
-        metadata, fetcher, replicator = (
-            self._replica.metadata,
-            self.fetcher,
-            self._replica.services.replicator,
-        )
+        metadata = self._replica.metadata
+        fetcher = self.fetcher
+        replicator = self._replica.services.replicator
         if self.nursery is None:
             return
         if fetcher is not None:
@@ -88,10 +86,13 @@ class FollowerRole(ReplicaRole):
 
     def conflicts(self, offset: int | None) -> None:
         """Report that this replica cannot follow without discarding committed messages, and leave the ISR."""
-        replica, problem = self._replica, None
+        replica = self._replica
+        problem = None
         if offset is not None:
             replicator = replica.services.replicator
-            own, last, directory = replicator.broker, replica.high_watermark, replica.directory
+            own = replicator.broker
+            last = replica.high_watermark
+            directory = replica.directory
             problem = PartitionHealthProblem(
                 PartitionProblemCause.REPLICAS_DIFFER,
                 f"{own} cannot follow, because it keeps the committed offsets {offset} to {last}, which the "

@@ -170,7 +170,8 @@ class NatsIntake:
 
         Until the metadata can tell a listener that its leader has given up on it, it has to be in sync.
         """
-        metadata, own = self.replica.metadata, self.replica.services.replicator.broker
+        metadata = self.replica.metadata
+        own = self.replica.services.replicator.broker
         is_candidate = (
             metadata.is_candidate(own) if self._registry.gaps.is_replicated else own in metadata.isr
         )
@@ -195,7 +196,9 @@ class NatsIntake:
 
     def _transition(self, *events: IntakeEvent, before_queued: bytes = b"") -> None:
         """Change the state. Queued messages are then treated like new ones, after `before_queued`."""
-        before, sink, stored_until = self.state, self._sink, self._stored_until()
+        before = self.state
+        sink = self._sink
+        stored_until = self._stored_until()
         for event in events:
             self.state = after(self.state, event)
             self.is_storing = self.state is IntakeState.STORING
@@ -215,7 +218,9 @@ class NatsIntake:
 
         For a replay, messages can instead `bypass` the standby, or only enter it `as_records`.
         """
-        sink, standby, mode = self._sink, self.standby, _STANDBY_MODES.get(self.state)
+        sink = self._sink
+        standby = self.standby
+        mode = _STANDBY_MODES.get(self.state)
         if sink is None:
             return
         sink.holding = self.state in QUEUEING
@@ -232,7 +237,8 @@ class NatsIntake:
 
         `group` is the queue group of another server, to join.
         """
-        replica, subscriptions = self.replica, self.subscriptions
+        replica = self.replica
+        subscriptions = self.subscriptions
         if subscriptions is not None and (not subscriptions.active or (group and not subscriptions.can_join)):
             subscriptions.end()
             subscriptions = None
@@ -248,7 +254,8 @@ class NatsIntake:
         subscriptions.set_group(group or subscriptions.group)
         subscriptions.set_optional(is_optional=False)
         self._release_sink()
-        self.subscriptions, self._sink = subscriptions, sink
+        self.subscriptions = subscriptions
+        self._sink = sink
         adjust(replica, subscriptions)
         return subscriptions
 
@@ -488,7 +495,8 @@ class NatsIntake:
     def lead_without_nats(self, committer: BatchCommitter) -> None:
         """Begin to lead a mirror, or a paused partition."""
         self.unsubscribe()
-        self._committer, self._sink = committer, committer.sink
+        self._committer = committer
+        self._sink = committer.sink
         self._transition(IntakeEvent.START, IntakeEvent.STARTED)
 
     async def start(self, committer: BatchCommitter, event: IntakeEvent, group: str) -> None:
@@ -596,7 +604,8 @@ class NatsIntake:
 
     def _replay(self, messages: bytes, *, stop_at_failure: bool = False) -> None:
         """Give messages in the NATS protocol to a leader's sink, and append them."""
-        committer, generation = self._committer, self.recovery_generation
+        committer = self._committer
+        generation = self.recovery_generation
         if not messages or committer is None:
             return
         parser = NatsParser(len(messages))
@@ -634,11 +643,13 @@ class NatsIntake:
 
     def hand_over(self) -> EndedLeadership:
         """Give up the subscriptions, whose sink goes on queueing messages for the next leader."""
-        subscriptions, replica = self.subscriptions, self.replica
+        subscriptions = self.subscriptions
+        replica = self.replica
         assert subscriptions is not None, f"{self} receives no messages"
         self.end_gap()
         self._transition(IntakeEvent.TRANSFER)
-        self.subscriptions, since = None, replica.log.last_timestamp
+        self.subscriptions = None
+        since = replica.log.last_timestamp
         leadership = EndedLeadership(
             name=str(self),
             sink=subscriptions.sink,

@@ -93,10 +93,13 @@ class LeaderRole(ReplicaRole):
         super().__init__()
         self._intake = intake
         services = replica.services
-        self._replica, self._log = replica, replica.log
-        self._ingest, self._clock = services.ingest, services.clock
+        self._replica = replica
+        self._log = replica.log
+        self._ingest = services.ingest
+        self._clock = services.clock
         self.committer = BatchCommitter(self, replica, intake)
-        self.synced, self.advanced = self.committer.synced, self.committer.advanced
+        self.synced = self.committer.synced
+        self.advanced = self.committer.advanced
         self._timer: trio.CancelScope | None = None  # its deadline completes the batch
         self._counted = -1  # the message count at the last call of `shrink_buffers`
         self._ids_dropped = self._log.deduplication.dropped
@@ -236,7 +239,8 @@ class LeaderRole(ReplicaRole):
 
     def _check_ids(self) -> None:
         """Expire old message ids, and report a problem if any were evicted early since the last call."""
-        deduplication, problem = self._log.deduplication, None
+        deduplication = self._log.deduplication
+        problem = None
         deduplication.expire(self._clock())
         if forgotten := deduplication.dropped - self._ids_dropped:
             problem = PartitionHealthProblem(
@@ -252,7 +256,8 @@ class LeaderRole(ReplicaRole):
     @property
     def write_problem(self) -> str:
         """Why the last write has failed or the disk has no space; empty if this leader can write."""
-        space, failed = self._replica.space, self._replica.problems.get(PartitionProblemCategory.WRITES)
+        space = self._replica.space
+        failed = self._replica.problems.get(PartitionProblemCategory.WRITES)
         return str(failed or (space and space.problem) or "")
 
     # -- callbacks of the committer
@@ -313,7 +318,8 @@ class LeaderRole(ReplicaRole):
 
     def note_stored_again(self) -> None:
         """Report that writes work again."""
-        refused, self.committer.refused_batches = self.committer.refused_batches, 0
+        refused = self.committer.refused_batches
+        self.committer.refused_batches = 0
         logger.warning("%s stores messages again; %d batches were refused", self._replica, refused)
         self._replica.problems.set(PartitionProblemCategory.WRITES, None)
 
@@ -366,7 +372,8 @@ class LeaderRole(ReplicaRole):
 
     def check_key(self, key: bytes) -> None:
         """Raise ValueError if a keyed stream keeps this key in another partition."""
-        stream, own = self._replica.stream, self._replica.metadata.id
+        stream = self._replica.stream
+        own = self._replica.metadata.id
         if key and stream.refuses_misplaced_keys and partition_of_key(key, len(stream.partitions)) != own:
             raise ValueError("its key belongs to another partition, so the copy cannot be keyed")
 
@@ -388,7 +395,10 @@ class LeaderRole(ReplicaRole):
 
         Raises OSError and LogError.
         """
-        replica, log, count, size = self._replica, self._log, builder.count, builder.size
+        replica = self._replica
+        log = self._log
+        count = builder.count
+        size = builder.size
         if replica.space is not None and replica.space.problem is not None:
             raise OSError(errno.ENOSPC, str(replica.space.problem))
         replica.active_at = time.monotonic()
@@ -428,7 +438,8 @@ class LeaderRole(ReplicaRole):
         """
         sink = self._sink
         self._replica.send_refusals(sink)
-        before, sink.refusal = sink.refusal, (Reason.OUTCOME_UNKNOWN, cause)
+        before = sink.refusal
+        sink.refusal = (Reason.OUTCOME_UNKNOWN, cause)
         refuse()
         sink.refusal = before
         if refusals := sink.refusals():

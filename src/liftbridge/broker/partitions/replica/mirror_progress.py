@@ -39,13 +39,17 @@ class MirrorProgress:
 
     def note(self, source_end: int, seen_ns: int, high_watermark: int) -> None:
         """Record the source's end offset as seen at `seen_ns`, and the mirror's current high watermark."""
-        self.copying, self.source_end, self._seen_ns = True, source_end, seen_ns
+        self.copying = True
+        self.source_end = source_end
+        self._seen_ns = seen_ns
         if source_end <= high_watermark + 1:
-            self.complete_ns, self._goal = seen_ns, None
+            self.complete_ns = seen_ns
+            self._goal = None
         elif self._goal is None:
             self._goal = source_end, seen_ns
         elif self._goal[0] <= high_watermark + 1:
-            self.complete_ns, self._goal = self._goal[1], (source_end, seen_ns)
+            self.complete_ns = self._goal[1]
+            self._goal = (source_end, seen_ns)
 
     def lag(self, high_watermark: int) -> int | None:
         """Return the number of offsets that the source has committed and the mirror has not, if known."""

@@ -241,7 +241,8 @@ class PartitionReplica:
 
         A follower in the ISR is safe only after its leader has confirmed that it has all committed messages.
         """
-        own, metadata = self._broker, self.metadata
+        own = self._broker
+        metadata = self.metadata
         if own not in metadata.isr or metadata.leader in ("", own):
             return True
         if self._state not in (ReplicaState.OPENING, ReplicaState.FOLLOWING):
@@ -455,13 +456,15 @@ class PartitionReplica:
 
     def transition(self, event: ReplicaEvent, role: ReplicaRole | None = None) -> None:
         """Change the state according to `state.py`. A new role replaces the current one, which ends."""
-        before, self._state = self._state, after(self._state, event)
+        before = self._state
+        self._state = after(self._state, event)
         self.serves_as_leader = self._state is ReplicaState.LEADING
         if before is not self._state and self._state is ReplicaState.OPENING:
             self.clear_ready()
         self._wake_task()
         if role is not None:
-            previous, self.replica_log.role = self.replica_log.role, role
+            previous = self.replica_log.role
+            self.replica_log.role = role
             previous.end()
         self._update_intake()
         self.waiters.wake()
@@ -528,7 +531,8 @@ class PartitionReplica:
         return trio.lowlevel.Abort.SUCCEEDED
 
     def _wake_task(self) -> None:
-        task, self._sleeping = self._sleeping, None
+        task = self._sleeping
+        self._sleeping = None
         if task is not None:
             trio.lowlevel.reschedule(task)
 
@@ -585,7 +589,9 @@ class PartitionReplica:
 
     def _set_metadata(self, stream: StreamRecord, metadata: PartitionRecord) -> None:
         self.stream = self.replica_log.stream = stream
-        before, self.metadata, self.replica_log.metadata = self.metadata, metadata, metadata
+        before = self.metadata
+        self.metadata = metadata
+        self.replica_log.metadata = metadata
         self.is_final = self._has_final_log()
         if (metadata.erasures, metadata.purged) != (before.erasures, before.purged):
             self.intake.prepare_removal()
@@ -673,7 +679,8 @@ class PartitionReplica:
 
     def _stop_leading(self, leader_role: LeaderRole) -> None:
         """Stop storing messages, and hold new ones for the successor if there is one."""
-        own, metadata = self._broker, self.metadata
+        own = self._broker
+        metadata = self.metadata
         has_successor = self._state is not ReplicaState.PAUSED and metadata.leader not in ("", own)
         if self.intake.can_hand_over and has_successor and self._hands_over(own, metadata):
             leader_role.hand_over(NOT_LEADER)

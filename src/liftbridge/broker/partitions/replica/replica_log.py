@@ -257,7 +257,8 @@ class ReplicaLog(ReplicaProgress):
     @property
     def verdict(self) -> Verdict:
         """What follows from the condition of the log. One that is not open counts as unusable."""
-        log, broker = self._log, self.services.replicator.broker
+        log = self._log
+        broker = self.services.replicator.broker
         if log is None:
             return verdict_on(LogCondition.UNUSABLE, self.metadata, broker, 0)
         entry = log.promised
@@ -299,7 +300,8 @@ class ReplicaLog(ReplicaProgress):
         self._log.writer.on_segment_full = self._segment_full
         self.sync_times.continue_at(self._log.next_offset)
         known = max(self.high_watermark + 1, self._log.promised.committed)
-        self.high_watermark, self.recorded = min(known, self._log.next_offset) - 1, None
+        self.high_watermark = min(known, self._log.next_offset) - 1
+        self.recorded = None
         if self._last_bounds is None:  # otherwise this process knows how far the log was committed
             self._is_torn = self._log.truncated_bytes > 0 and not power_lost
         self.hide_removed()
@@ -323,7 +325,8 @@ class ReplicaLog(ReplicaProgress):
 
         `eraser.py` and `cleaner.py` remove their bytes.
         """
-        log, erasures = self._log, self.metadata.erasures
+        log = self._log
+        erasures = self.metadata.erasures
         if log is None:
             return
         log.hide(
@@ -411,17 +414,16 @@ class ReplicaLog(ReplicaProgress):
 
         This matters only if the log has lost messages. Raises OSError and LogError.
         """
-        log, end = (
-            self.log,
-            max(self.metadata.purged, self.metadata.erasures.end, self.metadata.deletions.clean),
-        )
+        log = self.log
+        end = max(self.metadata.purged, self.metadata.erasures.end, self.metadata.deletions.clean)
         if log.next_offset < end:
             log.writer.append_gap(end)
             self.request_sync(log)
 
     def begin_epoch(self) -> None:
         """Record the leader epoch in the log. Raises OSError, LogError; ValueError if it has a newer one."""
-        log, epoch = self.log, self.metadata.leader_epoch
+        log = self.log
+        epoch = self.metadata.leader_epoch
         if log.last_epoch != epoch:
             log.writer.begin_epoch(epoch)
             self.request_sync(log)
@@ -430,7 +432,9 @@ class ReplicaLog(ReplicaProgress):
 
     def make_sink(self, owner: object) -> PartitionSink:
         """Return a sink that calls `on_messages` of its owner."""
-        log, settings, services = self._log, self.settings, self.services
+        log = self._log
+        settings = self.settings
+        services = self.services
         if log is not None:
             log.deduplication.truncate(log.next_offset)  # forget ids of messages that were never appended
             log.deduplication.purge(self.metadata.purged)
@@ -457,7 +461,8 @@ class ReplicaLog(ReplicaProgress):
 
     def configure_sink(self, sink: PartitionSink) -> None:
         """Apply the settings that can change while a sink is in use."""
-        stream, options = self.stream, self.settings.log
+        stream = self.stream
+        options = self.settings.log
         sink.check_offsets = self.settings.check_offsets
         sink.json_name = json.dumps(stream.name).encode() if self.settings.nats_acks else b""
         sink.set_keyed(

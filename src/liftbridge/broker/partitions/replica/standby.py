@@ -100,7 +100,8 @@ class Standby:
 
     def take_covered_until(self) -> int | None:
         """Return until when the previous leader has proven to store all messages, in ns since the epoch."""
-        until, self._covered_until = self._covered_until, None
+        until = self._covered_until
+        self._covered_until = None
         if until is None:
             return None
         return self._replica.services.clock() - int((trio.current_time() - until) * 1e9)

@@ -26,8 +26,11 @@ def new_queue_group(replica: ReplicaLog) -> str:
 
 def adjust(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> None:
     """Update subscriptions and their sink to the current subjects and settings of the stream."""
-    stream, number, settings = replica.stream, replica.metadata.id, replica.settings
-    sink, subjects = subscriptions.sink, stream.partition_subjects(number)
+    stream = replica.stream
+    number = replica.metadata.id
+    settings = replica.settings
+    sink = subscriptions.sink
+    subjects = stream.partition_subjects(number)
     answering = replica.services.answering
     replica.configure_sink(sink)
     sink.shares_envelope_acks, sink.shares_json_acks = answering.shared_acks(stream, number)
@@ -44,7 +47,9 @@ def adjust(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> None:
 
 def listening_rules(replica: ReplicaLog) -> tuple[object, ...]:
     """Return what determines which messages a listener has to hold. It starts over when that changes."""
-    stream, settings, metadata = replica.stream, replica.settings, replica.metadata
+    stream = replica.stream
+    settings = replica.settings
+    metadata = replica.metadata
     return (
         stream.partition_subjects(metadata.id),
         stream.refuses_misplaced_keys and (len(stream.partitions), stream.settings.key_from_subject),
@@ -65,7 +70,8 @@ def describe_refusals(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> 
     """
     if not (refused := subscriptions.refused):
         return "", ""
-    stream, number = replica.stream, replica.metadata.id
+    stream = replica.stream
+    number = replica.metadata.id
     texts = {subject: f"NATS does not deliver {subject!r}: {why}" for subject, why in refused.items()}
     for subject in stream.zero_subjects:
         texts.pop(subject, None)  # only a warning; see `ReplicaManager.zero_subject_warnings`
