@@ -23,7 +23,7 @@ from log_helpers import (
     segments,
 )
 
-from liftbridge._log import MAX_BATCH_BYTES, BatchBuilder, LogSegment, crc32c
+from liftbridge._log import MAX_BATCH_BYTES, BatchBuilder, LogSegment, crc32c, read_frames_backwards
 
 texts = st.text(max_size=40).map(str.encode)
 records = st.builds(
@@ -56,7 +56,7 @@ def test_subscriber_gets_published_messages(tmp_path_factory, published, base, m
     assert found == wanted
     found, offset = [], segment.next_offset
     while offset >= base:
-        frames, offset = segment.read_frames_reverse(offset, base, PREFIX, max_bytes)
+        frames, offset = read_frames_backwards(segment, offset, base, PREFIX, max_bytes)
         found += messages(frames)
     assert found == wanted[::-1]
 

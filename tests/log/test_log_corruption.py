@@ -23,7 +23,14 @@ from log_helpers import (
     segments,
 )
 
-from liftbridge._log import LogSegment, crc32c
+from liftbridge._log import (
+    LogSegment,
+    crc32c,
+    first_offset_since,
+    read_frames_backwards,
+    scan_batches,
+    truncation_boundary,
+)
 from liftbridge.log import CorruptBatchError, Log, LogDamagedError, LogIdentityMismatchError, LogOptions
 from liftbridge.log.index import load_index, read_summary
 
@@ -224,7 +231,7 @@ def test_swapped_batches_in_an_indexed_segment_are_detected(tmp_path, change, lo
     assert log.reader.offset_at_or_after(1000 * min(lost)) == max(lost) + 1
     assert check_past_damage(log, 12) == lost
     with pytest.raises(CorruptBatchError, match="base offset"):
-        log.segments.active.boundary(max(lost))
+        truncation_boundary(log.segments.active, max(lost))
     assert log.maintenance.truncate(max(lost)) == max(lost)
     assert check_past_damage(log, max(lost)) == lost - {max(lost)}
     log.close()
@@ -352,11 +359,14 @@ def test_changed_records_with_valid_checksum_are_handled(tmp_path):
             path.write_bytes(original)
             rewritten(path, position, lambda batch, n=place, v=value: batch.__setitem__(n, v))
             segment = LogSegment(os.open(path, os.O_RDONLY), path, 0)
-            assert segment.scan(len(original)) == ""
+            assert scan_batches(segment, len(original)) == ""
             try:
-                for frames in (segment.read_frames(0, 3, b"")[0], segment.read_frames_reverse(2, 0, b"")[0]):
+                for frames in (
+                    segment.read_frames(0, 3, b"")[0],
+                    read_frames_backwards(segment, 2, 0, b"")[0],
+                ):
                     assert len(list(split_frames(frames))) == 3
-                assert -1 <= segment.offset_at_or_after(1) < 3
+                assert -1 <= first_offset_since(segment, 1) < 3
             except CorruptBatchError as error:
                 assert error.position == position
                 refused += 1

@@ -4,6 +4,7 @@ import time
 
 from log_helpers import PREFIX, Record, batch, messages, open_log, read_all, read_all_reverse, segments
 
+from liftbridge._log import read_frames_backwards
 from liftbridge.log import BatchBuilder
 
 FAR = time.time_ns() + 10**18
@@ -20,7 +21,7 @@ def expiring(log, *expiries):
 def values(log, now):
     active = log.segments.active
     forward, _ = active.read_frames(0, log.next_offset, PREFIX, now=now)
-    backward, _ = active.read_frames_reverse(log.next_offset - 1, 0, PREFIX, now=now)
+    backward, _ = read_frames_backwards(active, log.next_offset - 1, 0, PREFIX, now=now)
     found = [int(message.value) for message in messages(forward)]
     assert [int(message.value) for message in messages(backward)] == found[::-1]
     return found

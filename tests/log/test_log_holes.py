@@ -21,6 +21,7 @@ from log_helpers import (
 from repair_helpers import copied_from, damage_of, repair, spoil
 from rounds import soak
 
+from liftbridge._log import truncation_boundary
 from liftbridge.admin.logs.files import read_records
 from liftbridge.core.epochs import agreed_end
 from liftbridge.log import CorruptBatchError, DiskBandwidthThrottle, ReceivedBatches, given_up_range
@@ -313,7 +314,7 @@ def test_end_of_a_compacted_segment_with_a_damaged_index_is_copied_again(tmp_pat
     first = replica.log.segments.sealed[0]
     os.truncate(index_path(first.path), 50)
     if is_cut:
-        os.truncate(first.path, first.open().boundary(3)[0])
+        os.truncate(first.path, truncation_boundary(first.open(), 3)[0])
     replica.open()
     assert replica.reopen().holes == (((3, first.next_offset),) if is_cut else ())
     repair(replica.log, replica.leader)

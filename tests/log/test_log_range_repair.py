@@ -33,6 +33,7 @@ from repair_helpers import (
 )
 from rounds import calls_of
 
+from liftbridge._log import truncation_boundary
 from liftbridge.log import (
     CorruptBatchError,
     Log,
@@ -120,7 +121,7 @@ def batch_position(log, offset):
     """Where the batch with an offset lies: its file and the position in it."""
     sealed = log.segments.holder(offset)
     opened = sealed.open() if sealed else log.segments.active
-    return opened.path, opened.boundary(offset)[0]
+    return opened.path, truncation_boundary(opened, offset)[0]
 
 
 def lose(log, *offsets):

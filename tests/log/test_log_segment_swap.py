@@ -13,6 +13,7 @@ from log_helpers import PREFIX, SHARED, STREAM, messages, read_all, read_all_rev
 from rounds import soak
 
 import liftbridge.log.maintenance as maintenance_module
+from liftbridge._log import scan_batches
 from liftbridge.log import (
     DiskBandwidthThrottle,
     LogClosedError,
@@ -255,13 +256,12 @@ def test_compacted_segment_with_read_errors_is_not_used(tmp_path, monkeypatch):
     log = build(tmp_path)
     before, there = stored(tmp_path), names(tmp_path)
 
-    class Lying(maintenance_module.LogSegment):
-        def scan(self, size):
-            os.pwrite(self.fd, b"\xff", 4096 + 40)
-            return super().scan(size)
+    def damage_and_scan(segment, size):
+        os.pwrite(segment.fd, b"\xff", 4096 + 40)
+        return scan_batches(segment, size)
 
     with monkeypatch.context() as patch:
-        patch.setattr("liftbridge.log.compaction.LogSegment", Lying)
+        patch.setattr("liftbridge.log.compaction.scan_batches", damage_and_scan)
         with pytest.raises(OSError, match="does not read back"):
             compact(log)
     assert (stored(tmp_path), names(tmp_path)) == (before, there)

@@ -11,6 +11,7 @@ from log_helpers import STREAM, numbered, numbers, open_log, read_all
 from repair_helpers import follow, spoil
 from routers import Routers
 
+from liftbridge._log import truncation_boundary
 from liftbridge.broker.replication.range_transfer import READ_RANGE, LogRepairRequestHandler
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.core.metadata.model import PartitionRecord
@@ -78,7 +79,7 @@ class Cluster:
         log = self.replicas[name].log
         sealed = log.segments.holder(offset)
         segment = sealed.open() if sealed else log.segments.active
-        return segment.path, segment.boundary(offset)[0]
+        return segment.path, truncation_boundary(segment, offset)[0]
 
     def lose(self, name: str, *offsets: int) -> None:
         for path, position in [self.place(name, offset) for offset in offsets]:

@@ -47,6 +47,7 @@ from liftbridge._log import (
     CompactionPass,
     CorruptBatchError,
     LogSegment,
+    scan_batches,
 )
 from liftbridge.log.compaction_state import CompactedSegment, CompactionState, read_state, write_state
 from liftbridge.log.errors import LogClosedError
@@ -412,7 +413,7 @@ class CompactionRun:
                     sync_data(fd)
                     synced = output.end
         output.flush()
-        reason = segment.scan(output.end)
+        reason = scan_batches(segment, output.end)
         wanted = sum(each.sealed.summary.count - each.removed for each in group)
         if reason or segment.end != output.end or segment.count != wanted:
             problem = f"the compacted segment does not read back as it was written ({reason or segment})"

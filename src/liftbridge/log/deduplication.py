@@ -25,6 +25,7 @@ from liftbridge._log import (
     DeduplicationState,
     LogError,
     LogSegment,
+    restore_deduplication,
 )
 from liftbridge.log.range_repair import ReplicaBatchRange, damage_of
 from liftbridge.log.recovery import DamagedLogRange
@@ -59,11 +60,11 @@ def load_deduplication(state: LogState) -> list[DamagedLogRange]:
         try:
             try:
                 segment = open_segment()
-                segment.load_deduplication(deduplication, ids_since, numbers_since)
+                restore_deduplication(segment, deduplication, ids_since, numbers_since)
             except CorruptBatchError:
                 segment = scan()
                 damage.extend(damage_of(segment))
-                segment.load_deduplication(deduplication, ids_since, numbers_since)
+                restore_deduplication(segment, deduplication, ids_since, numbers_since)
         except (LogError, OSError):
             return False
         return not segment.holes

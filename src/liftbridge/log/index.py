@@ -35,7 +35,7 @@ from pathlib import Path
 
 from xxhash import xxh3_128_digest
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment, crc32c
+from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment, crc32c, restore_segment
 from liftbridge.log.files import index_path, replace_log_file
 
 _MAGIC = b"LBINDEX2"
@@ -158,7 +158,7 @@ def load_index(segment: LogSegment, summary: SegmentSummary) -> bool:
     if fields[14] != len(entries):
         return False
     try:
-        segment.load(entries, **vars(summary))
+        restore_segment(segment, entries, **vars(summary))
     except (ValueError, OverflowError):
         return False
     return True

@@ -27,6 +27,7 @@ from liftbridge._log import (
     SEGMENT_HEADER_BYTES,
     CorruptBatchError,
     LogSegment,
+    truncation_boundary,
 )
 from liftbridge.core.offset_ranges import joined, without
 from liftbridge.log.compaction import NO_REMOVAL, CompactionResult, CompactionRun, DeletionRemoval
@@ -204,7 +205,7 @@ class LogMaintenance:
         state = self._state
         old = self._state.shared.open_segments.get(sealed)
         try:
-            position, start = old.boundary(offset)
+            position, start = truncation_boundary(old, offset)
         except CorruptBatchError:
             return
         if old.holes or start <= sealed.base_offset:
@@ -334,7 +335,7 @@ class LogMaintenance:
             if offset > active.next_offset or (
                 offset == active.next_offset
                 and active.end > SEGMENT_HEADER_BYTES
-                and active.boundary(offset)[0] == active.end
+                and truncation_boundary(active, offset)[0] == active.end
                 and all(start < offset for _, start in state.promise.hidden_epochs)
             ):
                 return active.next_offset

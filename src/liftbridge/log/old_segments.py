@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment
+from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment, batch_at
 from liftbridge.core.epochs import ends_of, is_superseded
 from liftbridge.log.compaction_state import STATE_NAME, CompactedSegment, read_state, truncate_state
 from liftbridge.log.erasure import forget_erased_keys
@@ -97,7 +97,7 @@ def _before_truncated_records(segment: LogSegment, promised: ManifestEntry) -> t
     for start, stop, _ in undamaged_parts(segment):
         position = start
         while position < stop:
-            first, next_offset, epoch, _, size = segment.batch_at(position)
+            first, next_offset, epoch, _, size = batch_at(segment, position)
             position += size
             if size > BATCH_HEADER_BYTES:  # it has records
                 if _was_truncated(promised, epoch, first, next_offset):

@@ -30,7 +30,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment, ReceivedBatches, gap_batches
+from liftbridge._log import (
+    SEGMENT_HEADER_BYTES,
+    CorruptBatchError,
+    LogSegment,
+    ReceivedBatches,
+    add_final_hole,
+    batch_at,
+    gap_batches,
+)
 from liftbridge.core.epochs import Epochs
 from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.errors import LogError
@@ -148,7 +156,7 @@ def first_bounds(sealed: Iterable[SealedSegment], active: LogSegment) -> EpochAn
 
 
 def _bounds_at(segment: LogSegment, position: int) -> EpochAndTimestampLimits:
-    _, _, epoch, timestamp, _ = segment.batch_at(position)
+    _, _, epoch, timestamp, _ = batch_at(segment, position)
     return EpochAndTimestampLimits(epoch, timestamp)
 
 
@@ -208,12 +216,12 @@ class SegmentRepairOperation:
         left = []
         if front is not None:
             if start < sealed.next_offset:
-                front.add_final_hole(sealed.next_offset, front.end, MISSING)
+                add_final_hole(front, sealed.next_offset, front.end, MISSING)
             sealed = self.install(sealed, [front])
             left = damage_of(front)
         if added is not None:
             if added.next_offset < sealed.next_offset:
-                added.add_final_hole(sealed.next_offset, added.end, MISSING)
+                add_final_hole(added, sealed.next_offset, added.end, MISSING)
             new = [added]
             if start > sealed.base_offset:  # the old segment ends where the new one begins
                 shorter = replace(sealed, summary=replace(sealed.summary, next_offset=start))

@@ -28,6 +28,7 @@ from typing import Any
 from liftbridge._log import (
     ATTRIBUTE_EXPIRY,
     CLOCK_TOLERANCE_NS,
+    DEFAULT_READ_BYTES,
     ActiveSegmentReader,
     ClockSkewPeriodTable,
     CorruptBatchError,
@@ -35,9 +36,16 @@ from liftbridge._log import (
     LogSegment,
     ReceivedBatches,
     RecordFilter,
+    batch_at,
     first_misplaced,
+    first_offset_since,
     gap_batches,
+    latest_expiry,
     message_digests,
+    read_frames_backwards,
+    read_whole_batches,
+    scan_batches,
+    truncation_boundary,
 )
 from liftbridge.log.errors import LogClosedError, LogError
 from liftbridge.log.files import READ_CHUNK_BYTES, index_path
@@ -54,8 +62,6 @@ from liftbridge.log.segments import (
 from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.summaries import CandidateOffsetRanges, ChunkSummaryStore
 from liftbridge.log.writer import LogWriter
-
-DEFAULT_READ_BYTES = 262144
 
 Framing = bytes | int
 """How a read encodes its records. With bytes, each is a `Message` that also has these encoded fields (stream,
@@ -252,17 +258,16 @@ class LogReader(ActiveSegmentReader):
             if segment is None:
                 continue
             clock = self._expiry_clock(segment, only)
-            read = methodcaller(
-                "read_frames_reverse",
-                offset,
-                lowest,
-                framing,
-                max_bytes,
-                nowait,
-                0,
-                only,
-                clock,
-                self._state.erased_keys,
+            read = partial(
+                read_frames_backwards,
+                offset=offset,
+                floor=lowest,
+                framing=framing,
+                max_bytes=max_bytes,
+                nowait=nowait,
+                only=only,
+                clock=clock,
+                erased=self._state.erased_keys,
             )
             frames, next_offset = self._read_around_damage(segments, offset, segment, nowait, read)
             assert next_offset < offset, "a read must make progress"
@@ -311,7 +316,7 @@ class LogReader(ActiveSegmentReader):
             segment = self._open_segment_at(segments, place, nowait)
             if segment is None:
                 continue
-            read = methodcaller("read_batches", place, epoch, max_bytes, nowait)
+            read = partial(read_whole_batches, offset=place, epoch=epoch, max_bytes=max_bytes, nowait=nowait)
             payload, described = self._read_around_damage(segments, place, segment, nowait, read)
             if described:
                 if described[0][3] == BATCH_HEADER:
@@ -445,9 +450,9 @@ class LogReader(ActiveSegmentReader):
                 return None
             if (segment := self._open_segment_at(segments, offset, nowait=False)) is not None:
                 break
-        position, _ = segment.boundary(offset)
+        position, _ = truncation_boundary(segment, offset)
         while position < segment.end:
-            first, next_offset, _, _, size = segment.batch_at(position)
+            first, next_offset, _, _, size = batch_at(segment, position)
             if next_offset > offset:
                 return (
                     (segment.path, position, segment.read(position, BATCH_HEADER))
@@ -514,7 +519,7 @@ class LogReader(ActiveSegmentReader):
         """
         try:
             opened = self._prepare(self._state.segments, sealed, self._open_segments.get(sealed))
-            return opened.last_expiry(self._clock.certain_errors, self._state.options.compact)
+            return latest_expiry(opened, self._clock.certain_errors, self._state.options.compact)
         except CorruptBatchError:
             return MAX_TIMESTAMP
 
@@ -529,7 +534,7 @@ class LogReader(ActiveSegmentReader):
             return True
         if sealed.older_than == MAX_TIMESTAMP:
             try:
-                found = self._open_segments.get(sealed).offset_at_or_after(last)
+                found = first_offset_since(self._open_segments.get(sealed), last)
             except LogError:
                 return True  # the segment is unreadable, so trust its last timestamp
             sealed.older_than = last if found < 0 else last + 1
@@ -560,7 +565,7 @@ def _scan_incrementally(
     while segment.end < end:
         start = segment.end
         stop = min(end, segment.end + size)
-        segment.scan(stop, stop == end)
+        scan_batches(segment, stop, stop == end)
         spend(segment.end - start)
         if segment.end > start:
             size = READ_CHUNK_BYTES
@@ -576,7 +581,7 @@ def _find_time(timestamp_ns: int, strict: bool, segment: LogSegment) -> int:
 
     With `strict`, raise CorruptBatchError if the correct result may be an offset that was lost to damage.
     """
-    found = segment.offset_at_or_after(timestamp_ns)
+    found = first_offset_since(segment, timestamp_ns)
     for first, next_offset, position, _, reason in segment.holes if strict else ():
         if first < next_offset == (segment.next_offset if found < 0 else found):
             raise CorruptBatchError(segment.path, position, reason, first, next_offset)

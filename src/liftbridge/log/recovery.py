@@ -39,7 +39,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment
+from liftbridge._log import (
+    SEGMENT_HEADER_BYTES,
+    CorruptBatchError,
+    LogSegment,
+    add_final_hole,
+    check_last_batch,
+    find_batch,
+    scan_batches,
+)
 from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError, LogMissingError
 from liftbridge.log.files import (
@@ -195,7 +203,7 @@ def begin_encryption(found: RecoveredLog, stream_id: uuid.UUID, partition: int, 
     path = write_segment(active.path.parent, header, codecs, content)
     before = PreviousBatchInfo.of(found.sealed[-1].summary) if found.sealed else PreviousBatchInfo()
     found.active, _ = open_segment(path, os.O_RDWR, codecs, before)
-    reason = found.active.scan(SEGMENT_HEADER_BYTES + len(content))
+    reason = scan_batches(found.active, SEGMENT_HEADER_BYTES + len(content))
     assert not reason, reason
 
 
@@ -544,8 +552,11 @@ class _LogRecovery:
             )
             self.damage.append(DamagedLogRange(path, segment.end, next_offset, next_offset, why))
         if segment.next_offset < next_offset or reason:
-            segment.add_final_hole(
-                next_offset, max(size, segment.end), reason or "the data before the next file is missing"
+            add_final_hole(
+                segment,
+                next_offset,
+                max(size, segment.end),
+                reason or "the data before the next file is missing",
             )
         sync_data(segment.fileno())
         self._note_holes(segment)
@@ -597,12 +608,12 @@ class _LogRecovery:
         if good and not self.deep and summary is not None and summary.end <= size:
             segment = self._after_checkpoint(segment, summary) or segment
         begin = segment.end
-        reason = segment.scan(size)
+        reason = scan_batches(segment, size)
         self.scanned_bytes += segment.end - begin
         good = good and self._check_data_key(segment)
         is_short = segment.next_offset < self.synced_offset or (summary and segment.end < summary.end)
         must_seal = not good or is_short or segment.end_offset >= 0
-        if must_seal or (segment.end < size and segment.find_batch(segment.end, size) >= 0):
+        if must_seal or (segment.end < size and find_batch(segment, segment.end, size) >= 0):
             self._seal_last(segment, size, reason, summary, good)
             return None
         if segment.end < size:
@@ -625,7 +636,7 @@ class _LogRecovery:
         if not load_index(known, summary):
             return None
         try:
-            known.check_last()
+            check_last_batch(known)
         except CorruptBatchError:
             return None
         return known
@@ -638,11 +649,11 @@ class _LogRecovery:
         found = self._scan_through(segment, size) or reason
         reason = found or "the file is shorter than it was"
         if segment.next_offset < synced_offset:
-            segment.add_final_hole(synced_offset, max(size, segment.end), reason)
+            add_final_hole(segment, synced_offset, max(size, segment.end), reason)
         if segment.next_offset < self.synced_offset:
-            segment.add_final_hole(self.synced_offset, max(size, segment.end), found or MISSING)
+            add_final_hole(segment, self.synced_offset, max(size, segment.end), found or MISSING)
         if segment.next_offset < segment.end_offset:
-            segment.add_final_hole(segment.end_offset, max(size, segment.end), reason)
+            add_final_hole(segment, segment.end_offset, max(size, segment.end), reason)
         if segment.next_offset == segment.base_offset and segment.end == SEGMENT_HEADER_BYTES:
             # No header, no batch, and no evidence of any: the power failed while the file was being created.
             self.truncated_bytes += size

@@ -21,8 +21,8 @@ from bisect import bisect_right
 from collections.abc import Collection
 from contextlib import suppress
 
-from liftbridge._log import UNKNOWN_OFFSET, CorruptBatchError, KeyTable, RecordFilter
-from liftbridge.log.reader import DEFAULT_READ_BYTES, Framing, LogReader
+from liftbridge._log import DEFAULT_READ_BYTES, UNKNOWN_OFFSET, CorruptBatchError, KeyTable, RecordFilter
+from liftbridge.log.reader import Framing, LogReader
 from liftbridge.log.summaries import CandidateOffsetRanges
 
 _LINKED_READ_BYTES = 16384

@@ -18,7 +18,16 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment
+from liftbridge._log import (
+    SEGMENT_HEADER_BYTES,
+    LogSegment,
+    add_final_hole,
+    find_batch,
+    restore_segment,
+    scan_batches,
+    skip_damage,
+    truncation_boundary,
+)
 from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.files import (
     FILE_MODE,
@@ -195,7 +204,7 @@ def rescan_active(active: LogSegment) -> LogSegment:
     next_offset = active.next_offset
     scanned = LogSegment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)
     if _is_another_file(SegmentHeader.decode(scanned.read(0, SEGMENT_HEADER_BYTES)), active.created):
-        scanned.add_final_hole(next_offset, end, _REPLACED_REASON)
+        add_final_hole(scanned, next_offset, end, _REPLACED_REASON)
     else:
         scan_to(scanned, end, next_offset)
     return scanned
@@ -254,7 +263,7 @@ def truncation_point(segment: LogSegment, offset: int) -> tuple[int, int, bool]:
     for first, next_offset, position, _, _ in segment.holes:
         if first <= offset <= next_offset:
             return position, offset, first < offset
-    position, start = segment.boundary(offset)
+    position, start = truncation_boundary(segment, offset)
     return position, start, False
 
 
@@ -301,16 +310,16 @@ def scan_through(segment: LogSegment, size: int, *, last: bool = True) -> str:
     batch, or "" if there are none, or only zeros. Raises OSError.
     """
     while True:
-        reason = segment.scan(size, last)
+        reason = scan_batches(segment, size, last)
         if segment.end >= size:
             return ""
         start = segment.end
         if segment.holes and segment.holes[-1][3] == start:
             start += 1  # skip this batch: it is intact, but does not continue the previous one
-        position = segment.find_batch(start, size)
+        position = find_batch(segment, start, size)
         if position < 0:
             return reason or ("" if is_zero(segment, size) else ZEROS_REASON)
-        segment.skip(position, reason or ZEROS_REASON)
+        skip_damage(segment, position, reason or ZEROS_REASON)
 
 
 def scan_to(
@@ -323,7 +332,7 @@ def scan_to(
     size = min(size, segment.size)
     reason = scan_through(segment, size)
     if segment.next_offset < next_offset or reason:
-        segment.add_final_hole(next_offset, max(size, segment.end), reason or missing)
+        add_final_hole(segment, next_offset, max(size, segment.end), reason or missing)
 
 
 def pieces(segment: LogSegment, start: int, stop: int) -> Iterator[bytes]:
@@ -391,7 +400,7 @@ def _copied(segment: LogSegment, fd: int) -> LogSegment:
     copy = LogSegment(
         fd, segment.path, segment.base_offset, end_offset=segment.end_offset, codec=segment.codec
     )
-    copy.load(segment.index_bytes(), **vars(SegmentSummary.of(segment)))
+    restore_segment(copy, segment.index_bytes(), **vars(SegmentSummary.of(segment)))
     copy.synced_offset = segment.synced_offset
     copy.created = segment.created
     return copy

@@ -23,7 +23,7 @@ from contextlib import suppress
 from math import ceil
 from pathlib import Path
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment
+from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment, scan_batches, truncation_boundary
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.options import SEGMENTS_PER_LIMIT, LogOptions
 from liftbridge.log.segment_swap import cleaned_path
@@ -88,7 +88,7 @@ def first_to_keep(
     first = offsets.start
     if options.retention_max_bytes:
         position = segment.end - (options.retention_max_bytes * _KEPT_FRACTION - later_size)
-        first += bisect_left(offsets, position, key=lambda offset: segment.boundary(offset)[0])
+        first += bisect_left(offsets, position, key=lambda offset: truncation_boundary(segment, offset)[0])
     if options.retention_max_messages:
         # A compacted segment has fewer messages than offsets, so scale the count to an offset range.
         share = (options.retention_max_messages * _KEPT_FRACTION - later_count) / max(segment.count, 1)
@@ -123,7 +123,7 @@ def copy_end(log: LogState, old: LogSegment, position: int, base_offset: int) ->
 
 
 def _verify(new: LogSegment, end: int, path: Path) -> None:
-    if (reason := new.scan(end)) or new.end != end:
+    if (reason := scan_batches(new, end)) or new.end != end:
         raise OSError(
             errno.EIO,
             f"the shortened segment does not read back as it was written ({reason or new})",

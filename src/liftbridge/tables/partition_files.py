@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment
+from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment, first_offset_since
 from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.client._subscribe.subscription import logger
 from liftbridge.client._tables.query import EARLIEST
@@ -151,7 +151,7 @@ class _SegmentRemovedError(Exception):
 def _read_segment(segment: LogSegment, span: PartitionScanCursor, now: int) -> Iterator[bytearray]:
     # Search by time only in an undamaged segment, since the search would skip damage unnoticed.
     if span.since != EARLIEST and not segment.holes:
-        found = segment.offset_at_or_after(span.since)
+        found = first_offset_since(segment, span.since)
         span.skip_to(segment.next_offset if found < 0 else found)
     while not span.done and span.next_offset < segment.next_offset:
         frames, next_offset = segment.read_frames(

@@ -155,7 +155,7 @@ cdef class LogAppender:
                         active.append_gap(received.infos[at].base_offset)
                         known.note_removed(active.next_offset, time.time_ns())
                     stop = end_of_write(state, received, at)
-                    active.append_received(received, at, stop, self._opener)
+                    append_whole_batches(active, received, at, stop, self._opener)
                 except OSError as error:
                     self._note_failed_write(active, error)
                     raise

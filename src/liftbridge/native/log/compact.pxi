@@ -250,8 +250,8 @@ cdef class CompactionPass:
         self.bodies = _SegmentReadContext(segment.codec)
         segment._open_window(&self.w, segment.end, WINDOW_AHEAD, False, self.bodies)
         self.position = segment.end
-        if segment.index_count:
-            self.position = segment.index[segment._entry_at(max(start, segment.base_offset))].position
+        if segment.index.count:
+            self.position = segment.index.entries[segment.index.entry_at(max(start, segment.base_offset))].position
         self.next_offset = segment.base_offset
         self.stopped = -1
         self.next_expiry = INT64_MAX

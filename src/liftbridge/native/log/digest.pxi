@@ -59,12 +59,12 @@ def message_digests(LogSegment segment not None, int64_t first, int64_t limit, s
         limit = segment.next_offset
     if segment.holes:
         limit = segment._readable_until(first, limit)
-    if segment.index_count == 0 or first >= limit:
+    if segment.index.count == 0 or first >= limit:
         return b"", max(first, limit)
     memset(&found, 0, sizeof(found))
     memset(&digests, 0, sizeof(digests))
     segment._open_window(&w, segment.end, WINDOW_AHEAD, False, bodies)
-    position = segment._begin_at(&w, segment._entry_at(first))
+    position = segment._begin_at(&w, segment.index.entry_at(first))
     try:
         with nogil:
             while position < segment.end and next_offset < limit and taken < max_bytes:

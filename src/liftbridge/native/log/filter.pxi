@@ -51,7 +51,7 @@ cdef class RecordFilter(FilterRules):
         self.state.cost = self.passed = 0
         self.first = -1
 
-    cdef void _note(self, const record_list* found, int64_t next_offset, bint reverse) noexcept:
+    cdef void _record_read(self, const record_list* found, int64_t next_offset, bint reverse) noexcept:
         """Record the statistics of a read that returned `found` and continues at offset `next_offset`."""
         cdef const record_ref* last
         self.passed = found.count

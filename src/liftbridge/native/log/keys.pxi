@@ -302,7 +302,9 @@ cdef class _BatchScan:
         self.bodies = _SegmentReadContext(segment.codec)
         segment._readable_until(segment._readable_until(self.first, INT64_MAX), INT64_MAX)  # raises for any hole
         segment._open_window(&self.w, segment.end, WINDOW_AHEAD, False, self.bodies)
-        self.position = segment._begin_at(&self.w, segment._entry_at(self.first)) if segment.index_count else self.w.end
+        self.position = self.w.end
+        if segment.index.count:
+            self.position = segment._begin_at(&self.w, segment.index.entry_at(self.first))
 
     def __dealloc__(self):
         free(self.w.data)

@@ -1,4 +1,4 @@
-# Batches from another server, for `LogSegment.append_received`.
+# Batches from another server, for `append_whole_batches`.
 #
 # Invariant: the constructor of `ReceivedBatches` validates all batches and their order, so later code need not.
 
@@ -10,7 +10,7 @@ cdef extern from "native/shared/no_ack.h" nogil:
 
 
 cdef class ReceivedBatches:
-    """The validated batches that `LogSegment.read_batches` returned on another server.
+    """The validated batches that `read_whole_batches` returned on another server.
 
     Arguments:
         first: the first offset of the range. Offsets between the batches belong to removed messages.

@@ -15,35 +15,23 @@ cdef extern from "native/log/summary.h" nogil:
     bint block_admits(const block_ref* block, const filter_rules* rules)
 
 
-cdef size_t first_entry_from(LogSegment segment, uint64_t position) noexcept:
-    """Return the first index entry at or after a position, or the number of entries."""
-    cdef size_t low = 0, high = segment.index_count, middle
-    while low < high:
-        middle = (low + high) // 2
-        if segment.index[middle].position < position:
-            low = middle + 1
-        else:
-            high = middle
-    return low
-
-
 def chunk_at(LogSegment segment not None, int64_t offset, uint64_t size):
     """Return the chunk that contains `offset`: (number, first offset, position, next offset, next position).
 
     The segment is divided into chunks of about `size` bytes: chunk n begins with the first indexed batch whose file
     position is at least n times `size`. The segment must have at least one batch and no holes.
     """
-    assert segment.index_count and not segment.holes
-    cdef uint64_t number = segment.index[segment._entry_at(offset)].position // size
-    cdef size_t first = first_entry_from(segment, number * size)
-    cdef size_t next_entry = first_entry_from(segment, (number + 1) * size)
-    cdef bint is_last = next_entry == segment.index_count
+    assert segment.index.count and not segment.holes
+    cdef uint64_t number = segment.index.entries[segment.index.entry_at(offset)].position // size
+    cdef size_t first = segment.index.entry_from_position(number * size)
+    cdef size_t next_entry = segment.index.entry_from_position((number + 1) * size)
+    cdef bint is_last = next_entry == segment.index.count
     return (
         number,
-        segment.base_offset + (segment.index[first].relative if first else 0),
-        segment.index[first].position,
-        segment.next_offset if is_last else segment.base_offset + segment.index[next_entry].relative,
-        segment.end if is_last else segment.index[next_entry].position,
+        segment.index.offset_of(first) if first else segment.base_offset,
+        segment.index.entries[first].position,
+        segment.next_offset if is_last else segment.index.offset_of(next_entry),
+        segment.end if is_last else segment.index.entries[next_entry].position,
     )
 
 
@@ -53,10 +41,10 @@ def summarise(LogSegment segment not None, uint64_t position, uint64_t stop):
     cdef batch_info info
     cdef const uint8_t* batch
     cdef const uint8_t* records
-    cdef size_t entry = first_entry_from(segment, position), size
+    cdef size_t entry = segment.index.entry_from_position(position), size
     cdef _SegmentReadContext bodies = _SegmentReadContext(segment.codec)
     cdef list blocks = []
-    if entry == segment.index_count or stop > segment.end:
+    if entry == segment.index.count or stop > segment.end:
         raise ValueError(f"{segment.path} has no batches from byte {position} to {stop}")
     cdef summary_block* block = <summary_block*>malloc(sizeof(summary_block))
     if block == NULL:

@@ -52,7 +52,7 @@ cdef class ActiveSegmentReader:
         self._writer.used = True
         return active
 
-    def read_frames(self, offset, limit, framing, max_bytes=262144, nowait=False, only=None):
+    def read_frames(self, offset, limit, framing, max_bytes=READ_BYTES, nowait=False, only=None):
         cdef LogSegment active = self.active_with(offset)
         state = <object> self._state
         if active is not None and only is None and not (active.attributes & BATCH_EXPIRY or state.erased):
@@ -64,13 +64,13 @@ cdef class ActiveSegmentReader:
                 pass  # the subclass locates the damage
         return (<object> self)._read_frames(offset, limit, framing, max_bytes, nowait, only)
 
-    def read_batches(self, offset, epoch, max_bytes=262144, nowait=False):
+    def read_batches(self, offset, epoch, max_bytes=READ_BYTES, nowait=False):
         cdef LogSegment active = self._state.active
         if not self._state.closed and offset >= active.next_offset and epoch >= active.last_epoch:
             return b"", []  # the replica is up to date, so do not reopen an idle log's file
         if (active := self.active_with(offset)) is not None:
             try:
-                read = active.read_batches(offset, epoch, max_bytes, nowait)
+                read = read_whole_batches(active, offset, epoch, max_bytes, nowait)
                 if read[1] and read[1][0][3] > BATCH_HEADER:  # a control batch may have to be trimmed
                     return read
             except CorruptBatchError:

@@ -23,7 +23,7 @@ from fuzz_targets.encodings import NOT_UTF8, Encoder, field
 from fuzz_targets.memory import scratch
 from fuzz_targets.script import Script
 from fuzz_targets.strict_protobuf import parse
-from liftbridge._log import BatchBuilder, GoServerLogParser, LogSegment, crc32c
+from liftbridge._log import BatchBuilder, GoServerLogParser, LogSegment, crc32c, read_frames_backwards
 from liftbridge.broker.partitions.appended_copies import _add as add_copy
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.stream_state.messages import decode_stored
@@ -98,7 +98,7 @@ def read_back(builder: BatchBuilder) -> list[Content]:
     segment.append(builder, 0)
     frames, _ = segment.read_frames(0, builder.count, b"", now=1)
     batch, _ = segment.read_frames(0, builder.count, LIMIT, now=1)
-    reverse, _ = segment.read_frames_reverse(builder.count, 0, b"", now=1)
+    reverse, _ = read_frames_backwards(segment, builder.count, 0, b"", now=1)
     stored = segment.read(layout.FIRST_POSITION, builder.size)
     records = list(layout.parse_records(layout.parse_batch_header(stored), stored[80:]))
     contents = [(each.key or b"", each.value or b"", user_headers(each.headers)) for each in records]
