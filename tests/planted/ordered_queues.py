@@ -15,6 +15,6 @@ ORDERED_QUEUES = (
     ),
     Bug(
         "new-leader-forgets-the-keys-of-open-jobs",
-        [Edit("core/queues/stored.py", "state.order.add_unidentified([*jobs.plain, *jobs.tracked])", "pass")],
+        [Edit("core/queues/stored.py", "state.order.add_without_keys([*jobs.plain, *jobs.tracked])", "pass")],
     ),
 )

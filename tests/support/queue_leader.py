@@ -55,12 +55,14 @@ class Leader:
 
     def deliver(self):
         delivered = {}
-        while wanted := self.queue.wanted():
-            offsets = [offset for offset in range(*wanted) if self.keys[offset : offset + 1] != " "]
-            keys = [ord(key) - ord("-") for key in self.keys[slice(*wanted)] if key != " "]
+        while plan := self.queue.plan_next_read():
+            offsets = [
+                offset for offset in range(plan.first, plan.stop) if self.keys[offset : offset + 1] != " "
+            ]
+            keys = [ord(key) - ord("-") for key in self.keys[plan.first : plan.stop] if key != " "]
             dues = {offset: self.dues[offset] for offset in offsets if offset in self.dues}
             self.offsets_read += len(offsets)
-            for share in self.queue.offer(*wanted, offsets, dues, self.now, keys):
+            for share in self.queue.offer(plan, plan.stop, offsets, dues, self.now, keys):
                 delivered.setdefault(share.call.worker.id, []).extend(share.offsets)
         return delivered
 

@@ -64,7 +64,7 @@ class Stream:
             answers = [
                 each.queue.isolation.answer(asking.partition, polled, each.now.steady) for each in others
             ]
-            asking.note_answers(polled, set(itertools.chain(*answers)))
+            asking.record_answers(polled, set(itertools.chain(*answers)))
         self.running = {job: steps + 1 for job, steps in self.running.items()}
         if any(steps >= self.fuse for job, steps in self.running.items() if job in self.deadly):
             for leader, call in zip(self.leaders, self.calls, strict=True):

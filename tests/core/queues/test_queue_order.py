@@ -9,6 +9,7 @@ from queue_leader import Leader, started
 from liftbridge.core.queues import commands
 from liftbridge.core.queues.core import MAX_BEHIND_KEYS
 from liftbridge.core.queues.delays import SECOND
+from liftbridge.core.queues.reads import ReadKind
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
 
@@ -225,13 +226,14 @@ def test_search_for_removed_jobs_does_not_wait_for_unreadable_dead_letters():
     queue.revive({0: 0, 1: 1})
     assert settle(leader) == []
     leader.send(call, retry=[pb.Failure(offset=2, after_ms=3_600_000)])
-    assert queue.wanted() == (2, 3)
-    queue.offer(2, 3, [], {}, leader.now, [])  # the message has expired
+    plan = queue.plan_next_read()
+    assert plan == (ReadKind.REMOVAL_SEARCH, 2, 3)
+    queue.offer(plan, 3, [], {}, leader.now, [])  # the message has expired
     leader.write()
     queue.end = 4
-    assert queue.wanted() == (0, 2)
+    assert queue.plan_next_read() == (ReadKind.REMOVAL_SEARCH, 0, 2)
     queue.postpone([0, 1], leader.now.wall + SECOND)
-    assert queue.wanted() == (3, 4)
+    assert queue.plan_next_read() == (ReadKind.NEW_JOBS, 3, 4)
 
 
 def test_one_removed_job_does_not_have_its_whole_line_read():

@@ -28,7 +28,8 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
 from liftbridge.core.metadata.erasures import ERASED_KEY
 from liftbridge.core.metadata.validation import shown
-from liftbridge.core.queues.core import MAX_READ_GAP, QueueStateMachine
+from liftbridge.core.queues.core import QueueStateMachine
+from liftbridge.core.queues.reads import MAX_READ_GAP
 from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.net.rpc.errors import status_of
 from liftbridge.proto import api_pb2, queue_pb2

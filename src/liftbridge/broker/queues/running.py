@@ -42,6 +42,7 @@ from liftbridge.core.metadata.validation import shown
 from liftbridge.core.queues.core import MAX_BEHIND_KEYS, MAX_DELAYED, QueueStateMachine
 from liftbridge.core.queues.delays import SECOND, due_time
 from liftbridge.core.queues.jobs import NO_LETTER
+from liftbridge.core.queues.reads import ReadKind, ReadPlan
 from liftbridge.core.queues.state import ClockReading, WorkerCallState
 from liftbridge.core.queues.stored import FORMAT_LEVEL
 from liftbridge.core.queues.table import Answer, Request
@@ -295,45 +296,45 @@ class RunningQueue:
         core = self.core
         partition = self.partition
         for _ in range(READS_PER_STEP):
-            if (wanted := core.wanted()) is None:
+            if (plan := core.plan_next_read()) is None:
                 return
-            if wanted[0] != core.state.next or core.state.jobs.ready or core.state.jobs.suspects:
+            if plan.kind is not ReadKind.NEW_JOBS:
                 break
             try:
                 frames, next_offset = partition.log.reader.read_frames(
-                    *wanted, partition.prefix, READ_BYTES, nowait=True
+                    plan.first, plan.stop, partition.prefix, READ_BYTES, nowait=True
                 )
             except (OSError, LogError):  # `_read` repeats the read and handles the error
                 break
-            self._deliver(wanted[0], min(next_offset, wanted[1]), frames)
+            self._deliver(plan, min(next_offset, plan.stop), frames)
         self._reading = True
         self._to_read.set()
 
     async def _read(self) -> None:
         while True:
             await self._to_read.wait()
-            while self.runs and self._leased and (wanted := self.core.wanted()) is not None:
-                await self._read_and_deliver(*wanted)
+            while self.runs and self._leased and (plan := self.core.plan_next_read()) is not None:
+                await self._read_and_deliver(plan)
                 self.step()
                 await trio.lowlevel.checkpoint()
             self._reading = False
 
-    async def _read_and_deliver(self, first: int, limit: int) -> None:
+    async def _read_and_deliver(self, plan: ReadPlan) -> None:
         """Handle one read. Its messages are freed on return, so that an idle queue keeps none."""
         core = self.core
-        redeliveries = core.to_read(first, limit)
+        redeliveries = core.jobs_to_read(plan, plan.stop)
         try:
-            frames, next_offset = await self.read(first, limit, redeliveries)
+            frames, next_offset = await self.read(plan.first, plan.stop, redeliveries)
         except DeadLettersUnavailableError as error:
             core.postpone(error.offsets, time.time_ns() + int(RETRY_DELAY * SECOND))
-            if core.state.order.unidentified:  # no job can be delivered without the keys of these
+            if core.state.order.open_without_keys:  # no job can be delivered without the keys of these
                 await trio.sleep(RETRY_DELAY)
             return
         # A dead job may have been retried during the read, and its message may survive only as a dead letter.
         # Repeat the read in that case, or the job would be counted as removed.
-        late = set(self._with_letters(core.to_read(first, next_offset))).difference(redeliveries)
+        late = set(self._with_letters(core.jobs_to_read(plan, next_offset))).difference(redeliveries)
         if self.runs and self._leased and not late:
-            self._deliver(first, next_offset, frames)
+            self._deliver(plan, next_offset, frames)
 
     def _with_letters(self, offsets: Iterable[int]) -> list[int]:
         tracked = self.core.state.jobs.tracked.keys() & offsets
@@ -357,14 +358,14 @@ class RunningQueue:
         jobs.sort(key=lambda job: job.offset)
         return b"".join(message_frame(job.SerializeToString()) for job in jobs), next_offset
 
-    def _deliver(self, first: int, next_offset: int, frames: bytes) -> None:
+    def _deliver(self, plan: ReadPlan, next_offset: int, frames: bytes) -> None:
         core = self.core
         replica_log = self.partition.replica_log
         encoded, offsets, positions, dues, delays, keys = read_jobs(frames, with_keys=core.state.ordered)
         moment = now()
-        if delays and first == core.state.next:
+        if delays and plan.first == core.state.next:
             core.state.longest_delays.add(delays, moment.wall)
-        for call, part, deliveries in core.offer(first, next_offset, offsets, dues, moment, keys):
+        for call, part, deliveries in core.offer(plan, next_offset, offsets, dues, moment, keys):
             begin = bisect_left(offsets, part[0])
             stop = begin + len(part)
             if offsets[stop - 1] == part[-1]:
@@ -441,7 +442,7 @@ class RunningQueue:
             with trio.move_on_after(ISOLATION_POLL_INTERVAL if self._polled else math.inf):
                 await self._to_poll.wait()
             self._polled = isolation.poll()
-            isolation.note_answers(self._polled, await self._services.polls.poll(self.name, self._polled))
+            isolation.record_answers(self._polled, await self._services.polls.poll(self.name, self._polled))
             self.step()
 
     # -- storing -----------------------------------------------------------------------------------------

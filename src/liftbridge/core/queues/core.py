@@ -1,7 +1,7 @@
 """The leader's state machine for a queue in one partition: decides what to read and which worker gets it.
 
 `leases.py` has the other half, the bookkeeping of workers and results. The caller does all I/O. It passes on
-worker requests, reads the range returned by `wanted` and hands it to `offer`, stores the result of
+worker requests, makes the read that `plan_next_read` returns and passes it to `offer`, stores the result of
 `begin_write`, stores dead letters for the jobs returned by `dying`, and calls `tick` regularly. After each
 step it sends responses to the calls in `updates`.
 
@@ -25,6 +25,7 @@ from typing import NamedTuple
 from liftbridge.core.queues.jobs import NO_LETTER, between, remove_sorted
 from liftbridge.core.queues.leases import JobLeaseTracker
 from liftbridge.core.queues.order import NO_KEY
+from liftbridge.core.queues.reads import ReadKind, ReadPlan
 from liftbridge.core.queues.removals import RemovedJobSearch
 from liftbridge.core.queues.spans import LEAD_TIME, DelayedJobOffsetRange
 from liftbridge.core.queues.state import ClockReading, QueueState, WorkerCallState
@@ -38,8 +39,6 @@ MAX_DELAYED = 1_000_000
 MAX_BEHIND_KEYS = 1_000_000
 # One read looks up the keys of at most this many jobs.
 KEYS_PER_READ = 4096
-# Jobs to be redelivered are fetched in one read if their offsets are at most this far apart.
-MAX_READ_GAP = 64
 
 _held = attrgetter("held")
 
@@ -67,8 +66,8 @@ class QueueStateMachine(JobLeaseTracker):
         self.use_spans = True
         self._read_factor = 1  # multiplies the read size; grows while reads find nothing to deliver
         self._begin = self._purged = 0
-        # Unidentified jobs that workers hold, but that cannot own a key. Either the message is gone, or the
-        # queue became ordered while another job of the key was running. Deliveries wait for these jobs.
+        # Jobs that workers hold, but that cannot own a key. Either the message is gone, or the queue became
+        # ordered while another job of the key was running. Deliveries wait for these jobs.
         self._unordered: set[int] = set()
         self._removals = RemovedJobSearch(self._jobs, self._order)
 
@@ -103,98 +102,138 @@ class QueueStateMachine(JobLeaseTracker):
     def _room(self) -> int:
         return sum([worker.room for worker in self._available]) if self._delivers else 0
 
-    def wanted(self) -> tuple[int, int] | None:
-        """Return the offset range to read next, or None if no job can be delivered now."""
+    def plan_next_read(self) -> ReadPlan | None:
+        """Return the read to make next, or None if no job can be delivered now.
+
+        This also begins the searches and the trials of suspects that are due.
+        """
+        now = self._ticked.steady
+        may_read_keys = self._delivers and self._workers
+        if self._order.open_without_keys:
+            unread = self._next_without_keys() if may_read_keys else []
+            return ReadPlan.covering(ReadKind.OPEN_JOB_KEYS, unread) if unread else None
+        if self.state.ordered and may_read_keys:
+            if not self._removals.unread:
+                self._removals.begin_round(now)
+            if self._removals.unread:
+                return ReadPlan.covering(ReadKind.REMOVAL_SEARCH, self._removals.unread[:KEYS_PER_READ])
+        if self._jobs.suspects or self.isolation.trials:
+            self.isolation.advance(self._available, now)
+            if self._delivers and (batch := self.isolation.next_batch(self.written)) is not None:
+                return ReadPlan.covering(ReadKind.SUSPECTS, batch[1])
+        return self._plan_for_free_workers()
+
+    def _plan_for_free_workers(self) -> ReadPlan | None:
         jobs = self._jobs
         spans = self.state.spans
+        backlog = self._order.backlog_without_keys
         first = self.state.next
-        if self._order.unidentified:
-            unread = self._next_unidentified() if self._delivers and self._workers else []
-            return _nearby(unread) if unread else None
-        if self.state.ordered and self._delivers and self._workers:
-            if not self._removals.unread:
-                self._removals.begin_round(self._ticked.steady)
-            if self._removals.unread:
-                return _nearby(self._removals.unread[:KEYS_PER_READ])
-        if jobs.suspects or self.isolation.trials:
-            self.isolation.advance(self._available, self._ticked.steady)
-            if self._delivers and (batch := self.isolation.next_batch(self.written)) is not None:
-                return _nearby(batch[1])
-        has_jobs = jobs.ready or first < self.end or jobs.deferred or spans.count or self._order.unlined
+        has_jobs = jobs.ready or first < self.end or jobs.deferred or spans.count or backlog
         if not has_jobs or not (room := self._room()):
             return None
         span = spans.next_due(self._ticked.wall) if self.vacancies else None
         if jobs.deferred and not jobs.ready and span is None:
             jobs.undefer(first if first < self.end and self.vacancies else math.inf)
         if jobs.ready:
-            return _nearby(jobs.ready[:room])
-        if self._order.unlined:
-            return _nearby(self._order.unlined[:KEYS_PER_READ])
+            return ReadPlan.covering(ReadKind.READY_JOBS, jobs.ready[:room])
+        if backlog:
+            return ReadPlan.covering(ReadKind.BACKLOG_KEYS, backlog[:KEYS_PER_READ])
         if span is not None:
-            return span.first, span.end
+            return ReadPlan(ReadKind.DELAYED_SPAN, span.first, span.end)
         if first >= self.end or not self.vacancies:
             return None
-        return first, min(self.end, first + room * self._read_factor)
+        return ReadPlan(ReadKind.NEW_JOBS, first, min(self.end, first + room * self._read_factor))
 
-    def to_read(self, first: int, stop: int) -> list[int]:
-        """Return the jobs in a range whose messages `offer` needs."""
-        if self._order.unidentified:
-            return between(self._order.unidentified, first, stop)
+    def jobs_to_read(self, plan: ReadPlan, stop: int) -> list[int]:
+        """Return the open jobs below `stop` whose messages `offer` needs from a read."""
+        if plan.kind is ReadKind.OPEN_JOB_KEYS:
+            return between(self._order.open_without_keys, plan.first, stop)
         waiting = self._jobs.ready, self._jobs.suspects, self._removals.unread
-        return [offset for each in waiting for offset in between(each, first, stop)]
+        return [offset for each in waiting for offset in between(each, plan.first, stop)]
 
     def offer(
         self,
-        first: int,
+        plan: ReadPlan,
         next_offset: int,
         offsets: list[int],
         dues: Mapping[int, int | str],
         now: ClockReading,
         keys: Sequence[int] = (),
     ) -> list[JobAssignment]:
-        """Assign the messages of a read to workers. The queue may have changed since `wanted` was called.
+        """Take the result of a planned read, and return the jobs that it assigns to workers.
+
+        The queue may have changed since the read was planned, so each kind checks that it is still needed.
 
         Arguments:
-            first, next_offset: the range that was read.
-            offsets: the offsets of all messages in the range, in ascending order.
+            next_offset: the offset at which the read ended.
+            offsets: the offsets of all messages that were read, in ascending order.
             dues: the result of `delays.due_time` for each message with a delay header.
             keys: in an ordered queue, the hash of each message's key, or NO_KEY.
         """
-        jobs = self._jobs
-        order = self._order
-        if order.unidentified:
-            if self._delivers:
-                self._identify(first, next_offset, dict(zip(offsets, keys, strict=True)))
-            return []
-        if self._removals.unread and first <= self._removals.unread[0] < next_offset:
-            if removed := self._removals.record_read(next_offset, offsets, now.steady):
-                self._drop_waiting(removed)
-            return []
-        if order.unlined and first <= order.unlined[0] < next_offset and self._delivers:
-            self._rebuild_lines(next_offset, dict(zip(offsets, keys, strict=True)))
-        if dues and self.state.ordered:
-            self._apply_late_delays(between(jobs.ready, first, next_offset), dues, now)
-        if self._taken_back and not self._taken_back.keys().isdisjoint(self.to_read(first, next_offset)):
-            # A new leader would let the previous worker keep the job, beside the one that gets it now.
+        first = plan.first
+        if bool(self._order.open_without_keys) != (plan.kind is ReadKind.OPEN_JOB_KEYS):
+            return []  # until the keys of all open jobs are known, no other read is of use
+        match plan.kind:
+            case ReadKind.OPEN_JOB_KEYS:
+                self._assign_keys(first, next_offset, dict(zip(offsets, keys, strict=True)))
+            case ReadKind.REMOVAL_SEARCH:
+                self._continue_removal_search(first, next_offset, offsets, now)
+            case ReadKind.SUSPECTS:
+                return self._offer_suspects(plan, next_offset, offsets)
+            case ReadKind.READY_JOBS:
+                return self._offer_ready_jobs(plan, next_offset, offsets, dues, now)
+            case ReadKind.BACKLOG_KEYS:
+                self._rebuild_lines(first, next_offset, offsets, keys)
+                return self._offer_ready_jobs(plan, next_offset, offsets, dues, now)
+            case ReadKind.DELAYED_SPAN:
+                if (span := self.state.spans.starting_at(first)) is not None:
+                    self.unpack(span, next_offset, dues, now.wall + LEAD_TIME, now)
+            case ReadKind.NEW_JOBS:
+                if first == self.state.next:
+                    return self._offer_new_jobs(next_offset, offsets, keys, dues, now)
+        return []
+
+    def _store_taken_back_first(self, plan: ReadPlan, next_offset: int) -> None:
+        """Hold deliveries back if a read has a job whose removal from its previous worker is not stored.
+
+        A new leader would let that worker keep the job, beside the one that gets it now.
+        """
+        if self._taken_back and not self._taken_back.keys().isdisjoint(self.jobs_to_read(plan, next_offset)):
             self.store_before_delivering()
+
+    def _offer_ready_jobs(
+        self,
+        plan: ReadPlan,
+        next_offset: int,
+        offsets: list[int],
+        dues: Mapping[int, int | str],
+        now: ClockReading,
+    ) -> list[JobAssignment]:
+        jobs = self._jobs
+        if dues and self.state.ordered:
+            self._apply_late_delays(between(jobs.ready, plan.first, next_offset), dues, now)
+        self._store_taken_back_first(plan, next_offset)
         room = self._room()
-        if jobs.suspects and (shares := self._offer_suspects(first, next_offset, offsets)) is not None:
-            return shares
-        if (span := self.state.spans.starting_at(first)) is not None:
-            self.unpack(span, next_offset, dues, now.wall + LEAD_TIME, now)
-            return []
-        begin = bisect_left(jobs.ready, first)
+        begin = bisect_left(jobs.ready, plan.first)
         stop = bisect_left(jobs.ready, next_offset)
-        if begin < stop:
-            if missing := set(jobs.ready[begin:stop]).difference(offsets):
-                self._note_removed(missing)
-            stop = min(stop - len(missing), begin + room)
-            chosen = jobs.ready[begin:stop]
-            del jobs.ready[begin:stop]
-            redelivery = not self._released.issuperset(chosen)
-            self._released.difference_update(chosen)
-            return self._assign(chosen, redelivery=redelivery)
-        if first != self.state.next or not room or order.unlined:
+        if missing := set(jobs.ready[begin:stop]).difference(offsets):
+            self._drop_removed(missing)
+        stop = min(stop - len(missing), begin + room)
+        chosen = jobs.ready[begin:stop]
+        del jobs.ready[begin:stop]
+        redelivery = not self._released.issuperset(chosen)
+        self._released.difference_update(chosen)
+        return self._assign(chosen, redelivery=redelivery)
+
+    def _offer_new_jobs(
+        self,
+        next_offset: int,
+        offsets: list[int],
+        keys: Sequence[int],
+        dues: Mapping[int, int | str],
+        now: ClockReading,
+    ) -> list[JobAssignment]:
+        if not (room := self._room()) or self._order.backlog_without_keys:
             return []
         chosen = self._open_new_jobs(next_offset, offsets, keys, dues, room, now)
         self._read_factor = 1 if chosen else min(self._read_factor * 4, 4096)
@@ -203,17 +242,15 @@ class QueueStateMachine(JobLeaseTracker):
             return []
         return self._assign(chosen, redelivery=False)
 
-    def _offer_suspects(self, first: int, next_offset: int, offsets: list[int]) -> list[JobAssignment] | None:
-        """Assign jobs that are suspected of crashing workers to an isolated worker.
-
-        Returns None if the range that was read has no suspect that an isolated worker can take now.
-        """
+    def _offer_suspects(self, plan: ReadPlan, next_offset: int, offsets: list[int]) -> list[JobAssignment]:
+        """Assign jobs that are suspected of crashing workers to an isolated worker, if one can take them."""
+        self._store_taken_back_first(plan, next_offset)
         batch = self.isolation.next_batch(self.written) if self._delivers else None
-        if batch is None or not (asked := between(batch[1], first, next_offset)):
-            return None
+        if batch is None or not (asked := between(batch[1], plan.first, next_offset)):
+            return []
         trial = batch[0]
         missing = set(asked).difference(offsets)
-        self._note_removed(missing)
+        self._drop_removed(missing)
         chosen = [offset for offset in asked if offset not in missing]
         self._jobs.withdraw(set(chosen))
         trial.batch.update(chosen)
@@ -268,7 +305,9 @@ class QueueStateMachine(JobLeaseTracker):
                 if due and isinstance(due, int):
                     # A small number of delayed jobs is cheaper to keep in memory than to read again.
                     many = self.use_spans and len(jobs.delayed) >= self.max_open // 10
-                    if state.spans.offer(offset, due, now.wall, wanted=many and not known and key == NO_KEY):
+                    if state.spans.offer(
+                        offset, due, now.wall, eligible=many and not known and key == NO_KEY
+                    ):
                         continue
                 if known:
                     state.ahead.remove(offset)
@@ -329,7 +368,7 @@ class QueueStateMachine(JobLeaseTracker):
                 if redelivery:
                     worker.flagged = worker.flagged & worker.reserve | set(part)
                 del self._available[worker]
-                self._note_room(worker)
+                self._update_availability(worker)
                 shares.append(
                     JobAssignment(
                         call, part, [self._jobs.failures(o) + 1 for o in part] if redelivery else ()
@@ -341,37 +380,40 @@ class QueueStateMachine(JobLeaseTracker):
 
     def awaited_jobs(self) -> list[int]:
         """Return the jobs outside of the order that have to end before an ordered queue delivers again."""
-        return sorted(self._unordered & self._held_unidentified()) if self._unordered else []
+        return sorted(self._unordered & self._held_without_keys()) if self._unordered else []
 
-    def _held_unidentified(self) -> set[int]:
+    def _held_without_keys(self) -> set[int]:
         held = (offset for worker in self._workers.values() for offset in worker.started | worker.reserve)
-        return set(filter(self._order.is_unidentified, held))
+        return set(filter(self._order.lacks_key, held))
 
-    def _next_unidentified(self) -> list[int]:
+    def _next_without_keys(self) -> list[int]:
         """Return the open jobs that get their keys next. Those that workers hold come first."""
-        held = self._held_unidentified()
+        held = self._held_without_keys()
         self._unordered &= held
-        return sorted(held - self._unordered) if held else self._order.unidentified[:KEYS_PER_READ]
+        return sorted(held - self._unordered) if held else self._order.open_without_keys[:KEYS_PER_READ]
 
-    def _identify(self, first: int, next_offset: int, keys: Mapping[int, int]) -> None:
-        """Make the unidentified jobs of a read the owners of their keys, or park them."""
+    def _assign_keys(self, first: int, next_offset: int, keys: Mapping[int, int]) -> None:
+        """Make the open jobs of a read the owners of their keys, or park them."""
         jobs = self._jobs
         order = self._order
-        unread = self._next_unidentified()
+        unread = self._next_without_keys() if self._delivers else []
         if not unread or unread[0] < first:
             return
         found = between(unread, first, next_offset)
         others = {each for each in found if each not in keys or not order.acquire(each, keys[each])}
-        self._unordered |= others & self._held_unidentified()
-        remove_sorted(order.unidentified, set(found) - self._unordered)
+        self._unordered |= others & self._held_without_keys()
+        remove_sorted(order.open_without_keys, set(found) - self._unordered)
         waiting = others - self._unordered - jobs.dying.keys()
         jobs.withdraw(waiting)
         for offset in sorted(waiting & keys.keys()):
             order.park(offset, keys[offset])
-        self._note_removed(waiting - keys.keys())
+        self._drop_removed(waiting - keys.keys())
 
-    def _rebuild_lines(self, next_offset: int, keys: Mapping[int, int]) -> None:
-        free, missing = self._order.rebuild_lines(next_offset, keys)
+    def _rebuild_lines(self, first: int, next_offset: int, offsets: list[int], keys: Sequence[int]) -> None:
+        backlog = self._order.backlog_without_keys
+        if not (backlog and first <= backlog[0] < next_offset and self._delivers):
+            return
+        free, missing = self._order.rebuild_lines(next_offset, dict(zip(offsets, keys, strict=True)))
         self._open_ready(free)
         self._count_removed(len(missing), lost=0)
         if missing:
@@ -405,7 +447,7 @@ class QueueStateMachine(JobLeaseTracker):
         jobs = self._jobs
         state = self.state
         waiting = (*between(jobs.ready, 0, begin), *jobs.suspects, *jobs.deferred, *jobs.delayed)
-        self._note_removed({each for each in waiting if each < begin and self.letter_of(each) == NO_LETTER})
+        self._drop_removed({each for each in waiting if each < begin and self.letter_of(each) == NO_LETTER})
         for span in [each for each in state.spans if each.end <= begin]:
             state.spans.remove(span)
             self._count_removed(span.count, lost=span.count if span.end > purged else 0)
@@ -467,13 +509,22 @@ class QueueStateMachine(JobLeaseTracker):
         for offset in ready:
             self._jobs.delay(offset, due)
 
+    def _continue_removal_search(
+        self, first: int, next_offset: int, offsets: list[int], now: ClockReading
+    ) -> None:
+        unread = self._removals.unread
+        if not (unread and first <= unread[0] < next_offset):
+            return
+        if removed := self._removals.record_read(next_offset, offsets, now.steady):
+            self._drop_waiting(removed)
+
     def _drop_waiting(self, removed: set[int]) -> None:
         """Drop the jobs that `removals.py` has found, unless they have ended or a worker holds them."""
         self._count_removed(self._order.discard_from_lines(self._removals.keys_in_round, removed), lost=0)
         ready = removed.intersection(between(self._jobs.ready, min(removed), max(removed) + 1))
-        self._note_removed(ready | (removed & self._jobs.delayed) | (self._order.parked.keys() & removed))
+        self._drop_removed(ready | (removed & self._jobs.delayed) | (self._order.parked.keys() & removed))
 
-    def _note_removed(self, offsets: set[int]) -> None:
+    def _drop_removed(self, offsets: set[int]) -> None:
         if offsets and self.state.ordered:
             self._removals.look_behind(offsets)
         self._jobs.withdraw(offsets)
@@ -528,7 +579,7 @@ class QueueStateMachine(JobLeaseTracker):
             del letters.recent[oldest]
             letters.unknown_below = max(letters.unknown_below, oldest + 1)
         self._finish(set(stored))
-        self._note_removed(set(removed))
+        self._drop_removed(set(removed))
         letters.until = max(letters.until, until)
         self._counts.dead += len(stored)
         self._counts.dead_letters += len(stored)
@@ -574,13 +625,3 @@ class QueueStateMachine(JobLeaseTracker):
         self._counts.dead = 0
         self.skip_letters(self.state.letters.until)
         return count
-
-
-def _nearby(offsets: Sequence[int]) -> tuple[int, int]:
-    """Return an offset range that covers the sorted `offsets` up to the first gap above `MAX_READ_GAP`."""
-    last = offsets[0]
-    for offset in offsets[1:]:
-        if offset - last > MAX_READ_GAP:
-            break
-        last = offset
-    return offsets[0], last + 1

@@ -166,7 +166,7 @@ class PoisonJobIsolator:
         """
         return {worker.id: trial.begun for worker, trial in self.trials.items()}
 
-    def note_answers(self, polled: Collection[str], busy: Collection[str]) -> None:
+    def record_answers(self, polled: Collection[str], busy: Collection[str]) -> None:
         """Record which of the `polled` workers may still hold jobs in other partitions (`busy`)."""
         for worker, trial in self.trials.items():
             if worker.id in polled:
@@ -184,7 +184,7 @@ class PoisonJobIsolator:
         for worker, trial in list(self.trials.items()):
             if worker.id in polled and not trial.begun and (polled[worker.id] or partition < self.partition):
                 self.end(worker)
-        workers = self._note_changed(before | polled.keys())
+        workers = self._update_workers(before | polled.keys())
         return [
             worker.id
             for worker in workers
@@ -197,9 +197,9 @@ class PoisonJobIsolator:
         for partition, (names, until) in list(self._reserved.items()):
             if now > until:
                 del self._reserved[partition]
-                self._note_changed(names)
+                self._update_workers(names)
 
-    def _note_changed(self, names: Iterable[str]) -> list[WorkerState]:
+    def _update_workers(self, names: Iterable[str]) -> list[WorkerState]:
         workers = [self._state.workers[name] for name in sorted(names) if name in self._state.workers]
         for worker in workers:
             self._changed(worker)

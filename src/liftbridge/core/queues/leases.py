@@ -60,7 +60,7 @@ class JobLeaseTracker:
         self.state = state
         self.max_open = max_open
         self.end = end
-        self.isolation = PoisonJobIsolator(state, self._note_room, now.steady)
+        self.isolation = PoisonJobIsolator(state, self._update_availability, now.steady)
         self.updates: dict[WorkerCallState, None] = {}
         self.changed = self.urgent = False
         self.begun = self.written = 0
@@ -156,18 +156,18 @@ class JobLeaseTracker:
             call.credit = request.credit
         if request.extend or call.lost:
             self.updates[call] = None
-        self._note_room(worker)
+        self._update_availability(worker)
 
     def block(self, call: WorkerCallState, *, blocked: bool) -> None:
         """Record whether a worker has stopped reading its responses."""
         call.blocked = blocked
-        self._note_room(call.worker)
+        self._update_availability(call.worker)
 
     def disconnect(self, call: WorkerCallState) -> None:
         """Record that a call broke. The worker may not have noticed yet, so it keeps its jobs for now."""
         if call.worker.call is call:
             call.worker.call = None
-            self._note_room(call.worker)
+            self._update_availability(call.worker)
 
     def leave(self, call: WorkerCallState, now: ClockReading) -> None:
         """Remove a worker that is shutting down cleanly. The next state write confirms its requests."""
@@ -197,7 +197,7 @@ class JobLeaseTracker:
                 self._end_reserve(worker, keep=worker.started)
                 worker.active = False
                 self._workers_changed = self.changed = True
-                self._note_room(worker)
+                self._update_availability(worker)
             if not worker.active and now.steady - worker.heard > worker.lease_ms * MILLISECOND:
                 reason = f"worker {shown(worker.id)} was silent for its lease of {worker.lease_ms / 1000:g} s"
                 self._end_call(worker, reason)
@@ -244,14 +244,14 @@ class JobLeaseTracker:
 
     def _end_reserve(self, worker: WorkerState, keep: set[int]) -> None:
         """Take back all of a worker's jobs except `keep`, without counting them as failed deliveries."""
-        self._note_taken_back(self._give_back(worker, (worker.reserve | worker.started) - keep))
+        self._mark_taken_back(self._give_back(worker, (worker.reserve | worker.started) - keep))
         self._inherited -= worker.inherited
         worker.inherited = False
 
     def _remove(self, worker: WorkerState, reason: str, now: ClockReading, *, died: bool) -> None:
         self._end_reserve(worker, keep=worker.started)
         started = sorted(self._take(worker, set(worker.started)))
-        self._note_taken_back(started)
+        self._mark_taken_back(started)
         alone = len(started) == 1 and not worker.lost_reserve and self.isolation.had_nothing_else(worker)
         for offset in started:
             job = self._jobs.change(offset)
@@ -265,7 +265,7 @@ class JobLeaseTracker:
         del self._workers[worker.id]
         self._workers_changed = self.changed = True
 
-    def _note_room(self, worker: WorkerState) -> None:
+    def _update_availability(self, worker: WorkerState) -> None:
         if worker.is_known(self.written) and worker.room and not self.isolation.excludes(worker):
             self._available[worker] = None
         else:
@@ -280,7 +280,7 @@ class JobLeaseTracker:
                 if worker.call is not None:
                     worker.call.lost |= held
                     self.updates[worker.call] = None
-                self._note_room(worker)
+                self._update_availability(worker)
         for offset in self._jobs.dying.keys() & offsets:
             del self._jobs.dying[offset]
         self._jobs.withdraw(offsets)
@@ -292,7 +292,7 @@ class JobLeaseTracker:
     def enter_order(self, offsets: Collection[int]) -> None:
         """In an ordered queue, have the keys of these newly opened jobs read before the next delivery."""
         if self.state.ordered:
-            self._order.add_unidentified(offsets)
+            self._order.add_without_keys(offsets)
             self.store_before_delivering()
 
     def drop_backlog(self, first: int, stop: int) -> int:
@@ -308,7 +308,7 @@ class JobLeaseTracker:
                 self.store_before_delivering()
             self.urgent = self.urgent or self._order.awaits_write
 
-    def _note_taken_back(self, offsets: Collection[int]) -> None:
+    def _mark_taken_back(self, offsets: Collection[int]) -> None:
         if self.state.ordered and offsets:
             self._taken_back.update(dict.fromkeys(offsets, self.begun + 1))
             self.changed = True
@@ -395,7 +395,7 @@ class JobLeaseTracker:
         for offset in sorted(offsets & worker.started):
             job = jobs.change(offset)
             job.releases += 1
-            self._note_taken_back((offset,))
+            self._mark_taken_back((offset,))
             if job.releases >= DEFERRING_RELEASES:
                 worker.started.remove(offset)
                 jobs.deferred[offset] = self.end
@@ -407,7 +407,7 @@ class JobLeaseTracker:
             if self._take(call.worker, self._own(call, (failure.offset,))):
                 after_ms = failure.after_ms if failure.HasField("after_ms") else None
                 self._jobs.change(failure.offset).crashes = 0
-                self._note_taken_back((failure.offset,))
+                self._mark_taken_back((failure.offset,))
                 self._fail(failure.offset, failure.reason or "the job has failed", after_ms, now)
         for failure in request.reject:
             if self._take(call.worker, self._own(call, (failure.offset,))):
@@ -459,12 +459,10 @@ class JobLeaseTracker:
             self._open_claimed(sorted(free))
             # If the failure of this delivery is stored, the earlier leader may have begun the next one.
             free -= {
-                each
-                for each in free
-                if order.is_unidentified(each) and jobs.failures(each) == deliveries[each] > 0
+                each for each in free if order.lacks_key(each) and jobs.failures(each) == deliveries[each] > 0
             }
         else:  # the claim is stale, so it may not be this job's turn
-            free = {each for each in free if each not in order.parked and not order.is_unidentified(each)}
+            free = {each for each in free if each not in order.parked and not order.lacks_key(each)}
         won = {offset for offset in free if offset in jobs and jobs.failures(offset) <= deliveries[offset]}
         jobs.withdraw(won)
         for offset in won:
@@ -529,4 +527,4 @@ class JobLeaseTracker:
         self._pass_keys()
         for worker in self._workers.values():
             if worker.known_from == self.written:
-                self._note_room(worker)
+                self._update_availability(worker)

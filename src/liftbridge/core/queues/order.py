@@ -12,7 +12,7 @@ Invariants:
 - A key passes to the next job only when the end of its owner is stored. Otherwise a new leader could run the
   owner again, after its successor.
 - A line is in offset order, and its key is taken.
-- An offset in `backlog` is not open, and is either in one line or in `unlined`.
+- An offset in `backlog` is not open, and is either in one line or in `backlog_without_keys`.
 
 Tests: tests/core/queues/test_queue_order.py.
 """
@@ -90,16 +90,16 @@ class KeyOrder:
 
     Attributes:
         backlog: the jobs that wait for their key and are not open. Nothing else is stored.
-        unlined: those of `backlog` whose keys this leader has not read yet, in ascending order.
-        unidentified: the open jobs whose keys it has not read yet, in ascending order. They could have any
-            key, so nothing may be delivered while there are any.
+        backlog_without_keys: those of `backlog` whose keys this leader has not read yet, in ascending order.
+        open_without_keys: the open jobs whose keys it has not read yet, in ascending order. They could have
+            any key, so nothing may be delivered while there are any.
         parked: the keys of the open jobs that wait in a line, such as retried dead jobs, by offset.
     """
 
     def __init__(self, stored_backlog: Mapping[int, dict[int, int]] | None = None) -> None:
         self.backlog = OffsetBitmap(stored_backlog or {})
-        self.unlined = array("q", self.backlog)
-        self.unidentified: list[int] = []
+        self.backlog_without_keys = array("q", self.backlog)
+        self.open_without_keys: list[int] = []
         self.parked: dict[int, int] = {}
         self._taken: set[int] = set()
         self._owned: dict[int, int] = {}  # the key of each owner, by offset
@@ -120,12 +120,12 @@ class KeyOrder:
 
     def count_below(self, stop: int) -> int:
         """Return the number of jobs in the backlog below an offset."""
-        in_lines = sum(bisect_left(line, stop) for line in (self.unlined, *self._lines.values()))
+        in_lines = sum(bisect_left(line, stop) for line in (self.backlog_without_keys, *self._lines.values()))
         return in_lines - sum(offset < stop for offset in self.parked)
 
     def first_in_lines(self) -> list[int]:
-        """Return the lowest offset of each line, and of `unlined`."""
-        return [line[0] for line in (self.unlined, *self._lines.values()) if line]
+        """Return the lowest offset of each line, and of `backlog_without_keys`."""
+        return [line[0] for line in (self.backlog_without_keys, *self._lines.values()) if line]
 
     def key_of(self, offset: int) -> int:
         """Return the key that a job owns, or NO_KEY."""
@@ -146,12 +146,12 @@ class KeyOrder:
         return free, len(behind)
 
     def rebuild_lines(self, stop: int, keys: Mapping[int, int]) -> tuple[list[int], list[int]]:
-        """Put the `unlined` jobs below `stop` into lines, given the keys of their messages by offset.
+        """Put the jobs of `backlog_without_keys` below `stop` into lines, given their keys by offset.
 
         Returns the jobs that leave the backlog: those that can be opened, and those without a message.
         """
-        offsets = self.unlined[: bisect_left(self.unlined, stop)]
-        del self.unlined[: len(offsets)]
+        offsets = self.backlog_without_keys[: bisect_left(self.backlog_without_keys, stop)]
+        del self.backlog_without_keys[: len(offsets)]
         free, _ = self._line_up(((each, keys[each]) for each in offsets if each in keys), len(offsets))
         missing = [each for each in offsets if each not in keys]
         self.backlog.remove(free + missing)
@@ -179,13 +179,13 @@ class KeyOrder:
                 break
         return free, behind
 
-    def add_unidentified(self, offsets: Collection[int]) -> None:
+    def add_without_keys(self, offsets: Collection[int]) -> None:
         """Record jobs that were opened without reading their messages."""
-        insert_sorted(self.unidentified, offsets)
+        insert_sorted(self.open_without_keys, offsets)
 
-    def is_unidentified(self, offset: int) -> bool:
-        index = bisect_left(self.unidentified, offset)
-        return self.unidentified[index : index + 1] == [offset]
+    def lacks_key(self, offset: int) -> bool:
+        index = bisect_left(self.open_without_keys, offset)
+        return self.open_without_keys[index : index + 1] == [offset]
 
     def acquire(self, offset: int, key: int) -> bool:
         """Make an open job the owner of its key. Returns False if the key is taken."""
@@ -199,20 +199,20 @@ class KeyOrder:
     # -- jobs that leave ---------------------------------------------------------------------------------
 
     def finish(self, offsets: set[int]) -> bool:
-        """Record the end of open jobs. Returns False if one of them was parked or unidentified."""
+        """Record the end of open jobs. Returns False if one of them was parked or had no known key."""
         self._ending.update(map(self._owned.pop, self._owned.keys() & offsets))
-        before = len(self.unidentified) + len(self.parked)
+        before = len(self.open_without_keys) + len(self.parked)
         if before:
-            remove_sorted(self.unidentified, offsets)
+            remove_sorted(self.open_without_keys, offsets)
             for key in {self.parked.pop(offset) for offset in self.parked.keys() & offsets}:
                 if line := array("q", (each for each in self._lines.pop(key) if each not in offsets)):
                     self._lines[key] = line
-        return before == len(self.unidentified) + len(self.parked)
+        return before == len(self.open_without_keys) + len(self.parked)
 
     def discard(self, first: int, stop: int) -> int:
         """Remove the jobs in a range of offsets from the backlog, and return how many."""
         removed: list[int] = []
-        for line in (self.unlined, *self._lines.values()):
+        for line in (self.backlog_without_keys, *self._lines.values()):
             if line and line[0] < stop:
                 inside = slice(bisect_left(line, first), bisect_left(line, stop))
                 removed += [each for each in line[inside] if each not in self.parked]
@@ -223,12 +223,12 @@ class KeyOrder:
         return len(removed)
 
     def discard_from_lines(self, keys: Iterable[int], offsets: set[int]) -> int:
-        """Remove jobs from the backlog if they are unlined or wait for one of `keys`, and return how many."""
+        """Remove jobs from the backlog if their key is unknown or in `keys`, and return how many."""
         offsets = {each for each in offsets if each not in self.parked}
         stop = max(offsets, default=-1) + 1
         lines = {key: self._lines[key] for key in keys if key in self._lines}
         removed: list[int] = []
-        for line in (self.unlined, *lines.values()):
+        for line in (self.backlog_without_keys, *lines.values()):
             front = line[: bisect_left(line, stop)]
             removed += offsets.intersection(front)
             line[: len(front)] = array("q", filterfalse(offsets.__contains__, front))

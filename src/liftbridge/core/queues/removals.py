@@ -68,7 +68,11 @@ class RemovedJobSearch:
         self.unread = sorted(offsets)
 
     def _line(self, key: int) -> Sequence[int]:
-        return (self._jobs.ready or self._order.unlined) if key == NO_KEY else self._order.line_of(key)
+        return (
+            (self._jobs.ready or self._order.backlog_without_keys)
+            if key == NO_KEY
+            else self._order.line_of(key)
+        )
 
     def _take_delayed(self, now: int) -> list[int]:
         order = self._order

@@ -91,15 +91,15 @@ class DelayedJobRangeIndex:
         if span is self._growing:
             self._growing = None
 
-    def offer(self, offset: int, due: int, wall: int, *, wanted: bool) -> bool:
+    def offer(self, offset: int, due: int, wall: int, *, eligible: bool) -> bool:
         """Try to store a newly read delayed job in a span (an offset range), and return whether it was.
 
-        The job is refused if `wanted` is false or if it is due soon.
+        The job is refused unless it is `eligible`, and also if it is due soon.
 
         Every delayed job must be offered, in offset order.
         """
         span = self._growing
-        if not wanted or due <= wall + LEAD_TIME:
+        if not eligible or due <= wall + LEAD_TIME:
             # This job is not added to the span, so stop extending the span. Otherwise its offset range would
             # come to cover this job, which would then be loaded again when the range is reread.
             if span is not None and due > span.after:

@@ -193,7 +193,7 @@ def decode(parts: Mapping[str, bytes], now: ClockReading, overlap: int = 0) -> Q
     jobs.deferred = dict.fromkeys(sorted(back), state.next)
     jobs.make_ready(due.difference(back))
     if state.ordered:
-        state.order.add_unidentified([*jobs.plain, *jobs.tracked])
+        state.order.add_without_keys([*jobs.plain, *jobs.tracked])
     jobs.changed_pages.clear()
     state.spans.changed_parts.clear()
     return state

@@ -181,12 +181,12 @@ class SimulatedQueueLeader:
         core.end = self._role.high_watermark + 1
         core.trim(log.start_offset)
         leased = self._role.has_lease(self.broker.lease, self.broker.now)
-        while leased and (wanted := core.wanted()) is not None:
+        while leased and (plan := core.plan_next_read()) is not None:
             now = self._now()
-            offsets = list(range(*wanted))
+            offsets = list(range(plan.first, plan.stop))
             dues = {offset: due * _NS for offset in offsets if (due := self.queue.due(offset))}
             keys = [_key_of(offset) for offset in offsets]
-            for call, part, deliveries in core.offer(*wanted, offsets, dues, now, keys):
+            for call, part, deliveries in core.offer(plan, plan.stop, offsets, dues, now, keys):
                 self._respond(call, leased, [*zip(part, deliveries or [1] * len(part), strict=True)])
         updates = core.updates
         core.updates = {}
