@@ -39,6 +39,7 @@ import threading
 import time
 from bisect import bisect_left
 
+include "native/shared/filter_rules.pxi"
 include "native/log/declarations.pxi"
 
 crc32c_init()

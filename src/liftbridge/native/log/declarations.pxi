@@ -109,8 +109,6 @@ cdef extern from "native/log/key_hashes.h" nogil:
         const erased_keys* erased, uint64_t stored_hash, const uint8_t* key, size_t length, int64_t offset)
     bint record_is_erased(const erased_keys* erased, const record_ref* ref)
 
-include "native/shared/filter_rules.pxi"
-
 cdef extern from "native/log/filter.h" nogil:
     const size_t FILTER_WORK
 
