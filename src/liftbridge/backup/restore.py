@@ -299,9 +299,9 @@ class StreamRestorer(RestoreDryRun):
 
     async def _import_state(self, stream: RestoredStream, items: Iterable[State]) -> None:
         """Send the changes that make the stream's state equal to `items`."""
-        wanted = by_key(items)
-        new = changes(stream.imported, wanted)
-        stream.imported = wanted
+        target_state = by_key(items)
+        new = changes(stream.imported, target_state)
+        stream.imported = target_state
         if not self.plan.stores_state:
             await self._set_cursors(stream, [each for each in new if each.HasField("cursor")])
             return

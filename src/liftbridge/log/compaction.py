@@ -414,8 +414,8 @@ class CompactionRun:
                     synced = output.end
         output.flush()
         reason = scan_batches(segment, output.end)
-        wanted = sum(each.sealed.summary.count - each.removed for each in group)
-        if reason or segment.end != output.end or segment.count != wanted:
+        expected_count = sum(each.sealed.summary.count - each.removed for each in group)
+        if reason or segment.end != output.end or segment.count != expected_count:
             problem = f"the compacted segment does not read back as it was written ({reason or segment})"
             raise OSError(errno.EIO, problem, str(cleaned))
         sync_data(fd)

@@ -73,9 +73,9 @@ def load_deduplication(state: LogState) -> list[DamagedLogRange]:
     deduplication.note_removed(segments.start, segments.active.created)
     for sealed, following in zip(segments.sealed, files[1:], strict=True):
         summary = sealed.summary
-        wanted = summary.last_timestamp >= min(ids_since, numbers_since)
+        is_recent = summary.last_timestamp >= min(ids_since, numbers_since)
         complete = not sealed.damaged
-        if wanted and summary.attributes & (ATTRIBUTE_MESSAGE_IDS | ATTRIBUTE_NUMBERS):
+        if is_recent and summary.attributes & (ATTRIBUTE_MESSAGE_IDS | ATTRIBUTE_NUMBERS):
             complete = learn(sealed.open, partial(sealed.open, believe_index=False))
         if summary.count < sealed.next_offset - sealed.base_offset:
             deduplication.note_removed(sealed.next_offset, following.created)

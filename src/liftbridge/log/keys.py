@@ -56,8 +56,8 @@ class KeyIndexer:
 
     def configure(self) -> None:
         """Track the expiry of keys if the log's options call for that. Does not block."""
-        if self.table.tracks_expiry != (wanted := self._state.options.deletes_expired_keys):
-            self.table.tracks_expiry = self.table.lacks_expiries = wanted
+        if self.table.tracks_expiry != (needs_expiry := self._state.options.deletes_expired_keys):
+            self.table.tracks_expiry = self.table.lacks_expiries = needs_expiry
 
     def is_outdated(self) -> bool:
         """Return whether `refresh` has something to do, such as reporting damage again. Does not block."""

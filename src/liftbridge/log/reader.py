@@ -280,18 +280,18 @@ class LogReader(ActiveSegmentReader):
             offset = next_offset
 
     def forecast(
-        self, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
+        self, offsets: range, only: RecordFilter, *, reverse: bool, nowait: bool
     ) -> CandidateOffsetRanges:
-        """Return the ranges of `wanted` that may match a filter, within the segment where the read begins.
+        """Return the ranges of `offsets` that may match a filter, within the segment where the read begins.
 
         See `ChunkSummaryStore.forecast`. The result is empty if the read begins outside the log. Raises the
         errors of `read_frames`.
         """
-        offset = wanted[-1 if reverse else 0]
+        offset = offsets[-1 if reverse else 0]
         while (segments := self._state.segments).start <= offset < segments.active.next_offset:
             segment = self._open_segment_at(segments, offset, nowait)
             if segment is not None:
-                return self._summaries.forecast(segment, wanted, only, reverse=reverse, nowait=nowait)
+                return self._summaries.forecast(segment, offsets, only, reverse=reverse, nowait=nowait)
         return CandidateOffsetRanges()
 
     def _read_batches(

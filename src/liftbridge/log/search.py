@@ -66,11 +66,11 @@ class FilteredLogReader:
         """
         table = reader.keys if self._keys else None
         if table is None or not reverse or len(self._keys) > 1:
-            wanted = range(bound, offset + 1) if reverse else range(offset, bound)
-            if table is not None and self._linked is None and len(wanted) >= _RECORDS_PER_LINK:
+            remaining = range(bound, offset + 1) if reverse else range(offset, bound)
+            if table is not None and self._linked is None and len(remaining) >= _RECORDS_PER_LINK:
                 if nowait:
                     raise BlockingIOError("following the links of keys may take long")
-                self._linked = _follow_links(reader, table, self._keys, wanted)
+                self._linked = _follow_links(reader, table, self._keys, remaining)
             return self._search(reader, offset, bound, framing, max_bytes, reverse, nowait)
         if offset != self._previous and UNKNOWN_OFFSET != (newest := table.newest(self._keys[0])) <= offset:
             offset = self._previous = newest
@@ -95,23 +95,23 @@ class FilteredLogReader:
         nowait: bool,
     ) -> tuple[bytes, int]:
         only = self._only
-        wanted = range(bound, offset + 1) if reverse else range(offset, bound)
+        remaining = range(bound, offset + 1) if reverse else range(offset, bound)
         if self._linked is not None and offset in self._linked.known:
             self._forecast = self._linked
-        elif self._found_nothing and wanted and offset not in self._forecast.known:
-            self._forecast = reader.forecast(wanted, only, reverse=reverse, nowait=nowait)
-        is_known = offset in wanted and offset in self._forecast.known
+        elif self._found_nothing and remaining and offset not in self._forecast.known:
+            self._forecast = reader.forecast(remaining, only, reverse=reverse, nowait=nowait)
+        is_known = offset in remaining and offset in self._forecast.known
         if reverse:
             start = max(bound, self._last_admitted(offset)) if is_known else offset
             frames, next_offset = reader.read_frames_reverse(start, bound, framing, max_bytes, nowait, only)
         else:
-            part = self._next_admitted(offset) if is_known else wanted
+            part = self._next_admitted(offset) if is_known else remaining
             start = min(part.start, bound - 1) if is_known else offset
             frames, next_offset = reader.read_frames(
                 start, min(part.stop, bound), framing, max_bytes, nowait, only
             )
         self.read_from = start
-        self._found_nothing = self._skips and not frames and next_offset in wanted
+        self._found_nothing = self._skips and not frames and next_offset in remaining
         return frames, next_offset
 
     def _next_admitted(self, offset: int) -> range:
@@ -130,11 +130,11 @@ class FilteredLogReader:
 
 
 def _follow_links(
-    reader: LogReader, table: KeyTable, keys: Collection[bytes], wanted: range
+    reader: LogReader, table: KeyTable, keys: Collection[bytes], offsets: range
 ) -> CandidateOffsetRanges:
-    """Return the ranges that have records of these keys, in as much of the end of `wanted` as links cover."""
-    first = wanted.start
-    left = min(len(wanted) // _RECORDS_PER_LINK + len(keys), _MAX_LINKS)
+    """Return the ranges with records of these keys, as far back from the end of `offsets` as links reach."""
+    first = offsets.start
+    left = min(len(offsets) // _RECORDS_PER_LINK + len(keys), _MAX_LINKS)
     pairs = []
     for key in keys:
         only = RecordFilter(keys=[key])
@@ -154,4 +154,4 @@ def _follow_links(
                 break
             pairs.append((before + 1, offset + 1))
             offset = only.previous
-    return CandidateOffsetRanges.of(range(first, wanted.stop), pairs)
+    return CandidateOffsetRanges.of(range(first, offsets.stop), pairs)

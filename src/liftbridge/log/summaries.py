@@ -87,16 +87,16 @@ class ChunkSummaryStore:
         self._making = threading.Lock()  # keeps concurrent searches from building a summary twice
 
     def forecast(
-        self, segment: LogSegment, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
+        self, segment: LogSegment, offsets: range, only: RecordFilter, *, reverse: bool, nowait: bool
     ) -> CandidateOffsetRanges:
-        """Return the ranges that may match `only` at the start of `wanted`, or with `reverse` at its end.
+        """Return the ranges that may match `only` at the start of `offsets`, or with `reverse` at its end.
 
         Only offsets in `segment` are covered. At most one summary is built. A chunk without a summary counts
         as a possible match, so that the following read reports any damage or disk error. With `nowait`, may
         raise BlockingIOError.
         """
-        low = max(wanted.start, segment.base_offset)
-        high = min(wanted.stop, segment.next_offset)
+        low = max(offsets.start, segment.base_offset)
+        high = min(offsets.stop, segment.next_offset)
         if low >= high or segment.holes or not segment.count or segment.fileno() < 0:
             return CandidateOffsetRanges.of(range(low, high), [(low, high)])
         offset = high - 1 if reverse else low

@@ -24,7 +24,7 @@ def matches(pattern: Sequence[str], tokens: Sequence[str]) -> bool:
         pattern = pattern[:-1]
     elif len(tokens) != len(pattern):
         return False
-    return all(wanted in ("*", token) for wanted, token in zip(pattern, tokens, strict=False))
+    return all(expected in ("*", token) for expected, token in zip(pattern, tokens, strict=False))
 
 
 def covers(pattern: Sequence[str], other: Sequence[str]) -> bool:

@@ -49,11 +49,11 @@ class ObjectBackupSource:
 
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         query = self._query
-        wanted = [(each, self._objects(each)) for each in self._partitions]
-        total = sum(len(objects) for _, objects in wanted)
+        objects_by_partition = [(each, self._objects(each)) for each in self._partitions]
+        total = sum(len(objects) for _, objects in objects_by_partition)
         done = 0
         with _table_errors():
-            for partition, objects in wanted:
+            for partition, objects in objects_by_partition:
                 number = partition.partition
                 span = PartitionScanCursor(
                     max(query.first or 0, partition.first_offset), query.last, query.since, query.until

@@ -20,7 +20,7 @@ from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.moves import (
     MOVES_PER_BROKER,
     PlannedReplicaMove,
-    is_anything_wanted,
+    may_need_moves,
     next_moves,
     placed_by_hand,
     resized,
@@ -288,7 +288,7 @@ def next_one(cluster: Controlled, **own: int):
     found = next_moves(
         list(state.streams.values()), list(state.brokers.values()), balancing=state.balancing, own=own
     )
-    assert found is None or is_anything_wanted(state, own)
+    assert found is None or may_need_moves(state, own)
     return found
 
 

@@ -19,7 +19,7 @@ from liftbridge.core.metadata.state import ClusterState
 
 def found(work: LeaderChangeBacklog) -> tuple[object, ...]:
     work.update()
-    return work.leaderless, work.unwanted, work.displaced
+    return work.leaderless, work.needing_transfer, work.displaced
 
 
 @given(histories | cluster_histories, st.sets(st.integers(0, 30), max_size=10), st.integers(0, 30))

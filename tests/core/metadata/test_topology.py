@@ -24,7 +24,7 @@ from liftbridge.core.metadata.features import FEATURE_LEVEL, TOPOLOGY_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings
 from liftbridge.core.metadata.moves import (
     PlannedReplicaMove,
-    is_anything_wanted,
+    may_need_moves,
     next_moves,
     placed_by_hand,
     resized,
@@ -162,8 +162,8 @@ def test_internal_streams_move_apart_and_cannot_be_moved_together():
     cluster = Cluster("a1 a2 b1 c1")
     cluster.create("a1 a2 b1", name="internal")
     cluster.create("a1 a2 b1")
-    assert not is_anything_wanted(cluster.state, {}) and not cluster.next_moves()
-    assert is_anything_wanted(cluster.state, {"internal": 3})
+    assert not may_need_moves(cluster.state, {}) and not cluster.next_moves()
+    assert may_need_moves(cluster.state, {"internal": 3})
     (moved,) = cluster.next_moves(internal=3)
     assert moved > {"b1", "c1"}
     with pytest.raises(MetadataError, match="would undo this move"):

@@ -11,9 +11,9 @@ from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.core.replication.verdict import (
     TABLE,
     Duty,
+    HoleIdentity,
     LogCondition,
     Standing,
-    WantedMessages,
     condition_of,
     election_position,
     may_give_up,
@@ -161,8 +161,8 @@ def test_unrecorded_hole_belongs_to_the_first_epoch_after_it():
     ],
 )
 def test_what_a_log_may_supply(epoch_ends, same_epochs_only, unclean_epoch, expected):
-    wanted = WantedMessages(epoch_ends, same_epochs_only, unclean_epoch)
-    assert suppliable_end(log_of((2, 6)), ((2, 6),), 4, wanted) == expected
+    hole = HoleIdentity(epoch_ends, same_epochs_only, unclean_epoch)
+    assert suppliable_end(log_of((2, 6)), ((2, 6),), 4, hole) == expected
 
 
 def test_offsets_are_given_up_only_after_all_running_replicas_have_answered():

@@ -128,20 +128,20 @@ class ObjectBackupReader:
         contain newer messages, which the caller has to filter out.
         """
         manifest = self.manifest(until, leased=True)
-        wanted = [
+        objects_by_partition = [
             # Do not cut dead-letter streams at `until`: restored queues may refer to newer dead letters.
             (each, objects_until(each.objects, None if each.stream.endswith(DEAD_LETTER_SUFFIX) else until))
             for each in manifest.all_partitions()
             if not streams or _is_or_follows(each.stream, streams)
         ]
-        objects = [each for _, some in wanted for each in some]
+        objects = [each for _, some in objects_by_partition for each in some]
         listed = self.store.list(DATA)
         for each in objects:
             if each.name not in listed:
                 raise self._lost(each)
         yield from manifest.beginning()
         contents = self._contents(objects)
-        for partition, some in wanted:
+        for partition, some in objects_by_partition:
             end = backup_pb2.PartitionEnd(
                 stream=partition.stream, partition=partition.partition, next_offset=partition.next_offset
             )

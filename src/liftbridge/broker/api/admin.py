@@ -111,7 +111,7 @@ class ClusterAdmin:
             for each, partition in _selected_partitions(state, stream, partitions)
             if stream or not leader or leader in partition.replicas
         }
-        wanted = {
+        new_leaders = {
             where: leader or partition.replicas[0]
             for where, partition in chosen.items()
             if partition.leader != (leader or partition.replicas[0])
@@ -121,13 +121,13 @@ class ClusterAdmin:
             await self._move(lambda state: self._preference_moves(state, chosen, leader))
         with trio.move_on_after(LEADER_CHANGE_TIMEOUT):
             # A leader refuses a transfer while another change is in progress, so retry.
-            while changes := self._possible_changes(wanted):
+            while changes := self._possible_changes(new_leaders):
                 for first in range(0, len(changes), MAX_CHANGES_PER_OPERATION):
                     await self._change_leaders(changes[first : first + MAX_CHANGES_PER_OPERATION])
                 await self._controller.refresh()
-                if self._possible_changes(wanted):
+                if self._possible_changes(new_leaders):
                     await trio.sleep(RETRY_DELAY)
-        return await self._election_results(wanted)
+        return await self._election_results(new_leaders)
 
     def _preference_moves(
         self, state: ClusterState, partitions: Iterable[PartitionKey], leader: str
@@ -143,10 +143,10 @@ class ClusterAdmin:
                 moves.append(PlannedReplicaMove(stream.name, where[1], (leader, *others)))
         return placed_by_hand(state, moves)
 
-    def _possible_changes(self, wanted: Mapping[PartitionKey, str]) -> list[LeaderChange]:
+    def _possible_changes(self, new_leaders: Mapping[PartitionKey, str]) -> list[LeaderChange]:
         """Return the wanted leader changes that are still pending and can be made now."""
         found = []
-        for where, leader in wanted.items():
+        for where, leader in new_leaders.items():
             partition = self._partition(where)
             if partition is not None and partition.leader != leader and not self._obstacle(where, leader):
                 found.append(LeaderChange(*where, partition.epoch, leader))
@@ -171,21 +171,21 @@ class ClusterAdmin:
         stream = self._controller.state.stream_by_id(where[0])
         return None if stream is None else stream.partitions[where[1]]
 
-    async def _election_results(self, wanted: Mapping[PartitionKey, str]) -> Sequence[ElectedLeader]:
+    async def _election_results(self, new_leaders: Mapping[PartitionKey, str]) -> Sequence[ElectedLeader]:
         """Wait until the new leaders accept messages, and return the result for each partition.
 
-        An empty leader in `wanted` means that any leader is acceptable.
+        An empty leader in `new_leaders` means that any leader is acceptable.
         """
         found = []
         streams: dict[uuid.UUID, list[int]] = {}
-        for where, wanted_leader in wanted.items():
+        for where, new_leader in new_leaders.items():
             stream = self._controller.state.stream_by_id(where[0])
             partition = self._partition(where)
             if stream is None or partition is None:
                 continue
             reason = ""
-            if not partition.leader or (wanted_leader and partition.leader != wanted_leader):
-                reason = self._obstacle(where, wanted_leader) or "it could not be changed now; try again"
+            if not partition.leader or (new_leader and partition.leader != new_leader):
+                reason = self._obstacle(where, new_leader) or "it could not be changed now; try again"
             else:
                 streams.setdefault(where[0], []).append(where[1])
             found.append(
@@ -271,13 +271,13 @@ class ClusterAdmin:
         begun: list[PlannedReplicaMove] = []
         with trio.move_on_after(LEADER_CHANGE_TIMEOUT):
             while True:
-                wanted: list[PlannedReplicaMove] = []
+                proposed_moves: list[PlannedReplicaMove] = []
 
                 def operation(
-                    state: ClusterState, wanted: list[PlannedReplicaMove] = wanted
+                    state: ClusterState, proposed_moves: list[PlannedReplicaMove] = proposed_moves
                 ) -> ReassignPartitionsOperation | None:
                     found = decide(state)
-                    wanted += [move for move, _ in found]
+                    proposed_moves += [move for move, _ in found]
                     return (
                         ReassignPartitionsOperation(tuple(change for _, change in found)) if found else None
                     )
@@ -286,7 +286,7 @@ class ClusterAdmin:
                 if outcome is None:
                     return begun
                 assert isinstance(outcome, ClusterOperationResult), outcome
-                results = zip(wanted, outcome.results, strict=True)
+                results = zip(proposed_moves, outcome.results, strict=True)
                 begun += [move for move, result in results if result.refusal is None]
                 if all(
                     result.refusal is not PartitionChangeRefusal.PARTITION_EPOCH for result in outcome.results

@@ -280,8 +280,8 @@ class ApiServicer(PublishServicer):
                 async for frames in refuse_paused(partition):
                     await request.send(frames)
             self._check_reader(partition, input_message)
-            wanted = await _resolve_range(partition, input_message, request)
-            await self._send_range(partition, wanted, input_message, request)
+            subscription = await _resolve_range(partition, input_message, request)
+            await self._send_range(partition, subscription, input_message, request)
 
     async def _wait_until_current(
         self, partition: PartitionReplica, input_message: api_pb2.SubscribeRequest
@@ -314,19 +314,26 @@ class ApiServicer(PublishServicer):
     async def _send_range(
         self,
         partition: PartitionReplica,
-        wanted: SubscriptionRange,
+        subscription: SubscriptionRange,
         input_message: api_pb2.SubscribeRequest,
         request: RpcRequest,
     ) -> None:
         """Send the response headers, and then messages and heartbeats until the subscription ends."""
         heartbeats = SubscriptionHeartbeats(request, self._tasks)
-        filtered = () if wanted.scan is None else wanted.scan.CONFIRMATION
-        if headers := heartbeats.confirmation + filtered + response_headers(partition, input_message, wanted):
+        filtered = () if subscription.scan is None else subscription.scan.CONFIRMATION
+        if (
+            headers := heartbeats.confirmation
+            + filtered
+            + response_headers(partition, input_message, subscription)
+        ):
             request.begin_response(headers)
         consumer = input_message.consumer
-        async with aclosing(self._responses(partition, wanted, input_message, request)) as responses:
+        async with aclosing(self._responses(partition, subscription, input_message, request)) as responses:
             try:
-                with heartbeats, self._subscriptions.listed(partition, wanted, consumer, request.context):
+                with (
+                    heartbeats,
+                    self._subscriptions.listed(partition, subscription, consumer, request.context),
+                ):
                     async for frames in responses:
                         await request.send(frames)
             finally:
@@ -337,7 +344,7 @@ class ApiServicer(PublishServicer):
     def _responses(
         self,
         partition: PartitionReplica,
-        wanted: SubscriptionRange,
+        subscription: SubscriptionRange,
         input_message: api_pb2.SubscribeRequest,
         request: RpcRequest,
     ) -> AsyncGenerator[EncodedGrpcMessages, None]:
@@ -349,8 +356,8 @@ class ApiServicer(PublishServicer):
             framing = limit if throttle is None else min(limit, throttle.slice_bytes)
         delivery = Delivery(framing, throttle or request.outlet, self._frame_cache, self._watchers)
         is_per_key = input_message.startPosition == api_pb2.LATEST_PER_KEY
-        values = current_values(partition, input_message, wanted, delivery) if is_per_key else None
-        responses = deliver(partition, wanted, delivery, values)
+        values = current_values(partition, input_message, subscription, delivery) if is_per_key else None
+        responses = deliver(partition, subscription, delivery, values)
         if throttle is not None:
             responses = throttle.paced(responses)
         if input_message.consumer.groupId:
@@ -560,7 +567,7 @@ async def _resolve_range(
     """Return the offsets that a subscription delivers. Raises RpcFailedError."""
     report_gaps = any(name == GAPS_HEADER for name, _ in request.context.metadata)
     if input_message.startPosition == api_pb2.LATEST_PER_KEY:
-        wanted = resolve_current(partition, input_message, report_gaps=report_gaps)
+        subscription = resolve_current(partition, input_message, report_gaps=report_gaps)
     else:
-        wanted = await resolve(partition, input_message, report_gaps=report_gaps)
-    return await with_reader_state(partition, input_message, wanted)
+        subscription = await resolve(partition, input_message, report_gaps=report_gaps)
+    return await with_reader_state(partition, input_message, subscription)

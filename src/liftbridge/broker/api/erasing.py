@@ -230,9 +230,9 @@ class EraseHandler:
             stream=stream.name, stream_id=str(stream.stream_id), partition=partition
         )
         remembered = set(self._resolve(request)[1].erasures.offsets)
-        wanted = [each for each in offsets if each not in remembered]
-        for first in range(0, len(wanted), MAX_AT_ONCE):
-            new = sorted(wanted[first : first + MAX_AT_ONCE])
+        unerased = [each for each in offsets if each not in remembered]
+        for first in range(0, len(unerased), MAX_AT_ONCE):
+            new = sorted(unerased[first : first + MAX_AT_ONCE])
             plan = await self._plan(request, new)
             plan.ids.extend(ids)
             plan.keys.extend(keys)

@@ -192,8 +192,10 @@ class GroupAdmin:
             return bounds.first
         if kind == "latest":
             return bounds.next
-        wanted = request.offset if kind == "offset" else await self._offsets.find_time(where, request.time)
-        return max(bounds.first, min(wanted, bounds.next))
+        requested_offset = (
+            request.offset if kind == "offset" else await self._offsets.find_time(where, request.time)
+        )
+        return max(bounds.first, min(requested_offset, bounds.next))
 
 
 def describe_members(entry: cluster_pb2.GroupDescription, group: ConsumerGroupRecord, only: str = "") -> None:

@@ -129,9 +129,9 @@ class GroupStartPositionWriter:
                     missing[where] = _OLDEST if added else start
         bounds = await self._offsets.bounds_of(missing)
         starts = {}
-        async for where, wanted in in_slices(missing.items()):
+        async for where, group_start in in_slices(missing.items()):
             if where in bounds:
-                next_offset = await self._first(where, wanted, bounds[where])
+                next_offset = await self._first(where, group_start, bounds[where])
                 starts[where] = next_offset - 1 if next_offset > 0 else FROM_OLDEST
         await self._missing_cursors.store(GROUP_CURSORS + group, starts)
         for stream in streams:
@@ -156,7 +156,7 @@ class GroupStartPositionWriter:
             return bounds.next
         if start.position == api_pb2.LATEST:
             return max(bounds.first, bounds.next - 1)
-        wanted = start.offset
+        requested_offset = start.offset
         if start.position == api_pb2.TIMESTAMP:
-            wanted = await self._offsets.find_time(where, start.timestamp)
-        return max(bounds.first, min(wanted, bounds.next))
+            requested_offset = await self._offsets.find_time(where, start.timestamp)
+        return max(bounds.first, min(requested_offset, bounds.next))

@@ -37,23 +37,23 @@ class _OpenSubscription:
     """One subscription that is currently delivering messages."""
 
     partition: PartitionReplica
-    wanted: SubscriptionRange
+    subscription: SubscriptionRange
     consumer: api_pb2.Consumer
     context: CallContext
     since: int
 
     @property
     def next_offset(self) -> int:
-        return self.wanted.sent.next_offset(self.wanted.start)
+        return self.subscription.position.next_offset(self.subscription.start)
 
     @property
     def lag(self) -> int:
         """The number of committed offsets that are still to be sent."""
         replica_log = self.partition.replica_log
-        stop = self.wanted.stop
+        stop = self.subscription.stop
         if not replica_log.is_open:
             return 0  # the call ends as soon as the client has read what was already sent
-        if self.wanted.reverse:
+        if self.subscription.reverse:
             return max(0, self.next_offset + 1 - max(stop or 0, replica_log.start_offset))
         last = replica_log.high_watermark if stop is None else min(stop, replica_log.high_watermark)
         return max(0, last + 1 - max(self.next_offset, replica_log.start_offset))
@@ -71,13 +71,13 @@ class SubscriptionRegistry:
     def listed(
         self,
         partition: PartitionReplica,
-        wanted: SubscriptionRange,
+        subscription: SubscriptionRange,
         consumer: api_pb2.Consumer,
         context: CallContext,
     ) -> Iterator[None]:
         """Register a subscription for the duration of the block."""
         name = partition.stream.name
-        entry = _OpenSubscription(partition, wanted, consumer, context, time.time_ns())
+        entry = _OpenSubscription(partition, subscription, consumer, context, time.time_ns())
         entries = self._by_stream.setdefault(name, set())
         entries.add(entry)
         try:
@@ -125,6 +125,6 @@ class SubscriptionRegistry:
             since=entry.since,
             next=entry.next_offset,
             lag=entry.lag,
-            reverse=entry.wanted.reverse,
-            filtered=entry.wanted.scan is not None,
+            reverse=entry.subscription.reverse,
+            filtered=entry.subscription.scan is not None,
         )

@@ -170,8 +170,8 @@ class PartitionOffsetLookup:
         def count() -> dict[ReaderPosition, int]:
             return {
                 position: found
-                for position, wanted in ranges.items()
-                if (found := count_messages(*wanted)) is not None
+                for position, log_range in ranges.items()
+                if (found := count_messages(*log_range)) is not None
             }
 
         return await trio.to_thread.run_sync(count)

@@ -174,9 +174,9 @@ def read_rules(path: Path, model: CasbinModel) -> PolicyRules:
         if kind == "p":
             values = _without_empty_end(values, len(model.rule))
             if len(values) != len(model.rule):
-                wanted = ", ".join(model.rule)
+                field_names = ", ".join(model.rule)
                 raise AuthzFileError(
-                    f"{where}: a rule has {len(model.rule)} fields ({wanted}), this one {len(values)}"
+                    f"{where}: a rule has {len(model.rule)} fields ({field_names}), this one {len(values)}"
                 )
             if effect_field >= 0 and values[effect_field] not in ("allow", "deny"):
                 raise AuthzFileError(f"{where}: {values[effect_field]!r} is neither allow nor deny")

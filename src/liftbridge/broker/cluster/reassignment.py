@@ -29,7 +29,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.broker_operations import UnregisterBrokerOperation
-from liftbridge.core.metadata.moves import is_anything_wanted, next_moves
+from liftbridge.core.metadata.moves import may_need_moves, next_moves
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
 from liftbridge.proto import internal_pb2
@@ -103,7 +103,7 @@ class ReplicaReassigner:
         factors = {name: each.wanted_replicas for name, each in state.streams.items() if each.wanted_replicas}
         factors.update(self._own)
         self._keeping = []
-        if not is_anything_wanted(state, factors):
+        if not may_need_moves(state, factors):
             return None
         streams = list(state.streams.values())
         brokers = list(state.brokers.values())

@@ -36,22 +36,22 @@ class RejoinState:
     """The stored record of whether this server was removed from its cluster and may rejoin.
 
     Arguments:
-        wanted: `clustering.rejoin`, "" if it is not set.
+        configured: `clustering.rejoin`, "" if it is not set.
 
     Attributes:
         removed: whether the server is known to have been removed.
     """
 
-    def __init__(self, data: DataDirectory, wanted: str) -> None:
+    def __init__(self, data: DataDirectory, configured: str) -> None:
         self._data = data
         self._file = data.path / REJOIN_FILE
-        self._wanted = wanted
+        self._configured = configured
         self.removed, self._last = self._read()
 
     @property
     def allowed(self) -> bool:
         """Whether `clustering.rejoin` is set and has changed since the server was last a member."""
-        return bool(self._wanted) and self._wanted != self._last
+        return bool(self._configured) and self._configured != self._last
 
     def begin_anew(self) -> bool:
         """Replace the metadata if the server was removed and may rejoin. Returns whether it was replaced.
@@ -71,8 +71,8 @@ class RejoinState:
 
     def note_member(self) -> None:
         """Remember that the server is a member. Raises OSError."""
-        if self.removed or self._wanted != self._last:
-            self._write(removed=False, last=self._wanted)
+        if self.removed or self._configured != self._last:
+            self._write(removed=False, last=self._configured)
 
     def note_removal(self) -> None:
         """Remember that the server was removed. Raises OSError."""

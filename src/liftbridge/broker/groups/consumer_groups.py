@@ -148,7 +148,7 @@ class ConsumerGroupManager:
 
         Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
-        wanted = check_join(group_id, consumer_id, streams)
+        stream_names = check_join(group_id, consumer_id, streams)
 
         def make() -> JoinGroupOperation:
             state = self._controller.state
@@ -156,7 +156,7 @@ class ConsumerGroupManager:
             group = state.groups.get(group_id)
             member = None if group is None else group.members.get(consumer_id)
             replaced = member.joined if member is not None and replace else 0
-            basic = group_id, consumer_id, wanted, coordinator
+            basic = group_id, consumer_id, stream_names, coordinator
             versions = (
                 JoinGroupOperation(*basic, instance, replaced, handover_timeout_ms),
                 JoinGroupOperation(*basic, instance, replaced),

@@ -137,9 +137,9 @@ class CursorIndex:
         return found
 
     async def page(
-        self, prefix: bytes, wanted: Callable[[bytes], bool], after: bytes, most: int
+        self, prefix: bytes, matches: Callable[[bytes], bool], after: bytes, most: int
     ) -> tuple[dict[bytes, CursorPosition], bytes]:
-        """Return up to `most` cursors in key order, whose keys start with `prefix` and satisfy `wanted`.
+        """Return up to `most` cursors in key order, whose keys start with `prefix` and satisfy `matches`.
 
         The page starts after the key `after`. The second result is the value of `after` for the next page, or
         b"" on the last page. Raises LogError or OSError.
@@ -148,12 +148,12 @@ class CursorIndex:
         async with self._changing:  # prevents evictions while the page is collected
             found: dict[bytes, CursorPosition | None] = {}
             for number, key in enumerate(list(self._cursors), 1):
-                if key > after and key.startswith(prefix) and wanted(key):
+                if key > after and key.startswith(prefix) and matches(key):
                     found[key] = self._cursors[key]
                 if number % KEYS_PER_SLICE == 0:
                     await trio.lowlevel.checkpoint()
             if self.table is not None:
-                stored = await trio.to_thread.run_sync(self.table.page, prefix, wanted, after, most)
+                stored = await trio.to_thread.run_sync(self.table.page, prefix, matches, after, most)
                 found = {**stored, **found}
         keys = sorted(found)
         chosen = {key: position for key in keys[:most] if (position := found[key]) is not None}

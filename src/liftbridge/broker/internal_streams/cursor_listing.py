@@ -136,7 +136,7 @@ class ClusterCursorLister:
         return page
 
     async def _own_page(self, query: internal_pb2.CursorQuery) -> internal_pb2.CursorPage:
-        def wanted(key: bytes) -> bool:
+        def matches(key: bytes) -> bool:
             parsed = parse_key(key)
             return parsed is not None and (not query.stream or parsed.stream == query.stream)
 
@@ -145,7 +145,7 @@ class ClusterCursorLister:
         async def fill(index: CursorIndex) -> None:
             if query.stream:
                 index.keep_active()
-            found, page.last = await index.page(query.prefix, wanted, query.after, query.most or PAGE_SIZE)
+            found, page.last = await index.page(query.prefix, matches, query.after, query.most or PAGE_SIZE)
             page.problem = index.damage
             for key, position in found.items():
                 parsed = parse_key(key)

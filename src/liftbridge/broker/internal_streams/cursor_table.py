@@ -74,9 +74,9 @@ class CursorTable:
         return None if row is None else CursorPosition(*row)
 
     def page(
-        self, prefix: bytes, wanted: Callable[[bytes], bool], after: bytes, most: int
+        self, prefix: bytes, matches: Callable[[bytes], bool], after: bytes, most: int
     ) -> dict[bytes, CursorPosition]:
-        """Return up to `most` cursors whose keys sort after `after`, start with `prefix` and are `wanted`."""
+        """Return up to `most` cursors after the key `after` that start with `prefix` and pass `matches`."""
         query = (
             "SELECT key, offset, stream, deletion, copied FROM cursors WHERE key >= ? AND key > ? AND key < "
             "? ORDER BY key"
@@ -85,7 +85,7 @@ class CursorTable:
         with self._converting_errors():
             # Keys are UTF-8, in which no byte is 255.
             for key, *position in self._database.execute(query, (prefix, after, prefix + b"\xff")):
-                if wanted(key):
+                if matches(key):
                     found[key] = CursorPosition(*position)
                     if len(found) == most:
                         break

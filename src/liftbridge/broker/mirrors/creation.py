@@ -113,20 +113,22 @@ class MirrorCreator:
             raise MetadataError(Reason.FAILED_PRECONDITION, f"no mirror was created: {text}") from error
         await self._controller.refresh()
         description = exported.description
-        wanted = self._define(
+        definition = self._define(
             request.stream, source.name, description, overrides, request.subject, request.replication_factor
         )
         response = cluster_pb2.CreateMirrorResponse(
-            source=source.name, warnings=self._warnings(wanted.name, exported), dry_run=request.dry_run
+            source=source.name, warnings=self._warnings(definition.name, exported), dry_run=request.dry_run
         )
-        stream = self._controller.state.streams.get(wanted.name)
+        stream = self._controller.state.streams.get(definition.name)
         # The mirror of a dead-letter stream may exist already, because it is created automatically soon after
         # the mirror of its parent stream.
-        if not (_copies(stream, wanted.mirror) and has_server_subject(wanted.name, wanted.subjects[0])):
-            self._check(wanted)
+        if not (
+            _copies(stream, definition.mirror) and has_server_subject(definition.name, definition.subjects[0])
+        ):
+            self._check(definition)
             if request.dry_run:
                 return response
-            stream = await self._create(wanted)
+            stream = await self._create(definition)
         assert stream is not None
         response.partitions = len(stream.partitions)
         response.subject = stream.subject
@@ -214,32 +216,32 @@ class MirrorCreator:
                 "--encryption if the stream is encrypted, or allow the login DescribeStreams"
             )
 
-    def _check(self, wanted: _MirrorDefinition) -> None:
-        self._controller.state.check_name_is_free(wanted.name)
-        self._check_room(wanted.partitions)
+    def _check(self, definition: _MirrorDefinition) -> None:
+        self._controller.state.check_name_is_free(definition.name)
+        self._check_room(definition.partitions)
         self._controller.catalog.check_creation(
-            name=wanted.name,
-            subjects=wanted.subjects,
-            group=wanted.group,
-            partitions=wanted.partitions,
-            settings=wanted.settings,
+            name=definition.name,
+            subjects=definition.subjects,
+            group=definition.group,
+            partitions=definition.partitions,
+            settings=definition.settings,
             is_copy=True,
         )
 
-    async def _create(self, wanted: _MirrorDefinition) -> StreamRecord:
+    async def _create(self, definition: _MirrorDefinition) -> StreamRecord:
         stream = await self._controller.catalog.create_stream(
-            name=wanted.name,
-            subject=wanted.subjects[0],
-            more_subjects=wanted.subjects[1:],
-            group=wanted.group,
-            replication_factor=wanted.replicas,
-            partitions=wanted.partitions,
-            settings=wanted.settings,
-            mirror=wanted.mirror,
+            name=definition.name,
+            subject=definition.subjects[0],
+            more_subjects=definition.subjects[1:],
+            group=definition.group,
+            replication_factor=definition.replicas,
+            partitions=definition.partitions,
+            settings=definition.settings,
+            mirror=definition.mirror,
             is_copy=True,
         )
         text = "stream %s is a mirror of stream %s of source %s"
-        _logger.info(text, stream.name, wanted.mirror.stream, wanted.mirror.source)
+        _logger.info(text, stream.name, definition.mirror.stream, definition.mirror.source)
         return stream
 
     async def follow_dead_letters(
@@ -276,9 +278,11 @@ class MirrorCreator:
             )
             description = (await export_stream(source.client, original)).description
             replicas = max(len(each.target) for each in parent.partitions)
-            wanted = self._define(name, copied.source, description, inherited(overrides), replicas=replicas)
-            self._check(wanted)
-            return await self._create(wanted)
+            definition = self._define(
+                name, copied.source, description, inherited(overrides), replicas=replicas
+            )
+            self._check(definition)
+            return await self._create(definition)
         except MetadataError as error:
             reason = f"the mirror of the dead letters, {name}, cannot be created: {error.text}"
             raise MirrorError(PartitionProblemCause.MIRROR_STATE_STALE, reason) from error
@@ -307,8 +311,8 @@ class MirrorCreator:
             raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
 
 
-def _copies(stream: StreamRecord | None, wanted: MirrorRecord) -> bool:
-    """Return whether `stream` mirrors the same source stream as `wanted`."""
+def _copies(stream: StreamRecord | None, mirror_record: MirrorRecord) -> bool:
+    """Return whether `stream` mirrors the same source stream as `mirror_record`."""
     mirror = None if stream is None else stream.mirror
-    identity = wanted.source, wanted.stream, wanted.creation_ns
+    identity = mirror_record.source, mirror_record.stream, mirror_record.creation_ns
     return mirror is not None and (mirror.source, mirror.stream, mirror.creation_ns) == identity

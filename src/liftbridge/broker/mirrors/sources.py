@@ -95,12 +95,12 @@ class MirrorSourceRegistry:
         else:
             self.failure = ""
 
-    def find(self, wanted: str) -> MirrorSource:
+    def find(self, name_or_address: str) -> MirrorSource:
         """Look up a source by name or address. Raises MirrorError."""
-        found = self._sources.get(wanted.lower())
+        found = self._sources.get(name_or_address.lower())
         if found is not None:
             return found
-        listed = [each for each in self._sources.values() if wanted in each.servers]
+        listed = [each for each in self._sources.values() if name_or_address in each.servers]
         if len(listed) == 1:
             return listed[0]
         if listed:
@@ -110,12 +110,12 @@ class MirrorSourceRegistry:
                 f"the sources {names} have this address",
                 "name one of them instead of the address",
             )
-        address = wanted if ":" in wanted else "HOST:PORT"
-        entry = shown(f"{'NAME' if ':' in wanted else wanted}: {{servers: [{address}]}}")
+        address = name_or_address if ":" in name_or_address else "HOST:PORT"
+        entry = shown(f"{'NAME' if ':' in name_or_address else name_or_address}: {{servers: [{address}]}}")
         advice = f"add {entry} to the file that {KEY} names, on every server"
         if self._path is None:
             advice = f"write {entry} to a file, and set {KEY} to its path on every server"
-        reason = f"this server has no source {shown(wanted)}"
+        reason = f"this server has no source {shown(name_or_address)}"
         raise MirrorError(
             PartitionProblemCause.MIRROR_REFUSED,
             f"{reason} ({self.failure})" if self.failure else reason,

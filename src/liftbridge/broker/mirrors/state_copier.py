@@ -218,9 +218,9 @@ class MirrorStateCopier:
             # overrides. The difference may be intended, and adopting a shorter retention would delete
             # messages.
             theirs = self._services.creation.carried(description, StreamSettings()).given()
-            wanted = settings_in_effect(description).given() | theirs
+            source_settings = settings_in_effect(description).given() | theirs
             ours = in_effect(stream, self._target.partition.settings).given()
-            own = {name for name, value in ours.items() if value != wanted.get(name)}
+            own = {name for name, value in ours.items() if value != source_settings.get(name)}
             if stream.settings.encryption is None:
                 own.discard("encryption")  # the operator did not turn encryption off explicitly
             followed = MirrorSyncState(
@@ -255,7 +255,7 @@ class MirrorStateCopier:
         has_cursors = CURSORS_STREAM in self._controller.state.streams
         before = self._imported if self._imported is not None else await _own_state(stores, stream)
         # Items that are missing from an incomplete export must not be treated as deleted.
-        wanted = dict(before) if exported.problem else {}
+        target_state = dict(before) if exported.problem else {}
         state_ns = exported.description.state_time
         complete = True
         for key, item in state.by_key(exported.items).items():
@@ -266,18 +266,18 @@ class MirrorStateCopier:
             complete = complete and not is_unknown
             if is_unknown or (item.queue.has_letters and not with_letters) or not self._can_store(item):
                 if key in before:
-                    wanted[key] = before[key]
+                    target_state[key] = before[key]
                 continue
-            (wanted[key],) = state.limited([item], known)
-            if wanted[key] != item and kind.of_consumers:
+            (target_state[key],) = state.limited([item], known)
+            if target_state[key] != item and kind.of_consumers:
                 # The source's consumers have read messages that the mirror lacks, so their positions were
                 # clamped. They are accurate only as of the time when the mirror was last caught up.
                 state_ns = min(state_ns, ends[item.partition].complete_ns)
-        if changed := state.changes(before, wanted):
+        if changed := state.changes(before, target_state):
             self._imported = None  # a failed import may be partly applied
             await state.import_state(stores, stream, changed)
             self._store_at = min(self._store_at, trio.current_time() + STORE_INTERVAL)
-        self._imported = wanted
+        self._imported = target_state
         return state_ns if has_cursors or not exported.has_consumers else 0, complete
 
     async def _erase_missed(

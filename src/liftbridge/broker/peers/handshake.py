@@ -83,37 +83,37 @@ class LinkHandshake:
         self.level = 0
         """The common protocol level, after the handshake."""
 
-    async def connect(self, wanted: str, window: int) -> ServerIdentity | None:
+    async def connect(self, expected_id: str, window: int) -> ServerIdentity | None:
         """Perform the handshake as the connecting server. Returns the identity of the other server, or None
         if it has no cluster.
 
         Raises HandshakeError and the errors of `messages`.
         """
-        sent, received, other = await self._exchange_first_messages(wanted, window)
-        self._check_claim(other, wanted)
+        sent, received, other = await self._exchange_first_messages(expected_id, window)
+        self._check_claim(other, expected_id)
         self._bind(sent, received)
         await self._prove(_CONNECTS)
-        await self._check(_ANSWERS, wanted)
+        await self._check(_ANSWERS, expected_id)
         self._compare(other, self._revision, self._known_revision)
         return other
 
-    async def ask_claim(self, wanted: str) -> ServerIdentity | None:
+    async def ask_claim(self, expected_id: str) -> ServerIdentity | None:
         """Return the unverified identity that the other server claims, and end the handshake
         without any proof.
 
         Raises as `connect` does.
         """
-        _, _, other = await self._exchange_first_messages(wanted, 0)
-        self._check_claim(other, wanted)
+        _, _, other = await self._exchange_first_messages(expected_id, 0)
+        self._check_claim(other, expected_id)
         return other
 
     async def _exchange_first_messages(
-        self, wanted: str, window: int
+        self, expected_id: str, window: int
     ) -> tuple[bytes, bytes, ServerIdentity | None]:
         """Exchange the first two messages. Returns them, and the identity that the other server claims."""
         hello = internal_pb2.PeerHello(
             version=VERSION,
-            wanted=wanted,
+            wanted=expected_id,
             nonce=secrets.token_bytes(_NONCE_BYTES),
             window=window,
             level=self._level,
@@ -121,7 +121,7 @@ class LinkHandshake:
         if self._revisions is not None:
             hello.asker = self._revisions.server_id
             hello.revision = self._revisions.own
-            hello.known_revision = self._revisions.others.get(wanted, 0)
+            hello.known_revision = self._revisions.others.get(expected_id, 0)
         if self._own is not None:
             hello.own.CopyFrom(_encode_identity(self._own))
         sent = hello.SerializeToString()
@@ -134,19 +134,19 @@ class LinkHandshake:
         self._known_revision = challenge.known_revision
         return sent, received, _identity(challenge.own) if challenge.HasField("own") else None
 
-    def _check_claim(self, other: ServerIdentity | None, wanted: str) -> None:
+    def _check_claim(self, other: ServerIdentity | None, expected_id: str) -> None:
         """Check the unverified identity of the other server, to abort early. Raises HandshakeError."""
         if other is None:
             if self._purpose is not PeerLinkKind.CLUSTER:
                 raise HandshakeError(
-                    LinkRefusalReason.NO_CLUSTER, f"server {wanted} belongs to no cluster yet"
+                    LinkRefusalReason.NO_CLUSTER, f"server {expected_id} belongs to no cluster yet"
                 )
             return
         if self._own is not None and self._purpose is not PeerLinkKind.CLUSTER:
             check_identity(self._own, other)
-        if other.server_id != wanted:
+        if other.server_id != expected_id:
             raise HandshakeError(
-                LinkRefusalReason.SERVER, f"server {other.server_id} answers at the address of {wanted}"
+                LinkRefusalReason.SERVER, f"server {other.server_id} answers at the address of {expected_id}"
             )
 
     async def answer(self) -> ServerIdentity | None:

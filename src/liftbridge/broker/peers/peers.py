@@ -171,7 +171,7 @@ class PeerLinkManager:
             task_status.started()
             nursery.start_soon(self._reach.run)
             while True:
-                for server_id in self._wanted():
+                for server_id in self._servers_to_link():
                     if server_id not in self._dialing and len(self._dialing) < link_limits.MAX_DIALED:
                         self._dialing.add(server_id)
                         nursery.start_soon(self._keep, server_id)
@@ -179,7 +179,7 @@ class PeerLinkManager:
                 with trio.move_on_at(next_check(link_limits.PEER_POLL_INTERVAL)):
                     await self._demand.wait()
 
-    def _wanted(self) -> list[str]:
+    def _servers_to_link(self) -> list[str]:
         """Return the servers that need a control link. The list is empty while this server has no cluster."""
         if self._own() is None:
             return []
@@ -196,7 +196,7 @@ class PeerLinkManager:
                     await self._links.wait_changed()
                     backoff.reset()
                 own = self._own()
-                if own is None or server_id not in self._wanted():
+                if own is None or server_id not in self._servers_to_link():
                     return
                 addresses = self._address_book.by_server(server_id)
                 if not await self._dial(server_id, addresses, partial(self._control, own)):

@@ -166,10 +166,10 @@ class DeadJobManager:
         Returns the jobs, and the first offset that was not read, if any. Raises DeadLettersUnavailableError.
         """
         erased = self._erased(offsets, missing_below=offsets[-1] + 1)
-        wanted = [offset for offset in offsets if offset not in erased]
-        if not wanted:
+        unerased = [offset for offset in offsets if offset not in erased]
+        if not unerased:
             return [], None
-        request = pb.LettersRequest(queue=self._id, offsets=map(self._core.letter_of, wanted))
+        request = pb.LettersRequest(queue=self._id, offsets=map(self._core.letter_of, unerased))
         try:
             stream = await self._dead_letters.find_stream(self._partition.stream)
             if stream is None or stream.stream_id.bytes != self._core.state.letters.stream_id:
@@ -177,11 +177,11 @@ class DeadJobManager:
             answer = await self._dead_letters.ask(stream, request)
         except (RpcFailedError, MetadataError) as error:
             self._note_problem(error)
-            raise DeadLettersUnavailableError(self.problem, wanted) from error
+            raise DeadLettersUnavailableError(self.problem, unerased) from error
         jobs = [job_of(api_pb2.Message.FromString(letter)) for letter in answer.letters]
         keys = ErasedKeys(map(ERASED_KEY.unpack, self._partition.metadata.erasures.keys))
         jobs = [job for job in jobs if not keys.covers(job.key, job.offset)]
-        return jobs, next(iter(wanted[len(answer.offsets) :]), None)
+        return jobs, next(iter(unerased[len(answer.offsets) :]), None)
 
     def _erased(self, offsets: Sequence[int], missing_below: int) -> set[int]:
         """Return the job offsets that were erased, or may have been.

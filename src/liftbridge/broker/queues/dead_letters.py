@@ -167,7 +167,7 @@ class DeadLetterStore:
         """Return the dead-letter stream of a stream, creating it with the same durability if necessary."""
         controller = self._leaders.controller
         name = of.name + DEAD_LETTER_SUFFIX
-        wanted = max(len(of.partitions[0].target), of.wanted_replicas)
+        target_replicas = max(len(of.partitions[0].target), of.wanted_replicas)
 
         def creation(state: ClusterState) -> CreateStreamOperation:
             inheriting = replace(of, settings=StreamSettings())
@@ -175,7 +175,7 @@ class DeadLetterStore:
                 state,
                 name=name,
                 subject=dead_letter_subject(controller.namespace, of.stream_id),
-                replication_factor=min(wanted, len(controller.catalog.serving_brokers) or 1),
+                replication_factor=min(target_replicas, len(controller.catalog.serving_brokers) or 1),
                 partitions=1,
                 settings=StreamSettings(
                     compact_enabled=False,
@@ -192,11 +192,11 @@ class DeadLetterStore:
             name, creation
         )
         stream = controller.state.stream(name)
-        if created and (replicas := len(stream.partitions[0].target)) < wanted:
+        if created and (replicas := len(stream.partitions[0].target)) < target_replicas:
             logger.warning(
                 "stream %s has %d replicas instead of %d, because dead letters do not wait for servers that "
                 "are down; when all are up, run `liftbridge cluster replicas %s %d`",
-                *(name, replicas, wanted, name, wanted),
+                *(name, replicas, target_replicas, name, target_replicas),
             )
         return stream
 

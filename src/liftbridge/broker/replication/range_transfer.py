@@ -20,7 +20,7 @@ from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.offset_ranges import overlap
-from liftbridge.core.replication.verdict import WantedMessages, suppliable_end
+from liftbridge.core.replication.verdict import HoleIdentity, suppliable_end
 from liftbridge.log import LogError, RepairDataChunk, read_range
 from liftbridge.log.erasure import read_completed
 from liftbridge.proto import internal_pb2
@@ -106,8 +106,8 @@ def suppliable_end_for(replica: RangeSource, question: internal_pb2.ReadRange) -
     log = replica.log
     ends = tuple((each.epoch, each.end) for each in question.epochs)
     unclean_epoch = max(question.unclean_epoch, replica.metadata.unclean_epoch)
-    wanted = WantedMessages(ends, question.same_epochs_only, unclean_epoch)
-    return suppliable_end(log, log.epoch_ends, replica.replica_log.high_watermark + 1, wanted)
+    hole = HoleIdentity(ends, question.same_epochs_only, unclean_epoch)
+    return suppliable_end(log, log.epoch_ends, replica.replica_log.high_watermark + 1, hole)
 
 
 def _encode(pieces: list[RepairDataChunk], skip: int) -> internal_pb2.RangeAnswer:

@@ -463,17 +463,20 @@ class DamagedLogRepairer:
         findings = case.findings.values()
         partition = case.partition
         lost = _ranges(each for finding in findings if finding.lost for each in finding.damage or ())
-        wanted = _ranges(each for finding in findings if not finding.lost for each in finding.damage or ())
+        repairable = _ranges(
+            each for finding in findings if not finding.lost for each in finding.damage or ()
+        )
         unanswered = {source: why for finding in findings for source, why in finding.unanswered.items()}
         parts = [f"no replica has the offsets {named_ranges(lost)} undamaged"] if lost else []
-        if wanted and unanswered:
+        if repairable and unanswered:
             sources = ", ".join(f"{source} ({why})" for source, why in unanswered.items())
             parts.append(
-                f"the offsets {named_ranges(wanted)} are damaged, and can only be copied from {sources}"
+                f"the offsets {named_ranges(repairable)} are damaged, and can only be copied from {sources}"
             )
-        elif wanted:
+        elif repairable:
             parts.append(
-                f"the offsets {named_ranges(wanted)} are damaged, and the other replicas are asked for them"
+                f"the offsets {named_ranges(repairable)} are damaged, "
+                "and the other replicas are asked for them"
             )
         advice = ""
         if lost or unanswered:

@@ -82,17 +82,17 @@ def carried_settings(
     `overrides` take precedence. `in_target` is None if the target cluster's defaults are unknown.
     """
     settings = settings_of_request(definition_of(description))
-    wanted = settings_in_effect(description).given()
+    target_settings = settings_in_effect(description).given()
     # Copy `encryption` only if it is on, so that a target that encrypts by default also encrypts this copy.
-    if wanted.pop("encryption", False):
+    if target_settings.pop("encryption", False):
         settings = replace(settings, encryption=True)
-    primary = {name: value for name, value in wanted.items() if name not in _DERIVED}
+    primary = {name: value for name, value in target_settings.items() if name not in _DERIVED}
     if in_target is None:
         # The target may run an older version that rejects newer settings even when they are off, so omit
         # those that are off.
         known = {name: value for name, value in primary.items() if value or not FIELDS[name].level}
         return replace(settings, **known | settings.given() | overrides.given())
-    rounds = [primary] if _RETENTION & overrides.given().keys() else [primary, wanted]
+    rounds = [primary] if _RETENTION & overrides.given().keys() else [primary, target_settings]
     for candidates in rounds:
         there = in_target(settings)
         differing = {name: value for name, value in candidates.items() if getattr(there, name) != value}

@@ -206,11 +206,11 @@ class BrokerRegistry:
             elif isinstance(operation, UnregisterBrokerOperation):
                 record = replace(record, state=BrokerState.REMOVED)
             elif isinstance(operation, SetMaintenanceFlagOperation):
-                wanted = not operation.end
+                is_set = not operation.end
                 if operation.mark is BrokerMaintenanceFlag.DRAINED:
-                    record = replace(record, drained=wanted)
+                    record = replace(record, drained=is_set)
                 else:
-                    record = replace(record, removing=wanted)
+                    record = replace(record, removing=is_set)
             elif not isinstance(operation, WithdrawReplicasOperation):
                 record = replace(record, state=BrokerState.FENCED)
         self._by_id[record.id] = record

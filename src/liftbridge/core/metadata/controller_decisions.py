@@ -640,7 +640,7 @@ class ControllerDecisionMaker:
         replace a running leader that is itself drained or being removed.
         """
         brokers = self._state.brokers
-        for stream, partition in self._pending_work.unwanted.values():
+        for stream, partition in self._pending_work.needing_transfer.values():
             if not self._may_lead(partition.leader, now):
                 continue
             leader = brokers[partition.leader]

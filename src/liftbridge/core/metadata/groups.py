@@ -134,13 +134,13 @@ def check_join(group_id: str, consumer_id: str, streams: Collection[str]) -> tup
     check_ids(groupId=group_id, consumerId=consumer_id)
     if not streams:
         raise invalid(f"consumer {shown(consumer_id)} names no streams to consume")
-    wanted = sorted(set(streams))
-    if len(wanted) > MAX_MEMBER_STREAMS:
+    names = sorted(set(streams))
+    if len(names) > MAX_MEMBER_STREAMS:
         raise invalid(
-            f"consumer {shown(consumer_id)} wants {len(wanted)} streams, at most {MAX_MEMBER_STREAMS} are "
+            f"consumer {shown(consumer_id)} wants {len(names)} streams, at most {MAX_MEMBER_STREAMS} are "
             "allowed; divide the streams among several groups"
         )
-    return tuple(wanted)
+    return tuple(names)
 
 
 def choose_coordinator(brokers: Collection[str], coordinated: Mapping[str, int]) -> str:
@@ -188,7 +188,7 @@ class ConsumerGroupTable:
     def __init__(self) -> None:
         self._groups: dict[str, ConsumerGroupRecord] = {}
         # An index from each stream name to the groups that subscribe to it, in subscription order.
-        self._wanting: dict[str, dict[str, None]] = {}
+        self._groups_by_stream: dict[str, dict[str, None]] = {}
         self._coordinated: Counter[str] = Counter()
         self._subscriptions = 0
         self._assigned = 0
@@ -253,7 +253,7 @@ class ConsumerGroupTable:
 
     def check_stream(self, name: str, partitions: int) -> None:
         """Refuse new partitions if assigning them to the stream's groups would exceed `MAX_ASSIGNED`."""
-        groups = len(self._wanting.get(name, ()))
+        groups = len(self._groups_by_stream.get(name, ()))
         if groups and self._assigned + groups * partitions > MAX_ASSIGNED:
             raise _exhausted(
                 f"{groups} consumer groups are subscribed to a stream named {name!r}, and assigning "
@@ -264,7 +264,7 @@ class ConsumerGroupTable:
     def stream_changed(self, index: int, name: str, streams: Mapping[str, StreamRecord]) -> None:
         """Rebalance the groups subscribed to a stream that was created, deleted or given more partitions."""
         budget = RebalanceBudget(BALANCING)
-        for group_id in list(self._wanting.get(name, ())):
+        for group_id in list(self._groups_by_stream.get(name, ())):
             group = replace(self._groups[group_id], epoch=index)
             self._put(_balanced(group, streams, budget))
 
@@ -323,7 +323,7 @@ class ConsumerGroupTable:
         new = sum(
             len(streams[name].partitions)
             for name in operation.streams
-            if operation.group_id not in self._wanting.get(name, ())
+            if operation.group_id not in self._groups_by_stream.get(name, ())
         )
         if self._assigned + new > MAX_ASSIGNED:
             raise _exhausted(
@@ -337,17 +337,17 @@ class ConsumerGroupTable:
         if old is not None:
             self._coordinated[old.coordinator] -= 1
             self._count(old, -1)
-            wanted_before = _wanted(old)
+            old_streams = _subscribed_streams(old)
         else:
-            wanted_before = {}
-        wanted = _wanted(group)
-        for stream in wanted_before:
-            if stream not in wanted:
-                del self._wanting[stream][group.group_id]
-                if not self._wanting[stream]:
-                    del self._wanting[stream]
-        for stream in wanted:
-            self._wanting.setdefault(stream, {})[group.group_id] = None
+            old_streams = {}
+        new_streams = _subscribed_streams(group)
+        for stream in old_streams:
+            if stream not in new_streams:
+                del self._groups_by_stream[stream][group.group_id]
+                if not self._groups_by_stream[stream]:
+                    del self._groups_by_stream[stream]
+        for stream in new_streams:
+            self._groups_by_stream.setdefault(stream, {})[group.group_id] = None
         if group.members:
             self._groups[group.group_id] = group
             self._coordinated[group.coordinator] += 1
@@ -366,7 +366,7 @@ def _exhausted(text: str) -> MetadataError:
     return MetadataError(Reason.RESOURCE_EXHAUSTED, text)
 
 
-def _wanted(group: ConsumerGroupRecord) -> dict[str, None]:
+def _subscribed_streams(group: ConsumerGroupRecord) -> dict[str, None]:
     """Return the streams that the group's members subscribe to, in a deterministic order."""
     return dict.fromkeys(stream for member in group.members.values() for stream in member.share)
 
@@ -405,7 +405,9 @@ def _balanced(
     group: ConsumerGroupRecord, streams: Mapping[str, StreamRecord], budget: RebalanceBudget
 ) -> ConsumerGroupRecord:
     """Return the group with a new assignment of the partitions."""
-    partitions = {name: len(streams[name].partitions) for name in _wanted(group) if name in streams}
+    partitions = {
+        name: len(streams[name].partitions) for name in _subscribed_streams(group) if name in streams
+    }
     shares = assign({name: member.share for name, member in group.members.items()}, partitions, budget)
     members = {
         name: member if shares[name] is member.share else _with_share(group, member, shares[name])
@@ -415,7 +417,7 @@ def _balanced(
 
 
 def _encode(group: ConsumerGroupRecord) -> internal_pb2.GroupState:
-    places = {stream: place for place, stream in enumerate(_wanted(group))}
+    places = {stream: place for place, stream in enumerate(_subscribed_streams(group))}
     return internal_pb2.GroupState(
         group_id=group.group_id,
         coordinator=group.coordinator,

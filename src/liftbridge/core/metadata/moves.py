@@ -147,7 +147,7 @@ def check_not_balancing(state: ClusterState) -> None:
         )
 
 
-def is_anything_wanted(state: ClusterState, own: Mapping[str, int]) -> bool:
+def may_need_moves(state: ClusterState, own: Mapping[str, int]) -> bool:
     """Whether `next_moves` could return an operation. This check is much cheaper than calling it."""
     places = sum(broker.serves for broker in state.brokers.values())
     internal = [
@@ -239,22 +239,22 @@ def _within_move_limit(
     """
     # A leaderless partition copies nothing, so its move does not count towards the limit.
     coming = Counter(broker for each in partitions.values() if each.leader for broker in each.adding)
-    wanted: dict[PartitionKey, tuple[str, ...]] = {}
+    new_replicas: dict[PartitionKey, tuple[str, ...]] = {}
     for step in steps:
         gets = Counter(
             broker
             for where, replicas in step.items()
-            for broker in {*replicas}.difference(partitions[where].replicas, wanted.get(where, ()))
+            for broker in {*replicas}.difference(partitions[where].replicas, new_replicas.get(where, ()))
         )
         if any(coming[broker] + count > MOVES_PER_BROKER for broker, count in gets.items()):
             break
         coming += gets
-        wanted.update(step)
-        if len(wanted) >= ORDERS_AT_ONCE:
+        new_replicas.update(step)
+        if len(new_replicas) >= ORDERS_AT_ONCE:
             break
     return tuple(
         ReplicaReassignment(*where, partitions[where].epoch, replicas)
-        for where, replicas in wanted.items()
+        for where, replicas in new_replicas.items()
         if replicas != partitions[where].target
     )
 

@@ -32,18 +32,18 @@ from liftbridge.protocol.reasons import Reason
 PartitionsOperation = PauseStreamOperation | ResumeStreamOperation | SetStreamReadonlyOperation
 
 
-def chosen_partitions(stream: StreamRecord, wanted: Sequence[int]) -> tuple[int, ...]:
+def chosen_partitions(stream: StreamRecord, partition_ids: Sequence[int]) -> tuple[int, ...]:
     """Return the requested partition ids, sorted and without duplicates, or all if none is requested.
 
     Raises MetadataError NOT_FOUND if the stream lacks one of them.
     """
     count = len(stream.partitions)
-    if not wanted:
+    if not partition_ids:
         return tuple(range(count))
-    for partition_id in wanted:
+    for partition_id in partition_ids:
         if not 0 <= partition_id < count:
             raise no_such_partition(stream, partition_id)
-    return tuple(sorted(set(wanted)))
+    return tuple(sorted(set(partition_ids)))
 
 
 def named_partition(stream: StreamRecord, partition_id: int | None) -> PartitionRecord:

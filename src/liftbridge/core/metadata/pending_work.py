@@ -26,8 +26,8 @@ class LeaderChangeBacklog:
 
     Attributes:
         leaderless: the partitions without a leader.
-        unwanted: the partitions whose leader should change, because its broker is stopping, is being drained
-            or removed by an operator, or is about to lose its replica in a reassignment.
+        needing_transfer: the partitions whose leader should change, because its broker is stopping, is being
+            drained or removed by an operator, or is about to lose its replica in a reassignment.
         displaced: the partitions whose leader is not the preferred one, which is the first replica.
     """
 
@@ -37,7 +37,7 @@ class LeaderChangeBacklog:
         self._giving_up: frozenset[str] = frozenset()
         self._noted: dict[uuid.UUID, list[PartitionKey]] = {}
         self.leaderless: PartitionsByKey = {}
-        self.unwanted: PartitionsByKey = {}
+        self.needing_transfer: PartitionsByKey = {}
         self.displaced: PartitionsByKey = {}
 
     def update(self) -> bool:
@@ -67,7 +67,7 @@ class LeaderChangeBacklog:
 
     def _forget(self, stream_id: uuid.UUID) -> None:
         for where in self._noted.pop(stream_id, ()):
-            for found in (self.leaderless, self.unwanted, self.displaced):
+            for found in (self.leaderless, self.needing_transfer, self.displaced):
                 found.pop(where, None)
 
     def _note(self, stream: StreamRecord) -> None:
@@ -77,8 +77,8 @@ class LeaderChangeBacklog:
             if not partition.leader:
                 kinds.append(self.leaderless)
             else:
-                if self._is_unwanted(partition):
-                    kinds.append(self.unwanted)
+                if self._needs_transfer(partition):
+                    kinds.append(self.needing_transfer)
                 if partition.leader != partition.replicas[0]:
                     kinds.append(self.displaced)
             if kinds:
@@ -89,7 +89,7 @@ class LeaderChangeBacklog:
         if noted:
             self._noted[stream.stream_id] = noted
 
-    def _is_unwanted(self, partition: PartitionRecord) -> bool:
+    def _needs_transfer(self, partition: PartitionRecord) -> bool:
         return partition.leader in self._giving_up or (
             partition.leader in partition.removing and set(partition.adding) <= set(partition.isr)
         )

@@ -145,7 +145,7 @@ def election_position(log: LogView, committed: int, verdict: Verdict) -> LogEndP
 
 
 @dataclass(frozen=True, slots=True)
-class WantedMessages:
+class HoleIdentity:
     """What identifies the messages that belong into a hole.
 
     Attributes:
@@ -160,15 +160,15 @@ class WantedMessages:
     unclean_epoch: int
 
 
-def suppliable_end(log: LogView, epoch_ends: Epochs, committed: int, wanted: WantedMessages) -> int:
+def suppliable_end(log: LogView, epoch_ends: Epochs, committed: int, hole: HoleIdentity) -> int:
     """Return the offset below which a log may fill another replica's hole, whether it is in sync or not.
 
     `epoch_ends` are its own, and it knows that the offsets below `committed` are committed.
     """
-    agreed = agreed_end(epoch_ends, wanted.epoch_ends)
-    if is_abandoned(log, wanted.unclean_epoch):
+    agreed = agreed_end(epoch_ends, hole.epoch_ends)
+    if is_abandoned(log, hole.unclean_epoch):
         return agreed if agreed > log.start_offset else 0
-    return max(agreed, log.start_offset if wanted.same_epochs_only else committed, log.start_offset)
+    return max(agreed, log.start_offset if hole.same_epochs_only else committed, log.start_offset)
 
 
 def is_abandoned(log: LogView, unclean_epoch: int) -> bool:

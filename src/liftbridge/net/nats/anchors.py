@@ -40,13 +40,13 @@ class SubjectAnchors:
         self._connection = connection
         self._recorded = recorded
         self._leaves = LeafNodes.ABSENT
-        self._wanted: Set[str] = frozenset()
+        self._subjects: Set[str] = frozenset()
         self._sids: dict[str, int] = {}
         self._changed = trio.Event()
 
     def set_subjects(self, subjects: Set[str]) -> None:
         """Anchor exactly these subjects, if NATS may have leaf nodes."""
-        self._wanted = subjects
+        self._subjects = subjects
         self._changed.set()
         if self._leaves is not LeafNodes.ABSENT:
             for subject in sorted(subjects - self._sids.keys()):
@@ -66,13 +66,13 @@ class SubjectAnchors:
     async def run(self) -> None:
         """Look for leaf nodes while subjects are wanted, until the result is final."""
         while self._leaves in (LeafNodes.ABSENT, LeafNodes.UNKNOWN):
-            while not self._wanted:
+            while not self._subjects:
                 self._changed = trio.Event()
                 await self._changed.wait()
             await self._connection.wait_connected()
             if (leaves := await self._find_leaf_nodes()) is not None and leaves is not self._leaves:
                 self._leaves = leaves
-                self.set_subjects(self._wanted)
+                self.set_subjects(self._subjects)
                 if leaves is not LeafNodes.ABSENT:
                     logger.info("subscribing twice to the subjects of plain messages: %s", leaves.value)
             await trio.sleep(LEAF_POLL_INTERVAL)

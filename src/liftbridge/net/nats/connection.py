@@ -183,7 +183,7 @@ class NatsConnection:
         self._up = trio.Event()
         self._is_restoring = False  # from the loss of a link until a later one has the subscriptions
         self._limit_asked = -math.inf
-        self._limit_wanted = trio.Event()
+        self._limit_requested = trio.Event()
         self._limit_known = trio.Event()
         self._outdated_version = ""  # the last one that was logged
         self._unlogged_refusals = 0
@@ -579,7 +579,7 @@ class NatsConnection:
         """Begin to use a link while there is no other one."""
         opened.stream.replace_output(self.writer)
         link = self._begin(links, opened, self._parser)
-        for subscription in self._subscriptions.wanted:
+        for subscription in self._subscriptions.active:
             link.ping(subscription)
         self._adopt(link)
         if self.ready:
@@ -698,8 +698,8 @@ class NatsConnection:
         """
         while True:
             with trio.move_on_after(MAX_PAYLOAD_POLL_INTERVAL):
-                await self._limit_wanted.wait()
-            self._limit_wanted = trio.Event()
+                await self._limit_requested.wait()
+            self._limit_requested = trio.Event()
             await self._ask_max_payload()
             self._limit_asked = trio.current_time()
             self._limit_known.set()
@@ -708,7 +708,7 @@ class NatsConnection:
     async def check_max_payload(self) -> None:
         """Refresh `max_payload`, at most once per second. `watch_max_payload` must be running."""
         if trio.current_time() - self._limit_asked >= MIN_PAYLOAD_CHECK_INTERVAL:
-            self._limit_wanted.set()
+            self._limit_requested.set()
             await self._limit_known.wait()
 
     async def _ask_max_payload(self) -> None:
@@ -851,7 +851,7 @@ class NatsConnection:
     async def _request_all(self, link: NatsLink) -> None:
         """Request all subscriptions on a link, including those that are added while NATS responds."""
         while link.is_open and (
-            missing := [s for s in self._subscriptions.wanted if s.sid not in link.requested]
+            missing := [s for s in self._subscriptions.active if s.sid not in link.requested]
         ):
             for subscription in missing:
                 link.parser.attach(subscription.sid, subscription.sink)

@@ -103,19 +103,19 @@ class SubscriptionTable:
         self.refusals = 0
         self._log = log
         self._last_sid = 0
-        self._wanted: dict[int, NatsSubscription] = {}
+        self._by_sid: dict[int, NatsSubscription] = {}
         self._missing: dict[int, NatsSubscription] = {}  # ordered by the time of the last refusal
         self._optional: dict[int, NatsSubscription] = {}  # those that NATS has accepted
         self._changed: list[tuple[NatsSubscription, str]] = []  # not logged yet
         self._wakeup = trio.Event()
 
     @property
-    def wanted(self) -> list[NatsSubscription]:
+    def active(self) -> list[NatsSubscription]:
         """All subscriptions that have not ended, the required ones first."""
-        return sorted(self._wanted.values(), key=lambda each: each.is_optional)
+        return sorted(self._by_sid.values(), key=lambda each: each.is_optional)
 
     def get(self, sid: int) -> NatsSubscription | None:
-        return self._wanted.get(sid)
+        return self._by_sid.get(sid)
 
     @property
     def missing(self) -> dict[str, str]:
@@ -131,12 +131,12 @@ class SubscriptionTable:
     ) -> NatsSubscription:
         self._last_sid += 1
         subscription = NatsSubscription(self._last_sid, subject, queue, sink, on_change)
-        self._wanted[subscription.sid] = subscription
+        self._by_sid[subscription.sid] = subscription
         return subscription
 
     def remove(self, sid: int) -> None:
         """Forget a subscription, if it is still registered."""
-        self._wanted.pop(sid, None)
+        self._by_sid.pop(sid, None)
         self._missing.pop(sid, None)
         self._optional.pop(sid, None)
 
@@ -152,7 +152,7 @@ class SubscriptionTable:
 
     def displaced_by(self, subscription: NatsSubscription, refusal: str) -> NatsSubscription | None:
         """Return the optional subscription that has to give way after this refusal, if any."""
-        if subscription.is_optional or subscription.sid not in self._wanted or _LIMIT not in refusal.lower():
+        if subscription.is_optional or subscription.sid not in self._by_sid or _LIMIT not in refusal.lower():
             return None
         return next(reversed(self._optional.values()), None)
 
@@ -160,7 +160,7 @@ class SubscriptionTable:
         """Record the response to a subscription: the reason for a refusal, or "" if NATS has accepted it."""
         sid = subscription.sid
         before = subscription.refusal
-        if sid not in self._wanted:
+        if sid not in self._by_sid:
             return
         self._missing.pop(sid, None)
         if refusal:
@@ -182,7 +182,7 @@ class SubscriptionTable:
         concern a subscription."""
         revoked = _REVOKED.fullmatch(text)
         if revoked:
-            subscription = self._wanted.get(int(revoked["sid"]))
+            subscription = self._by_sid.get(int(revoked["sid"]))
             if subscription is not None:
                 self.resolve(subscription, _explain(revoked["reason"]))
                 if asked is not None and asked.subscription is subscription:
@@ -203,7 +203,7 @@ class SubscriptionTable:
         self._wakeup = trio.Event()
         changed = self._changed
         self._changed = []
-        changed = [(each, refusal) for each, refusal in changed if each.sid in self._wanted]
+        changed = [(each, refusal) for each, refusal in changed if each.sid in self._by_sid]
         refused = [f"{each.subject!r}: {refusal}" for each, refusal in changed if refusal]
         taken = [repr(each.subject) for each, refusal in changed if not refusal]
         if refused:

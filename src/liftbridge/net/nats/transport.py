@@ -199,17 +199,17 @@ class TrioTransport(Transport):
 
 
 class NatsHandshakeClient(Client):
-    """nats-py's client, reduced to the handshake. With `tls_wanted`, it requires TLS."""
+    """nats-py's client, reduced to the handshake. With `requires_tls`, it requires TLS."""
 
-    def __init__(self, read_cycle: ReadCycle, *, tls_wanted: bool) -> None:
+    def __init__(self, read_cycle: ReadCycle, *, requires_tls: bool) -> None:
         super().__init__()
         self._read_cycle = read_cycle
-        self._tls_wanted = tls_wanted
+        self._requires_tls = requires_tls
 
     async def _process_info(self, info: Any, initial_connection: bool = False) -> None:
         if not isinstance(info, dict):
             raise nats.errors.Error("the server's INFO is not a JSON object")
-        if self._tls_wanted and not info.get("tls_required"):
+        if self._requires_tls and not info.get("tls_required"):
             if not info.get("tls_available"):
                 raise nats.errors.Error(
                     "the server offers no TLS, and TLS is configured; nothing was sent to it"
@@ -332,8 +332,8 @@ async def _open_one(
     echo: bool,
     read_cycle: ReadCycle,
 ) -> EstablishedConnection:
-    tls_wanted = credentials.tls is not None or server.url.startswith("tls://")
-    client = NatsHandshakeClient(read_cycle, tls_wanted=tls_wanted and not credentials.tls_first)
+    requires_tls = credentials.tls is not None or server.url.startswith("tls://")
+    client = NatsHandshakeClient(read_cycle, requires_tls=requires_tls and not credentials.tls_first)
     credentials = login(server.url, credentials)
     path = credentials.credentials
     signed = await trio.to_thread.run_sync(read_credentials, path) if path else None

@@ -294,14 +294,16 @@ class RaftInvariantChecker(RaftHostCallbacks):
         """Check that acked entries are on the disk, and are those of the leader."""
         assert host.storage is not None and host.node is not None
         disk = host.storage.durable
-        wanted = self._leader_term_at(message.term, index)
+        leader_term = self._leader_term_at(message.term, index)
         if disk.hard.term == message.term:
             if index > disk.last_index:
                 self.fail(f"{host} acks {index}, its disk ends at {disk.last_index}: {message}")
             term = disk.term_at(index)
-            if index and None not in (term, wanted) and term != wanted:
-                self.fail(f"{host} acks {index} with an entry of term {term}, the leader's is of {wanted}")
-        elif index and wanted is not None and (index, wanted) not in self._ever_stored[host.node]:
+            if index and None not in (term, leader_term) and term != leader_term:
+                self.fail(
+                    f"{host} acks {index} with an entry of term {term}, the leader's is of {leader_term}"
+                )
+        elif index and leader_term is not None and (index, leader_term) not in self._ever_stored[host.node]:
             # A newer leader may have replaced the entry since, but the disk must have had it.
             self.fail(f"{host} acks {index}, which its disk never had: {message}")
         key = (message.term, host.node)

@@ -81,13 +81,13 @@ class DeletionCoordinator:
         decide = partial(
             next_agreement, before, deletions_end, retention_ns=retention, announced_ns=announced
         )
-        wanted = decide([own], slowest_ns=now)
-        if wanted is None or not self._controller.state.in_effect(DELETIONS_LEVEL):
+        own_proposal = decide([own], slowest_ns=now)
+        if own_proposal is None or not self._controller.state.in_effect(DELETIONS_LEVEL):
             return
         if len(metadata.isr) < len(metadata.replicas):
             self._held_back.add(key)
             return
-        question = internal_pb2.CompactionQuestion(partition=encode_key(key), wanted=wanted.clean)
+        question = internal_pb2.CompactionQuestion(partition=encode_key(key), wanted=own_proposal.clean)
         with trio.move_on_after(STEP_TIMEOUT), suppress(MetadataError, RpcFailedError):
             responses = await self._requests.ask_all(metadata.replicas, COMPACTION, question)
             reports = [CompactionReport(each.clean, each.now_ns) for each in answered(responses).values()]

@@ -67,23 +67,23 @@ def resolve_current(
 async def current_values(
     partition: PartitionReplica,
     request: api_pb2.SubscribeRequest,
-    wanted: SubscriptionRange,
+    subscription: SubscriptionRange,
     delivery: Delivery,
 ) -> AsyncIterator[EncodedGrpcMessages]:
     """Yield the current values, the report that the reader has caught up, and later messages."""
 
     def changes(start: int, stop: int | None) -> AsyncIterator[EncodedGrpcMessages]:
-        due = None if wanted.due is None else start
-        return forward(partition, replace(wanted, start=start, stop=stop, due=due), delivery)
+        due = None if subscription.due is None else start
+        return forward(partition, replace(subscription, start=start, stop=stop, due=due), delivery)
 
     log = partition.log
     end = log.next_offset
-    async for frames in _values_below(end, partition, request.keys, wanted, delivery):
+    async for frames in _values_below(end, partition, request.keys, subscription, delivery):
         yield frames
     caught_up = log.next_offset
-    async for frames in changes(max(end, wanted.start), caught_up - 1):
+    async for frames in changes(max(end, subscription.start), caught_up - 1):
         yield frames
-    skipped = b"" if wanted.scan is None else wanted.scan.report()
+    skipped = b"" if subscription.scan is None else subscription.scan.report()
     report = api_pb2.Message(offset=caught_up, caughtUp=True).SerializeToString()
     yield EncodedGrpcMessages(skipped + EMPTY_MESSAGE + message_frame(report))
     if request.stopPosition == api_pb2.STOP_ON_CANCEL:
@@ -95,29 +95,29 @@ async def _values_below(
     end: int,
     partition: PartitionReplica,
     keys: Collection[bytes],
-    wanted: SubscriptionRange,
+    subscription: SubscriptionRange,
     delivery: Delivery,
 ) -> AsyncIterator[EncodedGrpcMessages]:
-    scan = wanted.scan or FilteredScan(SubscriptionFilter(), reports=False)
-    offset = wanted.start
+    scan = subscription.scan or FilteredScan(SubscriptionFilter(), reports=False)
+    offset = subscription.start
     while offset < end:
-        check_running(partition, wanted)
+        check_running(partition, subscription)
         log = partition.log
         # A reader that continues after an interruption may have a value of a key that was deleted since.
-        tombstones = wanted.start > 0 or not (log.options.compact and log.options.tombstones)
+        tombstones = subscription.start > 0 or not (log.options.compact and log.options.tombstones)
         window = await _newest_offsets(_key_table(partition), keys, range(offset, end), tombstones=tombstones)
         # A value is left out in favor of a newer one only if no later leader can lack the newer one.
         await wait_committed(partition, log.next_offset - 1, replica=False)
-        check_running(partition, wanted)
+        check_running(partition, subscription)
         while part := window.part(max(offset, partition.replica_log.start_offset), _OFFSETS_PER_READ):
-            wanted.sent.noted = part[0]
+            subscription.position.task_offset = part[0]
             scan.only.keep_offsets(part)
             messages, offset = await read_messages(partition, part[0], part[-1] + 1, scan, delivery)
             if messages.data:
                 partition.replica_log.sent.add(scan.only.passed, len(messages.data), time.monotonic())
                 yield messages
             scan.only.keep_offsets(None)
-            check_running(partition, wanted)
+            check_running(partition, subscription)
         offset = window.next_offset
 
 

@@ -81,7 +81,7 @@ def read_page(
     """
     log = partition.log
     floor = max(partition.replica_log.start_offset, request.startOffset)
-    wanted = range(floor, offset + 1)
+    offsets = range(floor, offset + 1)
     reverse = request.newestOnly or not request.oldestFirst
     only = RecordFilter(keys=[request.key])
     if request.newestOnly:
@@ -94,13 +94,13 @@ def read_page(
         (linked, offset, floor) if reverse else (FilteredLogReader(only), floor, offset + 1)
     )
     for _ in range(_LOOP_READS if nowait else _THREAD_READS):
-        if offset not in wanted:
+        if offset not in offsets:
             break
         frames, offset = search.read(
             log.reader, offset, bound, partition.prefix, reverse=reverse, nowait=nowait
         )
         if not frames:
-            if nowait and offset in wanted:
+            if nowait and offset in offsets:
                 raise BlockingIOError(f"the search for this key in {partition} may take long")
             search = linked
             continue
@@ -116,14 +116,14 @@ def read_page(
         if nowait:
             raise BlockingIOError(f"the messages of this key in {partition} take long to read")
     rest = api_pb2.FetchKeyResponse()
-    has_more = offset in wanted
+    has_more = offset in offsets
     if reverse:
         rest.before = offset + 1 if has_more else 0
     else:
         rest.next.value = offset if has_more else 0
     # Without a message there is no link to go by, unless the key has none at all in the range.
     has_beginning = not (reverse and has_more) if page.count else not (has_more or request.before)
-    if has_beginning and (truncated := _is_truncated(partition, request, page, wanted.stop)) is not None:
+    if has_beginning and (truncated := _is_truncated(partition, request, page, offsets.stop)) is not None:
         rest.truncated.value = truncated
     return message_frame(bytes(page.fields) + rest.SerializeToString()), page.count
 

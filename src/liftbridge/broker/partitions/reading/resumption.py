@@ -27,11 +27,11 @@ from liftbridge.protocol.reasons import Reason
 
 
 async def with_reader_state(
-    partition: PartitionReplica, request: api_pb2.SubscribeRequest, wanted: SubscriptionRange
+    partition: PartitionReplica, request: api_pb2.SubscribeRequest, subscription: SubscriptionRange
 ) -> SubscriptionRange:
     """Return the range with the state of its reader. Raises RpcFailedError if that cannot continue."""
     if request.reverse:
-        return wanted
+        return subscription
     metadata = partition.metadata
     stream_id = partition.stream.stream_id.int
     state = ReaderState(
@@ -51,16 +51,16 @@ async def with_reader_state(
         check_deletions(partition, state, request.startOffset)
     elif request.startPosition == api_pb2.LATEST_PER_KEY and not _has_start_offset(request):
         state = state._replace(clean_at_start=partition.replica_log.high_watermark + 1)
-    return replace(wanted, reader=state)
+    return replace(subscription, reader=state)
 
 
 def response_headers(
-    partition: PartitionReplica, request: api_pb2.SubscribeRequest, wanted: SubscriptionRange
+    partition: PartitionReplica, request: api_pb2.SubscribeRequest, subscription: SubscriptionRange
 ) -> tuple[tuple[str, str], ...]:
     """Return the headers for a subscriber that has asked to be told of what it misses."""
-    if wanted.reader is None or wanted.due is None:
+    if subscription.reader is None or subscription.due is None:
         return ()
-    state = STATE_HEADER, wanted.reader.encode()
+    state = STATE_HEADER, subscription.reader.encode()
     is_new = not request.readerState and _has_start_offset(request)
     if is_new and request.startOffset < partition.metadata.deletions.removed:
         return state, (DELETIONS_REMOVED_HEADER, "1")

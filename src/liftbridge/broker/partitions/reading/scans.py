@@ -57,14 +57,16 @@ def scan_of(
     if request.newestOnly and not request.reverse:
         raise rpc_error(Reason.INVALID_ARGUMENT, "newestOnly searches from the end; set reverse, too")
     try:
-        wanted = SubscriptionFilter.of_request(request)
+        message_filter = SubscriptionFilter.of_request(request)
     except ValueError as error:
         raise rpc_error(Reason.INVALID_ARGUMENT, str(error)) from error
     partition = request.partition if len(stream.partitions) > 1 and not stream.shares_subjects else None
-    scan = FilteredScan(wanted, partition, reports=request.reportSkipped, newest_only=request.newestOnly)
+    scan = FilteredScan(
+        message_filter, partition, reports=request.reportSkipped, newest_only=request.newestOnly
+    )
     if request.newestOnly:
         # A lookup of a deleted key must not return an older value that compaction has yet to remove.
-        by_key = options.compact and bool(wanted.keys) and b"" not in wanted.keys
+        by_key = options.compact and bool(message_filter.keys) and b"" not in message_filter.keys
         scan.only.keep_newest(expired_deletes=by_key, tombstone_deletes=by_key and options.tombstones)
     elif has_placeholders:
         scan.only.keep_placeholders()
@@ -89,18 +91,18 @@ class FilteredScan:
 
     def __init__(
         self,
-        wanted: SubscriptionFilter,
+        message_filter: SubscriptionFilter,
         partition: int | None = None,
         *,
         reports: bool,
         newest_only: bool = False,
     ) -> None:
-        self.only = RecordFilter(*wanted.encoded(partition))
+        self.only = RecordFilter(*message_filter.encoded(partition))
         self.search = FilteredLogReader(
-            self.only, skips=bool(wanted.subjects or wanted.keys), keys=wanted.keys
+            self.only, skips=bool(message_filter.subjects or message_filter.keys), keys=message_filter.keys
         )
         self.slow = self.only.comparisons > _MAX_LOOP_COMPARISONS
-        self.is_indexable = bool(wanted.subjects or wanted.keys)
+        self.is_indexable = bool(message_filter.subjects or message_filter.keys)
         self.newest_only = newest_only
         self.reports = reports
         self._skipped = 0

@@ -66,13 +66,13 @@ READ_BYTES = 262144
 class DeliveryPosition:
     """The delivery position of a subscription, which both its task and its `_LiveMessageSender` advance."""
 
-    noted: int | None = None
+    task_offset: int | None = None
     tail: _LiveMessageSender | Watcher | None = None
 
     def next_offset(self, start: int) -> int:
         """Return the offset that is sent next."""
-        noted = start if self.noted is None else self.noted
-        return noted if self.tail is None else max(noted, self.tail.offset)
+        task_offset = start if self.task_offset is None else self.task_offset
+        return task_offset if self.tail is None else max(task_offset, self.tail.offset)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class SubscriptionRange:
         scan: the state of the filter, if there is one.
         for_copy: whether it continues past `stop` as far as the log is compacted.
         reader: what the subscriber has read before (`resumption.py`). None in reverse.
-        sent: the delivery position, which is shown to operators.
+        position: how far the delivery has come, which is shown to operators.
     """
 
     start: int
@@ -101,7 +101,7 @@ class SubscriptionRange:
     scan: FilteredScan | None = None
     for_copy: bool = False
     reader: ReaderState | None = None
-    sent: DeliveryPosition = field(default_factory=DeliveryPosition, compare=False)
+    position: DeliveryPosition = field(default_factory=DeliveryPosition, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +127,7 @@ async def refuse_paused(partition: PartitionReplica) -> AsyncIterator[EncodedGrp
 
 async def deliver(
     partition: PartitionReplica,
-    wanted: SubscriptionRange,
+    subscription: SubscriptionRange,
     delivery: Delivery,
     batches: AsyncIterator[EncodedGrpcMessages] | None = None,
 ) -> AsyncGenerator[EncodedGrpcMessages, None]:
@@ -138,59 +138,59 @@ async def deliver(
     partition.subscribers += 1
     try:
         yield EncodedGrpcMessages(EMPTY_MESSAGE)
-        if wanted.readonly and wanted.is_empty:
+        if subscription.readonly and subscription.is_empty:
             raise _readonly_end_error()
-        if wanted.is_empty:
+        if subscription.is_empty:
             raise rpc_error(Reason.STOP_REACHED, "there is nothing to deliver")
         if batches is None:
             batches = (
-                _backward(partition, wanted, delivery)
-                if wanted.reverse
-                else forward(partition, wanted, delivery)
+                _backward(partition, subscription, delivery)
+                if subscription.reverse
+                else forward(partition, subscription, delivery)
             )
         async for frames in batches:
             yield frames
-        if wanted.readonly:
+        if subscription.readonly:
             raise _readonly_end_error()
         raise rpc_error(Reason.STOP_REACHED, "the stop position is reached")
     except RpcFailedError:
-        if wanted.scan is not None and (report := wanted.scan.report()):
+        if subscription.scan is not None and (report := subscription.scan.report()):
             yield EncodedGrpcMessages(report)
         raise
     finally:
         partition.subscribers -= 1
-        if isinstance(wanted.sent.tail, Watcher):
-            wanted.sent.tail.close()
+        if isinstance(subscription.position.tail, Watcher):
+            subscription.position.tail.close()
 
 
 async def forward(
     partition: PartitionReplica,
-    wanted: SubscriptionRange,
+    subscription: SubscriptionRange,
     delivery: Delivery,
 ) -> AsyncIterator[EncodedGrpcMessages]:
     """Yield the messages of a range in ascending order, and wait for those that are not committed yet."""
-    offset = wanted.start if wanted.due is None else wanted.due
-    scan = wanted.scan
-    tail = wanted.sent.tail = _tail_of(partition, wanted, delivery)
+    offset = subscription.start if subscription.due is None else subscription.due
+    scan = subscription.scan
+    tail = subscription.position.tail = _tail_of(partition, subscription, delivery)
     while True:
-        wanted.sent.noted = offset
+        subscription.position.task_offset = offset
         if scan is not None and scan.deadline <= trio.current_time():
             yield EncodedGrpcMessages(scan.report())
-        if wanted.for_copy and wanted.stop is not None and partition.replica_log.is_open:
-            wanted = replace(wanted, stop=max(wanted.stop, partition.log.compacted_end - 1))
-        if wanted.stop is not None and offset > wanted.stop:
+        if subscription.for_copy and subscription.stop is not None and partition.replica_log.is_open:
+            subscription = replace(subscription, stop=max(subscription.stop, partition.log.compacted_end - 1))
+        if subscription.stop is not None and offset > subscription.stop:
             return
-        check_running(partition, wanted)
+        check_running(partition, subscription)
         log = partition.log
         begin = _begin(partition)
         if offset < begin:
-            offset = begin if wanted.stop is None else min(begin, wanted.stop + 1)
-            if wanted.due is not None:
+            offset = begin if subscription.stop is None else min(begin, subscription.stop + 1)
+            if subscription.due is not None:
                 yield _gap(offset, scan)
             continue
         limit = partition.replica_log.high_watermark + 1
-        if wanted.stop is not None:
-            limit = min(limit, wanted.stop + 1)
+        if subscription.stop is not None:
+            limit = min(limit, subscription.stop + 1)
         if offset >= limit:
             if partition.is_final and offset > partition.replica_log.written_offset:
                 raise _readonly_end_error()
@@ -205,8 +205,8 @@ async def forward(
             continue
         first = offset
         messages, offset = await read_messages(partition, first, limit, scan, delivery)
-        check_deletions(partition, wanted.reader, first)
-        if wanted.due is not None and first < log.start_offset:
+        check_deletions(partition, subscription.reader, first)
+        if subscription.due is not None and first < log.start_offset:
             # The log start moved during the read. Report a gap, but only up to the first message read.
             begin = min(log.start_offset, _first_read(bytes(messages.data), offset, scan))
             if begin > first:
@@ -221,13 +221,13 @@ async def forward(
 
 
 def _tail_of(
-    partition: PartitionReplica, wanted: SubscriptionRange, delivery: Delivery
+    partition: PartitionReplica, subscription: SubscriptionRange, delivery: Delivery
 ) -> _LiveMessageSender | Watcher | None:
     """Return what follows the end of the log while the task sleeps. `deliver` closes a watcher."""
-    if wanted.stop is not None:
+    if subscription.stop is not None:
         return None
-    scan = wanted.scan
-    sender = _LiveMessageSender(partition, wanted, delivery)
+    scan = subscription.scan
+    sender = _LiveMessageSender(partition, subscription, delivery)
     if scan is not None and scan.is_indexable:
         return delivery.watchers.watch(partition, scan, sender, delivery.outlet)
     return None if scan is not None and scan.slow else sender
@@ -273,8 +273,12 @@ class _LiveMessageSender(TailSender):
     _outlet: NonblockingResponseSender
     _scan: FilteredScan | None
 
-    def __init__(self, partition: PartitionReplica, wanted: SubscriptionRange, delivery: Delivery) -> None:
-        super().__init__(partition, delivery.outlet, delivery.framing, wanted.scan, replica=wanted.replica)
+    def __init__(
+        self, partition: PartitionReplica, subscription: SubscriptionRange, delivery: Delivery
+    ) -> None:
+        super().__init__(
+            partition, delivery.outlet, delivery.framing, subscription.scan, replica=subscription.replica
+        )
         self._cache = delivery.cache
 
     async def follow(self, offset: int) -> int:
@@ -314,16 +318,16 @@ def _shareable(partition: PartitionReplica, offset: int) -> bool:
 
 
 async def _backward(
-    partition: PartitionReplica, wanted: SubscriptionRange, delivery: Delivery
+    partition: PartitionReplica, subscription: SubscriptionRange, delivery: Delivery
 ) -> AsyncIterator[EncodedGrpcMessages]:
-    offset = wanted.start
-    scan = wanted.scan
-    floor = wanted.stop
+    offset = subscription.start
+    scan = subscription.scan
+    floor = subscription.stop
     assert floor is not None, "a reverse range always has an end"
     # Retention or a purge may advance the log start during the loop. The subscription then ends there.
     while offset >= (floor := max(floor, partition.replica_log.start_offset)):
-        check_running(partition, wanted)
-        last = wanted.sent.noted = offset
+        check_running(partition, subscription)
+        last = subscription.position.task_offset = offset
         messages, offset = await read_messages(partition, offset, floor, scan, delivery, reverse=True)
         size = len(messages.data)
         if scan is not None and scan.newest_only and size:
@@ -428,13 +432,16 @@ def _readonly_end_error() -> RpcFailedError:
     return rpc_error(Reason.END_OF_READONLY, "End of readonly partition")
 
 
-def check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> None:
+def check_running(partition: PartitionReplica, subscription: SubscriptionRange) -> None:
     """Raise the status that ends a running subscription if the partition may not be read here any more."""
-    if not may_be_read(partition, replica=wanted.replica):
+    if not may_be_read(partition, replica=subscription.replica):
         raise interruption_error(partition)
-    if wanted.reader is not None and wanted.reader.unclean_epoch != partition.metadata.unclean_epoch:
+    if (
+        subscription.reader is not None
+        and subscription.reader.unclean_epoch != partition.metadata.unclean_epoch
+    ):
         raise rpc_error(Reason.UNAVAILABLE, f"{partition} has had an unclean election; subscribe again")
-    check_deletions(partition, wanted.reader, wanted.sent.next_offset(wanted.start))
+    check_deletions(partition, subscription.reader, subscription.position.next_offset(subscription.start))
 
 
 def check_deletions(partition: PartitionReplica, reader: ReaderState | None, next_offset: int) -> None:
