@@ -10,7 +10,7 @@ from log_helpers import numbered, numbers, open_log, read_all, read_all_reverse,
 from repair_helpers import LIMITS, RECORDS, build, follow, repair, spoil
 
 from liftbridge.log import DiskBandwidthThrottle
-from liftbridge.log.erasure import note_completed, read_completed
+from liftbridge.log.erasure import read_completed, write_completed
 
 
 def erase(log, *offsets):
@@ -97,7 +97,7 @@ def test_retention_keeps_a_segment_that_an_erasure_has_sealed(tmp_path):
 
 def test_lost_note_counts_no_erasure_as_complete(tmp_path):
     assert read_completed(tmp_path) == 0
-    note_completed(tmp_path, 7)
+    write_completed(tmp_path, 7)
     assert read_completed(tmp_path) == 7
     spoil(tmp_path / "erased", 9)
     assert read_completed(tmp_path) == 0

@@ -85,7 +85,7 @@ REVERTED_FIXES = (
     Bug(
         "stuck-disk-keeps-serving", [Edit(_FITNESS, "seconds >= self._cluster.timeouts.stuck_disk", "False")]
     ),
-    Bug("slow-disk-counts-as-stuck", [Edit("util/sync_progress.py", "progress.note()", "pass")]),
+    Bug("slow-disk-counts-as-stuck", [Edit("util/sync_progress.py", "progress.record()", "pass")]),
     Bug(
         "leader-without-nats-keeps-leading",
         [

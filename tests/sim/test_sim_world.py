@@ -387,7 +387,7 @@ def test_trace_is_bounded_but_the_digest_is_complete():
     def world(first):
         made = SimulatedWorld(7, trace_length=2, digest=True)
         for what in (first, "b", "c"):
-            made.note(what, 1)
+            made.log_event(what, 1)
         return made
 
     one, other = world("a"), world("x")

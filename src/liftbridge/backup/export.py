@@ -138,7 +138,7 @@ class StreamExporter:
             self.lost_positions.pop(name, None)
             self._reporter.note(gap_text(self.gaps[name], self._what))
 
-    def _note_unreadable(self, name: str, number: int, error: object) -> None:
+    def _record_unreadable(self, name: str, number: int, error: object) -> None:
         # A dead-letter stream is included automatically, so the user may lack permission to read it.
         reason = str(error)
         denied = name in self._added and isinstance(error, lc.PermissionDeniedError)
@@ -217,7 +217,7 @@ class StreamExporter:
                         readable[name, number] = each
                         continue
                     problem = None if each is None else each.problem
-                    self._note_unreadable(name, number, problem or "its leader does not answer")
+                    self._record_unreadable(name, number, problem or "its leader does not answer")
         return readable
 
     async def _query_leaders(
@@ -300,7 +300,7 @@ class StreamExporter:
             # `_same_stream` raises if no server is reachable or the stream was deleted. Otherwise only this
             # partition is unreadable.
             await self._same_stream(name)
-            self._note_unreadable(name, number, error)
+            self._record_unreadable(name, number, error)
             del pending[whole_appends(pending) :]
         if pending:
             await write()

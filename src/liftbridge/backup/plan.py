@@ -132,19 +132,19 @@ class RestorePlanner:
 
     async def read(self, next_block: NextBlock) -> backup_pb2.Block:
         """Read the metadata blocks of the backup, choose the streams, and return the next block."""
-        named = list[str]()
+        header_streams = list[str]()
         sources = dict[str, ExportedStream]()
         while True:
             block = await next_block()
             if block.HasField("header"):
-                named = list(block.header.streams)
+                header_streams = list(block.header.streams)
             elif block.HasField("stream"):
                 sources[block.stream.name] = ExportedStream(block.stream)
             elif (state := items_in(block)) is not None:
                 sources[state[0]].items += state[1]
             elif block.WhichOneof("content") is not None:
                 break
-        self._choose(list(dict.fromkeys([*named, *sources])), sources)
+        self._choose(list(dict.fromkeys([*header_streams, *sources])), sources)
         for planned in self.streams.values():
             self._define(planned)
         self._report_omissions()

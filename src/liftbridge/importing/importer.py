@@ -215,7 +215,7 @@ class DataDirectoryImporter:
             if not copied.ended:
                 for state in self._copy(job, copied, imported):
                     copied = state
-                    unfinished.note(job.name, copied)
+                    unfinished.record_progress(job.name, copied)
                     part = sum(each.path.stat().st_size for each in job.segments[: copied.segments])
                     self._report.progress(done + part, total)
             imported.messages += copied.messages

@@ -83,28 +83,28 @@ class PartitionImporter:
             log.maintenance.begin_at(self._segments[0].base_offset)
         messages.count = count
         messages.last_offset = self._segments[first].base_offset - 1
-        noted = 0
+        unsynced_bytes = 0
         for number, segment in enumerate(self._segments[first:], first):
-            if noted >= SYNC_BYTES:
+            if unsynced_bytes >= SYNC_BYTES:
                 log.writer.sync()
                 yield number
-                noted = 0
-            noted += self._copy_segment(segment)
+                unsynced_bytes = 0
+            unsynced_bytes += self._copy_segment(segment)
         # The last file may be empty. Its name, the base offset, then gives the log's next offset.
-        following = max(messages.last_offset + 1, self._segments[-1].base_offset)
-        self._leave_out(following, self._segments[-1])
+        next_offset = max(messages.last_offset + 1, self._segments[-1].base_offset)
+        self._leave_out(next_offset, self._segments[-1])
         log.writer.sync()
 
-    def _leave_out(self, following: int, segment: GoServerSegmentFile) -> None:
-        """Append a gap up to the offset `following`, if the log ends before it."""
-        missing = following - self._log.next_offset
+    def _leave_out(self, next_offset: int, segment: GoServerSegmentFile) -> None:
+        """Append a gap up to the offset `next_offset`, if the log ends before it."""
+        missing = next_offset - self._log.next_offset
         if missing > _MOST_LEFT_OUT:
             raise DataImportError(
                 f"{segment.path} begins {missing} offsets after the end of the file before it, which is more "
                 "than a log can skip; publish its messages to another stream instead"
             )
         if missing > 0:
-            self._log.writer.append_gap(following)
+            self._log.writer.append_gap(next_offset)
 
     def _copy_segment(self, segment: GoServerSegmentFile) -> int:
         """Copy the messages of a file. Returns its size."""
@@ -158,15 +158,15 @@ class PartitionImporter:
 
     def _after_damage(self, segment: GoServerSegmentFile, position: int, size: int, problem: str) -> int:
         """Report a damaged range, and return the position at which the next message may begin."""
-        following = segment.position_after(position)
-        if following is None or following > size:
-            following = size
+        next_position = segment.position_after(position)
+        if next_position is None or next_position > size:
+            next_position = size
         self.damaged += 1
         self._report(
             f"{segment.path} is damaged at byte {position}, after offset {self._messages.last_offset}: "
-            f"{problem}; {following - position} bytes are left out"
+            f"{problem}; {next_position - position} bytes are left out"
         )
-        return following
+        return next_position
 
 
 def count_messages(directory: Path) -> int:

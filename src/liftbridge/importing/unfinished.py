@@ -78,7 +78,7 @@ class ImportProgress:
         }
         return cls(path, origin, uuid.UUID(stored["cluster_id"]), stored["node_id"], partitions)
 
-    def note(self, partition: str, copied: PartitionImportProgress) -> None:
+    def record_progress(self, partition: str, copied: PartitionImportProgress) -> None:
         """Record a partition's progress, and save the file unless it was saved within the last second."""
         self.partitions[partition] = copied
         if time.monotonic() >= self._saved + _SAVE_SECONDS:

@@ -71,14 +71,14 @@ def load_deduplication(state: LogState) -> list[DamagedLogRange]:
 
     files: list[SealedSegment | LogSegment] = [*segments.sealed, segments.active]
     deduplication.note_removed(segments.start, segments.active.created)
-    for sealed, following in zip(segments.sealed, files[1:], strict=True):
+    for sealed, next_segment in zip(segments.sealed, files[1:], strict=True):
         summary = sealed.summary
         is_recent = summary.last_timestamp >= min(ids_since, numbers_since)
         complete = not sealed.damaged
         if is_recent and summary.attributes & (ATTRIBUTE_MESSAGE_IDS | ATTRIBUTE_NUMBERS):
             complete = learn(sealed.open, partial(sealed.open, believe_index=False))
         if summary.count < sealed.next_offset - sealed.base_offset:
-            deduplication.note_removed(sealed.next_offset, following.created)
+            deduplication.note_removed(sealed.next_offset, next_segment.created)
         elif summary.count:
             deduplication.note_stored_by(summary.first_timestamp)
         if not complete:

@@ -146,6 +146,6 @@ def read_completed(directory: Path) -> int:
     return read_number(directory / _NOTE_NAME, _MAGIC) or 0
 
 
-def note_completed(directory: Path, count: int) -> None:
+def write_completed(directory: Path, count: int) -> None:
     """Durably store the number of completed erasures. Raises OSError."""
     write_number(directory / _NOTE_NAME, _MAGIC, count)

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from liftbridge.util.durable_files import replace_file, sync_directory, sync_file
-from liftbridge.util.sync_progress import note_sync
+from liftbridge.util.sync_progress import record_sync
 
 SEGMENT_SUFFIX = ".log"
 INDEX_SUFFIX = ".index"
@@ -60,10 +60,10 @@ else:
     def sync_data(fd: int) -> None:
         """Sync the content of a file, and the metadata that is needed to read it."""
         os.fdatasync(fd)
-        note_sync()
+        record_sync()
 
 
-def note_failed_sync(directory: Path) -> None:
+def mark_failed_sync(directory: Path) -> None:
     """Create a marker file, so that the next recovery knows that an fsync in this directory failed.
 
     After a failure, the kernel treats the pages in the page cache as clean. So the next fsync reports success

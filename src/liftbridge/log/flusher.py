@@ -78,7 +78,7 @@ class GroupCommitFlusher(FlushScheduler):
         """Return for how many seconds the running flush has completed no sync. Call this regularly."""
         if self._thread is not None and (taken := self._thread.taken()) > self._files_taken:
             self._files_taken = taken
-            self.progress.note()
+            self.progress.record()
         return self.progress.seconds if self._running else 0.0
 
     def slow_sync(self) -> float:

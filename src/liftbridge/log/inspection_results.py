@@ -97,7 +97,7 @@ class InspectedIndex:
 Item = InspectedSegment | InspectedBatch | InspectedIndex | InspectionFinding
 
 
-def note_epoch(epochs: list[tuple[int, int]], header: BatchHeader) -> None:
+def append_epoch(epochs: list[tuple[int, int]], header: BatchHeader) -> None:
     """Append a batch's leader epoch and base offset to `epochs` if the epoch is new. 0 means no epoch."""
     if header.epoch and (not epochs or header.epoch > epochs[-1][0]):
         epochs.append((header.epoch, header.base_offset))
@@ -127,4 +127,4 @@ class InspectionTotals:
         self.batches += 1
         self.records += header.count
         self.size_bytes += header.length
-        note_epoch(self.epochs, header)
+        append_epoch(self.epochs, header)

@@ -193,7 +193,7 @@ class LogMaintenance:
             self._removed += sealed[:count]
             state.segments = SegmentSnapshot(sealed[count:], state.segments.active)
             if count:
-                state.promise.note_start(state.segments.start)
+                state.promise.advance_start(state.segments.start)
         self._delete_removed()
         first = sealed[count] if count < len(sealed) else None
         if first is not None and offset < first.next_offset <= durable and self._is_cut_by(first, offset):
@@ -232,7 +232,7 @@ class LogMaintenance:
 
     def _store_start(self, offset: int) -> None:
         with self._state.lock:
-            self._state.promise.note_start(offset)
+            self._state.promise.advance_start(offset)
         self._state.promise.store()
 
     def _delete_removed(self) -> None:

@@ -55,11 +55,11 @@ class LogPromise:
         """Replace the entry. The next flush of the manifest makes that durable."""
         self._manifest.put(self._key, entry)
 
-    def note_start(self, offset: int) -> None:
-        """Note that the offsets below `offset` are removed on purpose. Call `store` before deleting them."""
+    def advance_start(self, offset: int) -> None:
+        """Record that offsets below `offset` are removed on purpose. Call `store` before deleting them."""
         self.update(self.entry._replace(start=max(self.entry.start, offset)))
 
-    def note_truncation(self, offset: int) -> None:
+    def withdraw_from(self, offset: int) -> None:
         """Withdraw the promise of everything from `offset` on. Call `store` next."""
         entry = self.entry
         epochs_end = offset if offset > entry.start else 0  # a log that loses every batch has no epoch
@@ -74,7 +74,7 @@ class LogPromise:
         )
         self.update(lowered)
 
-    def note_reset(self, offset: int) -> None:
+    def reset_to(self, offset: int) -> None:
         """Promise nothing but an empty log at `offset`. Call `store` next."""
         self.hidden_epochs = self.unrecorded = ()
         self.update(ManifestEntry(start=offset, trusted=self.entry.trusted))

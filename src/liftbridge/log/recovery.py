@@ -438,10 +438,10 @@ class _LogRecovery:
         if header is not None and header.base_offset != segment.base_offset:
             raise LogDamagedError(path, 0, f"its header says that it begins at offset {header.base_offset}")
         if not good:
-            self._note_bad_header(segment)
+            self._record_bad_header(segment)
         return segment, segment.size, good
 
-    def _note_bad_header(self, segment: LogSegment) -> None:
+    def _record_bad_header(self, segment: LogSegment) -> None:
         first = segment.base_offset
         self.damage.append(DamagedLogRange(segment.path, 0, first, first, "the header block is damaged"))
 
@@ -451,7 +451,7 @@ class _LogRecovery:
         The key has its own sector, so a power failure can lose it and leave the rest of the header intact.
         """
         if segment.attributes & ENCRYPTED and not (segment.codec is not None and segment.codec.encrypted):
-            self._note_bad_header(segment)
+            self._record_bad_header(segment)
             return False
         return True
 
@@ -464,7 +464,7 @@ class _LogRecovery:
             self.indexed.setdefault(int(path.stem), summary)
         return summary
 
-    def _note_holes(self, segment: LogSegment) -> None:
+    def _record_holes(self, segment: LogSegment) -> None:
         for first, next_offset, position, _, reason in segment.holes:
             self.damage.append(DamagedLogRange(segment.path, position, first, next_offset, reason))
 
@@ -559,7 +559,7 @@ class _LogRecovery:
                 reason or "the data before the next file is missing",
             )
         sync_data(segment.fileno())
-        self._note_holes(segment)
+        self._record_holes(segment)
         sealed = self._sealed(segment, good)
         if not sealed.damaged:
             if segment.end < size:
@@ -661,7 +661,7 @@ class _LogRecovery:
             self.damage = [each for each in self.damage if each.path != segment.path]
             return
         sync_data(segment.fileno())
-        self._note_holes(segment)
+        self._record_holes(segment)
         self.sealed.append(self._sealed(segment, good))
         if not self.sealed[-1].damaged and segment.end < synced_end:
             # The file has all its offsets, so it needs only a new index.

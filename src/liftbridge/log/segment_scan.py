@@ -23,7 +23,7 @@ from liftbridge.log.inspection_results import (
     InspectionFinding,
     InspectionTotals,
     Item,
-    note_epoch,
+    append_epoch,
 )
 from liftbridge.log.layout import (
     BATCH_HEADER,
@@ -206,7 +206,7 @@ class SegmentScan:
     ) -> None:
         self.file = file
         self.segment = segment
-        self.following = next_offset
+        self.next_offset = next_offset
         self.chain = chain
         self.totals = totals
         self.may_be_growing = live and next_offset is None
@@ -358,7 +358,7 @@ class SegmentScan:
         self.data_end = start
         zeros = self.file.zeros_from(start)
         index = self._index.content
-        sealed = self.following is not None or self.sparse
+        sealed = self.next_offset is not None or self.sparse
         if sealed and zeros and self._after(expected) == expected:
             self.totals.allocated_bytes += self.file.size - start
         elif sealed:
@@ -391,7 +391,7 @@ class SegmentScan:
 
     def _after(self, expected: int) -> int | None:
         """Return the first offset after this segment, if it is known."""
-        stated = self.end_offset if self.following is None else self.following
+        stated = self.end_offset if self.next_offset is None else self.next_offset
         if stated is None and self._index.content is not None:
             stated = self._index.content.next_offset
         return stated if stated is None or stated >= expected else expected
@@ -478,7 +478,7 @@ class _SegmentIndexChecker:
             self._first_timestamp = header.base_timestamp
         self._count += header.count
         self._attributes |= header.attributes
-        note_epoch(self._epochs, header)
+        append_epoch(self._epochs, header)
         self._last_position = batch.position
         self._last = header
         self._end = batch.position + header.length

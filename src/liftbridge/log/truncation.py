@@ -69,7 +69,7 @@ class LogTruncationOperation:
         index_path(active.path).unlink(missing_ok=True)
         count, position, start, lost = self._find_cut(files, offset)
         self._sync(files[:count])
-        log.promise.note_truncation(start)
+        log.promise.withdraw_from(start)
         log.promise.store()  # even if the entry is unchanged, because an earlier attempt may have lowered it
         for each in reversed(files[count:]):
             self._drop(each, keep_file=each.base_offset == start)
@@ -181,7 +181,7 @@ def begin_anew(log: LogState, offset: int) -> LogSegment:
         path.unlink()
         remove_derived(path)
     sync_directory(directory)
-    log.promise.note_reset(offset)
+    log.promise.reset_to(offset)
     log.promise.store()
     path = write_segment(directory, log.header(offset, time.time_ns()), log.codecs)
     fresh, _ = open_segment(path, os.O_RDWR, log.codecs, PreviousBatchInfo())

@@ -91,7 +91,7 @@ def allow_spinning() -> None:
         poller.may_spin = usable_processors() >= 2
 
 
-def note_new_deadline() -> None:
+def recheck_deadlines() -> None:
     """Make the poller respect a deadline that a read callback has set, if it must be met within 5 ms."""
     if (poller := current_poller()) is not None:
         poller.must_ask_trio = True

@@ -62,7 +62,7 @@ class FaultScheduler(ABC, Generic[N]):
         """Stop injecting faults, repair the network, disks and clocks, and start every node."""
         self._enabled = False
         world = self._world
-        world.note("heal")
+        world.log_event("heal")
         self._mend()
         conditions = world.network.conditions
         conditions.loss = conditions.double = conditions.late = conditions.hold = 0.0
@@ -81,7 +81,7 @@ class FaultScheduler(ABC, Generic[N]):
     def _inject_next(self) -> None:
         if not self.busy:
             name = self._random.choice(self.active)
-            self._world.note("fault", name)
+            self._world.log_event("fault", name)
             self._inject(name)
         self._later(self._random_below(2 * self._mean_interval), self._inject_next)
 

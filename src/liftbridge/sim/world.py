@@ -45,7 +45,7 @@ class SimulatedWorld:
         self.clocks.append(HostClock(self.scheduler))
         return len(self.disks) - 1
 
-    def note(self, what: str, *values: Any) -> None:
+    def log_event(self, what: str, *values: Any) -> None:
         """Add an event to the trace. The values must never change, because they become text later."""
         self._events.append((self.scheduler.now, what, values))
         if self._digest is not None:

@@ -84,7 +84,7 @@ class BackupFileSource:
                 if block.messages.stream == query.stream and number in spans:
                     frames = frames_in_span(block.messages, spans[number], self._path)
                 elif block.partition_end.stream == query.stream:
-                    self._note_end(block.partition_end, spans)
+                    self._drop_if_complete(block.partition_end, spans)
                 for gap in block.end.gaps:
                     if gap_affects(gap, query.stream, self._partitions):
                         logger.warning("%s: %s", self._path, gap_text(gap))
@@ -94,7 +94,7 @@ class BackupFileSource:
                 if all(span.done for span in spans.values()):
                     return
 
-    def _note_end(self, end: backup_pb2.PartitionEnd, spans: dict[int, PartitionScanCursor]) -> None:
+    def _drop_if_complete(self, end: backup_pb2.PartitionEnd, spans: dict[int, PartitionScanCursor]) -> None:
         """Remove a partition from `spans` once all its messages have been read.
 
         An incomplete partition stays, so that the scan reaches the file's last block, which lists the gaps.

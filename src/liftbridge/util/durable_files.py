@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from liftbridge.util.sync_progress import note_sync
+from liftbridge.util.sync_progress import record_sync
 
 # An interrupted `replace_file` leaves a file with this suffix, which is always safe to delete.
 TEMPORARY_SUFFIX = ".tmp"
@@ -35,7 +35,7 @@ def sync_file(descriptor: int) -> None:
     """Sync the content and metadata of a file. A failure is final, because the disk's state is unknown."""
     if not _sync_through_drive_cache(descriptor):
         os.fsync(descriptor)
-    note_sync()
+    record_sync()
 
 
 def _sync_through_drive_cache(descriptor: int) -> bool:

@@ -64,9 +64,9 @@ def in_order(text: str) -> str:
         return text
     ordered = [found[first]]
     rest = found[:first] + found[first + 1 :]
-    while following := [each for each in rest if each.subject == ordered[-1].issuer]:
-        ordered.append(following[0])
-        rest.remove(following[0])
+    while signers := [each for each in rest if each.subject == ordered[-1].issuer]:
+        ordered.append(signers[0])
+        rest.remove(signers[0])
     others = _CERTIFICATE.sub("", text)  # everything except the certificates, such as a private key
     return "\n".join([*(each.block for each in ordered + rest), others])
 

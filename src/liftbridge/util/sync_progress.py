@@ -19,7 +19,7 @@ class SyncProgress:
     def __init__(self) -> None:
         self.noted_at = time.perf_counter()
 
-    def note(self) -> None:
+    def record(self) -> None:
         self.noted_at = time.perf_counter()
 
     @property
@@ -41,7 +41,7 @@ class SyncProgress:
 _current: ContextVar[SyncProgress | None] = ContextVar("sync_progress", default=None)
 
 
-def note_sync() -> None:
+def record_sync() -> None:
     """Report that this thread has completed a sync."""
     if (progress := _current.get()) is not None:
-        progress.note()
+        progress.record()

@@ -74,14 +74,14 @@ def test_clock_jump_is_logged_once(machine, caplog):
 
 
 def test_clock_jump_between_runs_is_detected(machine, caplog):
-    machine.watch().note()
+    machine.watch().save()
     old = machine.time
     machine.go_on(3600, jump=3 * DAY)
     watch = machine.watch()
     assert "forward by 3 days, 0:00:00" in told(caplog)[0][1], "the hour is known to have passed"
     assert machine.corrector.history.smallest_since(old + 3 * DAY) == old
     machine.go_on(5)
-    watch.note()
+    watch.save()
     machine.go_on(3600)
     machine.watch()
     assert told(caplog) == []

@@ -37,7 +37,7 @@ async def test_quiet_loop_is_woken_up_less_often(nursery, autojump_clock, monkey
     monkeypatch.setattr("liftbridge.broker.obs.stalls.time", clock)
     delays = []
     stalls = LoopStallMonitor()
-    monkeypatch.setattr(stalls, "note", delays.append)
+    monkeypatch.setattr(stalls, "record", delays.append)
     nursery.start_soon(stalls.run)
     await trio.sleep(10.01)
     assert len(delays) <= 52
@@ -47,6 +47,6 @@ async def test_quiet_loop_is_woken_up_less_often(nursery, autojump_clock, monkey
 def test_delays_are_counted_in_buckets():
     stalls = LoopStallMonitor()
     for delay in (0.0, 0.001, 0.0011, 99.0):
-        stalls.note(delay)
+        stalls.record(delay)
     assert stalls.counts == [2, 1, *[0] * (len(BOUNDS) - 2), 1]
     assert (stalls.longest, round(stalls.total, 4)) == (99.0, 99.0021)

@@ -196,7 +196,7 @@ def _removed_before_it_is_noted() -> None:
 
 
 def _truncated_before_it_is_noted() -> None:
-    LogPromise.note_truncation = lambda self, offset: None
+    LogPromise.withdraw_from = lambda self, offset: None
 
 
 MUTANTS: dict[str, Callable[[], None]] = {

@@ -213,7 +213,7 @@ async def test_work_of_trio_waits_for_one_poll_iteration_at_most(pair, cause):
             trio.lowlevel.current_trio_token().run_sync_soon(woken.set)
         elif len(calls) == 5:
             scope.deadline = trio.current_time() + 1e-6
-            poller.note_new_deadline()
+            poller.recheck_deadlines()
         return True
 
     async with trio.open_nursery() as busy:

@@ -264,7 +264,7 @@ class IncrementalBackup(StreamExporter):
             raise
         except lc.LiftbridgeError as error:
             await self._same_stream(name)
-            self._note_unreadable(name, number, error)
+            self._record_unreadable(name, number, error)
             return
         if truncated:
             self._reporter.note(

@@ -151,9 +151,9 @@ class BackupAttempt:
         await _blocking(self._commit, backup.manifest)
         # Interrupted attempts may have left objects under this backup's number or the previous one. Both
         # numbers now have a manifest, so any such object that neither manifest lists is garbage.
-        named = {each.name for manifest in (base, backup.manifest) for each in manifest.objects()}
+        referenced = {each.name for manifest in (base, backup.manifest) for each in manifest.objects()}
         decided = base.summary.number, summary.number
-        self._left = [name for name in listed if backup_of(name) in decided and name not in named]
+        self._left = [name for name in listed if backup_of(name) in decided and name not in referenced]
         return fault
 
     def _base(self) -> BackupManifest:

@@ -43,7 +43,7 @@ class AckInboxValidator:
         else:
             return
         if self._authorizer is not None:
-            self._authorizer.note_inbox(context, inbox)
+            self._authorizer.audit_denied_inbox(context, inbox)
         raise rpc_error(Reason.PERMISSION_DENIED, f"{text}; name another subject, or none")
 
     def _is_recorded(self, inbox: str) -> bool:

@@ -339,7 +339,7 @@ class ApiServicer(PublishServicer):
             finally:
                 if not partition.serves_as_leader:
                     where = input_message.stream, input_message.partition
-                    self.forwarder.redirects.note_interruption(request.context, where)
+                    self.forwarder.redirects.record_interruption(request.context, where)
 
     def _responses(
         self,

@@ -85,7 +85,7 @@ class GroupStartPositionWriter:
             if not lock.statistics().tasks_waiting and not lock.locked():
                 self._storing.pop(group, None)
 
-    def note(self, index: int, operation: Operation, outcome: Outcome) -> None:
+    def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         """Forget a group whose last member has left. The controller calls this for each applied operation."""
         if isinstance(outcome, ConsumerGroupRecord) and not outcome.members:
             self._begun.pop(outcome.group_id, None)
@@ -136,9 +136,9 @@ class GroupStartPositionWriter:
         await self._missing_cursors.store(GROUP_CURSORS + group, starts)
         for stream in streams:
             if all((stream.name, each.id) in positions.keys() | starts.keys() for each in stream.partitions):
-                await self._note_begun(group, stream, counts.get((stream.name, 0), 0))
+                await self._record_begun(group, stream, counts.get((stream.name, 0), 0))
 
-    async def _note_begun(self, group: str, stream: StreamRecord, count: int) -> None:
+    async def _record_begun(self, group: str, stream: StreamRecord, count: int) -> None:
         """Record that the group now has a start position in every partition of a stream.
 
         `count` is the partition count that was recorded previously, or 0.

@@ -336,7 +336,7 @@ class PublishServicer(api_grpc.APIServicer):
                 raise rpc_error(Reason.UNAVAILABLE, SHUTTING_DOWN) from None
             request.rest_not_run = not call.published
             if subject:
-                self._publisher.paths.note_in_nats(subject)
+                self._publisher.paths.mark_in_nats(subject)
             while call.responses.outstanding:
                 await wakeups.answers.wait()
         if call.responses.failed:
@@ -436,7 +436,7 @@ class PublishServicer(api_grpc.APIServicer):
             self._publishing -= 1
             self._call_ended.set()
             if self._authorizer is not None:
-                self._authorizer.note_denied(request.context, call.denied)
+                self._authorizer.audit_denied_messages(request.context, call.denied)
         if self._stopping:
             request.rest_not_run = not responses.has_unanswered
             raise rpc_error(

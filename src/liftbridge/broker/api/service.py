@@ -146,13 +146,13 @@ class ApiService(BaseServerService):
         )
         missing_cursors = CursorInitializer(state, cursors, requests)
         group_starts = GroupStartPositionWriter(state, cursors, missing_cursors, listing, offsets)
-        controller.subscribe(group_starts.note, group_starts.forget_empty)
+        controller.subscribe(group_starts.on_operation, group_starts.forget_empty)
         if config.http.listen is not None:
             self._group_lags = GroupLagMonitor(broker, state, listing, offsets)
             self.tasks.start_soon(retrying, "group_lag", self._group_lags.run)
         if config.activity.stream_enabled:
             activity = ActivityPublisher(config.activity, data.path, controller, internal, publisher)
-            controller.subscribe(activity.note, activity.on_snapshot)
+            controller.subscribe(activity.on_operation, activity.on_snapshot)
             self.tasks.start_soon(retrying, "activity", activity.run)
         authorizer = self._services[AccessControlService].authorizer
         responses = MetadataResponseBuilder(broker, self._connections.addresses, state, streams, config)

@@ -95,11 +95,11 @@ class AuditLog:
         self._lines = 0
         self._lines_of.clear()
         if left_out:
-            named = ", ".join(
+            listed = ", ".join(
                 f"{count} of {shown(client)}" for client, count in left_out.most_common(MAX_NAMED)
             )
             more = f" and {len(left_out) - MAX_NAMED} more clients" if len(left_out) > MAX_NAMED else ""
-            logger.warning("denied: %d more in a second, not listed: %s%s", left_out.total(), named, more)
+            logger.warning("denied: %d more in a second, not listed: %s%s", left_out.total(), listed, more)
 
 
 def log_erasure(

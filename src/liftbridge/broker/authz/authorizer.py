@@ -352,11 +352,11 @@ class RpcAuthorizer:
             return 0  # each call needs its own audit log line
         return NEVER if self._tokens is None else self._tokens.next_expiry
 
-    def note_denied(self, context: CallContext, count: int) -> None:
+    def audit_denied_messages(self, context: CallContext, count: int) -> None:
         """Log the number of denied messages at the end of a `PublishAsync` call."""
         self.audit.denied_messages(self.client_of(context), count, context.peer)
 
-    def note_inbox(self, context: CallContext, inbox: str) -> None:
+    def audit_denied_inbox(self, context: CallContext, inbox: str) -> None:
         """Log a publish that was denied because a stream would store the acks sent to its ack inbox."""
         self.audit.denied(self.client_of(context), "ackInbox", inbox, context.peer)
 

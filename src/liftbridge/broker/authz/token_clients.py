@@ -70,7 +70,7 @@ class TokenAuthenticator:
                 self._passwords.setdefault(entry.name, []).append(entry)
         self._known = {text: entry for text, entry in self._known.items() if entry in self._entries}
         self._wrong: dict[str, None] = {}
-        self.next_expiry = self._following_expiry()
+        self.next_expiry = self._find_next_expiry()
         """When the next entry expires, in seconds since the epoch."""
 
     def __len__(self) -> int:
@@ -84,10 +84,10 @@ class TokenAuthenticator:
         """Return whether an entry has expired since the previous call."""
         if time.time() < self.next_expiry:
             return False
-        self.next_expiry = self._following_expiry()
+        self.next_expiry = self._find_next_expiry()
         return True
 
-    def _following_expiry(self) -> float:
+    def _find_next_expiry(self) -> float:
         now = time.time()
         return min((entry.expires for entry in self._entries if entry.expires > now), default=NEVER)
 

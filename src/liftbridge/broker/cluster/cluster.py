@@ -20,7 +20,7 @@ from liftbridge.broker.cluster.discovery import ServerAnnouncement, ServerDiscov
 from liftbridge.broker.cluster.duplicate_ids import DuplicateIdDetector
 from liftbridge.broker.cluster.former_members import FormerMemberGuard
 from liftbridge.broker.cluster.known_servers import ServerAddressBook
-from liftbridge.broker.cluster.lost_replicas import lost_replicas, note_loss_reported
+from liftbridge.broker.cluster.lost_replicas import finish_loss_report, lost_replicas
 from liftbridge.broker.cluster.membership import RaftMembershipManager
 from liftbridge.broker.cluster.membership_rules import PromoteLearnerAction, membership_changes
 from liftbridge.broker.cluster.namespace_conflicts import NamespaceConflictDetector
@@ -295,7 +295,7 @@ class ClusterMember:
         brokers = self.controller.state.brokers.values()
         self._revisions.keep([each.id for each in brokers if each.state is not BrokerState.REMOVED])
         if self.refill:
-            await note_loss_reported(self._data, self.controller.state, self.refill)
+            await finish_loss_report(self._data, self.controller.state, self.refill)
 
     async def wait_active(self) -> None:
         """Wait until this server is an active member and, if it should be, a Raft voter.

@@ -286,7 +286,7 @@ class ServerDiscovery:
             if announcement.server_id != own.server_id:
                 self._remember(announcement)
             elif not announcement.incarnation and own.incarnation:
-                self._note_duplicate(announcement)
+                self._report_duplicate(announcement)
 
     def _remember(self, announcement: ServerAnnouncement) -> None:
         server_id = announcement.server_id
@@ -325,7 +325,7 @@ class ServerDiscovery:
                 "own"
             )
 
-    def _note_duplicate(self, announcement: ServerAnnouncement) -> None:
+    def _report_duplicate(self, announcement: ServerAnnouncement) -> None:
         if self.duplicate is None:
             logger.error(
                 "another server runs under the id of this one, %s, at %s:%d: each receives only some of the "

@@ -36,7 +36,7 @@ def lost_replicas(state: ClusterState, broker: str, positions: Positions) -> tup
     return tuple(replica for replica, position in positions(replicas).items() if position.lost)
 
 
-async def note_loss_reported(data: DataDirectory, state: ClusterState, reason: str) -> None:
+async def finish_loss_report(data: DataDirectory, state: ClusterState, reason: str) -> None:
     """Log which replicas are being refilled from other servers, and delete the file `refill`."""
     names = [
         f"{stream.name}/{partition.id}"

@@ -61,7 +61,7 @@ class RejoinState:
         if not (self.removed and self.allowed):
             return False
         old = replace_journal(self._data, "it was removed from the cluster")
-        self.note_member()
+        self.mark_member()
         logger.warning(
             "this server was removed from its cluster, and joins it again because clustering.rejoin has "
             "changed. The old metadata is in %s",
@@ -69,12 +69,12 @@ class RejoinState:
         )
         return True
 
-    def note_member(self) -> None:
+    def mark_member(self) -> None:
         """Remember that the server is a member. Raises OSError."""
         if self.removed or self._configured != self._last:
             self._write(removed=False, last=self._configured)
 
-    def note_removal(self) -> None:
+    def mark_removed(self) -> None:
         """Remember that the server was removed. Raises OSError."""
         if not self.removed:
             self._write(removed=True, last=self._last)

@@ -79,7 +79,7 @@ class RemovalWatcher:
             await _poll_until(lambda: bool(self._revisions.newer) or _is_removed(controller))
         await self._former_members.remember_dismissal()
         if _is_removed(controller):
-            await _store(self._rejoining.note_removal)
+            await _store(self._rejoining.mark_removed)
         return self.reason
 
     async def refuse_when_removed(self) -> None:
@@ -94,7 +94,7 @@ class RemovalWatcher:
 
     async def record_membership(self) -> None:
         """Store that the cluster has accepted this server (`rejoining.py`)."""
-        await _store(self._rejoining.note_member)
+        await _store(self._rejoining.mark_member)
 
 
 def _is_removed(controller: MetadataController) -> bool:

@@ -184,7 +184,7 @@ class UpgradeManager:
         logged = ""
         while not self._finished:
             try:
-                await self._note_upgrade()
+                await self._start_finish_timer()
                 await self._finish_if_due()
             except MetadataError as error:
                 if error.text != logged:
@@ -196,7 +196,7 @@ class UpgradeManager:
             with suppress(OSError):
                 await trio.Path(self._data_dir / name).unlink()
 
-    async def _note_upgrade(self) -> None:
+    async def _start_finish_timer(self) -> None:
         """Once all servers run the new release, start the timer for finishing the upgrade.
 
         If another server has the upgrade on hold, this server records the hold too.

@@ -65,8 +65,8 @@ def _source(name: str, given: Mapping[str, RawConfigValue], path: Path) -> Mirro
     servers = ConfigValueParser("a list such as [logs-eu:9292]", _addresses).read(
         f"{name}.servers", given["servers"]
     )
-    named = [values.file_path().read(f"{name}.{key}", given[key]) if key in given else None for key in _FILES]
-    ca, certificate, key, token_file = (file and path.parent / file for file in named)
+    files = [values.file_path().read(f"{name}.{key}", given[key]) if key in given else None for key in _FILES]
+    ca, certificate, key, token_file = (file and path.parent / file for file in files)
     if key is not None and certificate is None:
         raise ConfigError(f"{path}: source {name} has tls.key without tls.cert; TLS needs both files")
     tls = any((ca, certificate))

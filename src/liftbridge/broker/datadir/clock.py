@@ -88,7 +88,7 @@ class ClockJumpDetector:
         self._history = ClockSkewHistory()
         self._ahead = self._checked_at = 0
         self._lock = threading.Lock()
-        self._noted: _StoredClockState | None = None
+        self._saved: _StoredClockState | None = None
         self.jumps = 0
         self.last_jump_ns = 0
 
@@ -103,18 +103,18 @@ class ClockJumpDetector:
         """Load the file `clock`, and detect jumps since it was written. This blocks."""
         now, self._ahead = self._read_clocks()
         self._checked_at = now - self._ahead
-        noted = _read(self._path)
-        if noted is not None:
-            self._history = noted.history
-            if self._boot and noted.boot == self._boot:
-                self._notice(noted.ahead)
+        saved = _read(self._path)
+        if saved is not None:
+            self._history = saved.history
+            if self._boot and saved.boot == self._boot:
+                self._notice(saved.ahead)
             else:
                 self._notice_pause(self._path.stat().st_mtime_ns, now)
         elif power_may_be_lost(self._path.parent) and (written := _last_segment_write(self._path.parent)):
             self._notice_pause(written, now)
         self._corrector.learn(self._history)
         self._corrector.check = self.now
-        self.note()
+        self.save()
 
     def now(self) -> int:
         """Return the time in ns since the epoch, after checking the clock for a jump. Thread-safe."""
@@ -128,16 +128,16 @@ class ClockJumpDetector:
 
     async def run(self) -> None:
         """Check the clock every second and keep the file up to date, until cancelled."""
-        noted_at = trio.current_time()
+        saved_at = trio.current_time()
         while True:
             await trio.sleep_until(next_check(CHECK_INTERVAL))
             self.now()
-            changed = self._noted is None or self._noted.history != self._history
-            if changed or trio.current_time() - noted_at >= TOUCH_INTERVAL:
-                noted_at = trio.current_time()
-                await trio.to_thread.run_sync(self.note)
+            changed = self._saved is None or self._saved.history != self._history
+            if changed or trio.current_time() - saved_at >= TOUCH_INTERVAL:
+                saved_at = trio.current_time()
+                await trio.to_thread.run_sync(self.save)
 
-    def note(self) -> None:
+    def save(self) -> None:
         """Update the file `clock`. This blocks.
 
         Errors are logged but not raised, because the file is not needed until the next startup.
@@ -146,7 +146,7 @@ class ClockJumpDetector:
         try:
             if not self._is_file_current(current):
                 replace_file(self._path, _encode(current))
-                self._noted = current
+                self._saved = current
             now = self._clock()
             os.utime(self._path, ns=(now, now))
         except OSError as error:
@@ -159,10 +159,10 @@ class ClockJumpDetector:
 
     def _is_file_current(self, current: _StoredClockState) -> bool:
         """Whether the file `clock` needs no rewrite. Small adjustments, such as those of NTP, are ignored."""
-        noted = self._noted
-        if noted is None or (noted.boot, noted.history) != (current.boot, current.history):
+        saved = self._saved
+        if saved is None or (saved.boot, saved.history) != (current.boot, current.history):
             return False
-        return abs(noted.ahead - current.ahead) < CLOCK_TOLERANCE_NS // 4
+        return abs(saved.ahead - current.ahead) < CLOCK_TOLERANCE_NS // 4
 
     def _read_clocks(self) -> tuple[int, int]:
         """Return the wall-clock time and its offset from the boot clock, both in ns."""
@@ -229,8 +229,8 @@ def _duration(ns: int) -> str:
     return str(timedelta(seconds=round(abs(ns) / 1e9)))
 
 
-def _encode(noted: _StoredClockState) -> bytes:
-    return json.dumps({"format": _FORMAT, **asdict(noted)}).encode()
+def _encode(saved: _StoredClockState) -> bytes:
+    return json.dumps({"format": _FORMAT, **asdict(saved)}).encode()
 
 
 def _read(path: Path) -> _StoredClockState | None:

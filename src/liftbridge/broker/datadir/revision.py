@@ -73,7 +73,7 @@ class DataDirRevisionStore(DataDirectoryRevision):
 
     def rise(self, steps: int = 1) -> None:
         """Store a new revision. Raises OSError."""
-        revision = self.following(self._noise, steps)
+        revision = self.next_revision(self._noise, steps)
         self._manifest.flush(revision)
         self._write(revision)
         self.issue(revision)

@@ -42,7 +42,7 @@ class RedirectPolicy:
         # The values are expiry times.
         self._interrupted: OrderedDict[tuple[str, Hashable], float] = OrderedDict()
 
-    def note_interruption(self, context: CallContext, partition: Hashable) -> None:
+    def record_interruption(self, context: CallContext, partition: Hashable) -> None:
         """Remember a subscription that has ended because this server no longer leads its partition."""
         if not is_go_program(context):
             return

@@ -1,10 +1,10 @@
 """Publishes the activity stream: an event for each metadata operation that may interest clients.
 
-The controller reports each applied operation to `note`, and `core/metadata/activity.py` converts it to an
-event. One task publishes the events one at a time and waits until each is stored. Events are therefore in
-operation order, none is omitted, and one that cannot be stored delays the following ones. The in-memory queue
-is bounded. Operations that overflow it or predate a restart are read from the journal, which keeps them until
-their events are stored.
+The controller reports each applied operation to `on_operation`, and `core/metadata/activity.py` converts it
+to an event. One task publishes the events one at a time and waits until each is stored. Events are therefore
+in operation order, none is omitted, and one that cannot be stored delays the following ones. The in-memory
+queue is bounded. Operations that overflow it or predate a restart are read from the journal, which keeps them
+until their events are stored.
 
 The leader of the stream's partition publishes the events. All servers apply all operations, so a new leader
 can continue after the last event in the stream.
@@ -69,7 +69,7 @@ _logger = logging.getLogger("liftbridge.activity")
 
 
 class ActivityPublisher:
-    """The publisher of the activity stream. Subscribe `note` to the controller, then call `run`."""
+    """The publisher of the activity stream. Subscribe `on_operation` to the controller, then call `run`."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class ActivityPublisher:
         self._position = 0  # the events of all operations up to this index are stored
         self._saved = 0
 
-    def note(self, index: int, operation: Operation, outcome: object) -> None:
+    def on_operation(self, index: int, operation: Operation, outcome: object) -> None:
         """Queue an applied metadata operation for publication."""
         if len(self._waiting) >= MAX_WAITING:
             self._waiting.clear()  # the dropped operations are read back from the journal later
@@ -124,7 +124,7 @@ class ActivityPublisher:
             operations = await self._next()
             for index, operation in operations:
                 if index != self._position + 1:
-                    self._note_gap(index - 1)
+                    self._log_gap(index - 1)
                 if operation is not None and not await self._publish(index, operation):
                     return
                 self._position = index
@@ -155,12 +155,12 @@ class ActivityPublisher:
                     last = applied  # a recovery of the cluster skips billions of indices
                     continue
                 if not found:
-                    self._note_gap(last)
+                    self._log_gap(last)
                     self._position = last
                 return found
             await trio.sleep(backoff.next_delay())
 
-    def _note_gap(self, last: int) -> None:
+    def _log_gap(self, last: int) -> None:
         _logger.warning(
             "the activity stream lacks the operations %d to %d, which are no longer in the journal",
             self._position + 1,

@@ -308,7 +308,7 @@ class RaftNode:
     def _advance(self) -> None:
         """Do what the core has ready and needs no disk, and leave the rest to `run`."""
         self._pump()
-        self._note_role()
+        self._announce_role()
         self._wakeup.set()
 
     async def run(self, tick_seconds: float) -> None:
@@ -356,7 +356,7 @@ class RaftNode:
                     await self._take_snapshot()
                     self._pump()
             self._give_up_lost_proposals()
-            self._note_role()
+            self._announce_role()
 
     def _pump(self) -> None:
         """Take the pending work from the core, and do the part that need not wait for the disk."""
@@ -391,7 +391,7 @@ class RaftNode:
             await self._apply(entry)
             await trio.lowlevel.cancel_shielded_checkpoint()
 
-    def _note_role(self) -> None:
+    def _announce_role(self) -> None:
         """Wake the tasks waiting for a role change. Log an error if the leader's snapshot is too large."""
         role = self.role
         if role != self._seen:
@@ -576,7 +576,7 @@ class RaftNode:
         # Discard what the old core has produced, and release the callers that it has accepted meanwhile.
         self._queue.clear()
         self._fail_waiting(NotRaftLeaderError(begun=True))
-        self._note_role()
+        self._announce_role()
 
     def _begin(self, recovered: RecoveredJournal) -> RaftStateMachine:
         # A journal begins at a committed index, even if the snapshot of that index is missing or damaged. The

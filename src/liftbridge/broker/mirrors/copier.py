@@ -131,10 +131,10 @@ class MirrorMessageCopier:
                     )
 
     async def _fail(self, error: MirrorError) -> None:
-        self._note_failure(error)
+        self._record_failure(error)
         await trio.sleep(self._backoff.next_delay())
 
-    def _note_failure(self, error: MirrorError) -> None:
+    def _record_failure(self, error: MirrorError) -> None:
         self._target.mirror()
         self._target.progress.copying = self._caught_up = False
         if self._failing_since is None:
@@ -142,7 +142,7 @@ class MirrorMessageCopier:
         if trio.current_time() >= self._failing_since + PROBLEM_DELAY:
             report(self._target.partition, error.problem)
 
-    async def _note_source_metadata(
+    async def _apply_source_metadata(
         self, source: MirrorSourceStreamClient, metadata: SourceStreamMetadata
     ) -> None:
         """Record the end offset of a healthy source, add its new partitions, and clear any problem."""
@@ -153,18 +153,18 @@ class MirrorMessageCopier:
                 f"source {source.source.name} has lost messages: it continues at offset {end_of(there)}, and "
                 f"the mirror at {target.next_offset}"
             )
-            self._note_failure(MirrorError(PartitionProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE))
+            self._record_failure(MirrorError(PartitionProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE))
             return
         try:
             await self._creation.grow(target.partition.stream, len(metadata.stream.partitions))
         except MetadataError as error:
             reason = f"the new partitions of the source cannot be added to the mirror: {error.text}"
-            self._note_failure(MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason))
+            self._record_failure(MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason))
             return
         target.mirror()
         self._failing_since = None
         self._backoff.reset()
-        target.progress.note(
+        target.progress.update(
             there.highWatermark + 1, metadata.asked_ns, target.partition.replica_log.high_watermark
         )
         report(target.partition, None)
@@ -185,7 +185,7 @@ class MirrorMessageCopier:
         closed = there.paused or (there.readonly and not metadata.stream.mirrorSource)
         if closed and target.progress.copying and end_of(there) == next_offset:
             # Do not subscribe: the subscription would end at once, or keep the source partition from pausing.
-            await self._note_source_metadata(source, metadata)
+            await self._apply_source_metadata(source, metadata)
             await trio.sleep(METADATA_POLL_INTERVAL)
             source.router.forget(source.name)
             return
@@ -272,7 +272,7 @@ class MirrorMessageCopier:
                 reading.metadata = await source.metadata(
                     reading.connection, self._number, trio.current_time() - METADATA_POLL_INTERVAL
                 )
-                await self._note_source_metadata(source, reading.metadata)
+                await self._apply_source_metadata(source, reading.metadata)
                 if trio.current_time() >= heard + IDLE_TIMEOUT and await self._is_stalled(reading):
                     return
             arrived = await self._receive(reading)
@@ -301,7 +301,7 @@ class MirrorMessageCopier:
             if error.reason == Reason.STOP_REACHED:
                 await self._reach_stop(reading, removed=False)
             elif error.reason in (Reason.END_OF_READONLY, Reason.PARTITION_PAUSED):
-                await self._note_source_metadata(reading.source, reading.metadata)
+                await self._apply_source_metadata(reading.source, reading.metadata)
                 await trio.sleep(METADATA_POLL_INTERVAL)
             else:
                 raise
@@ -311,7 +311,7 @@ class MirrorMessageCopier:
     async def _reach_stop(self, reading: _SourceSubscription, *, removed: bool) -> None:
         assert reading.stop is not None, "only a subscription with a stop reaches one"
         await self._skip_to(reading, reading.stop + 1, removed=removed)
-        await self._note_source_metadata(reading.source, reading.metadata)
+        await self._apply_source_metadata(reading.source, reading.metadata)
         self._caught_up = True
 
     async def _take(self, reading: _SourceSubscription, arrived: Sequence[bytes]) -> None:

@@ -98,9 +98,9 @@ class MirrorPromoter:
         with trio.move_on_after(LEADERS_TIMEOUT):
             await self._partitions.readiness.wait(stream)
         known = {number: end.source_end for number, end in ends.items() if end.source_end >= 0}
-        for number, following in enumerate(stream.promoted_at):
-            missing = max(0, known[number] - following) if number in known else -1
-            response.partitions.add(partition=number, last_offset=following - 1, missing=missing)
+        for number, next_offset in enumerate(stream.promoted_at):
+            missing = max(0, known[number] - next_offset) if number in known else -1
+            response.partitions.add(partition=number, last_offset=next_offset - 1, missing=missing)
         response.consumer_state_time = stream.promoted_state_ns
         if not stream.promoted_state_ns:
             response.warnings.append(_NO_STATE)

@@ -163,7 +163,7 @@ class MirrorService(BaseServerService):
         return None if partition.leader_role.mirror is None else partition
 
     async def _copy(self, key: PartitionKey, partition: PartitionReplica) -> None:
-        target = MirrorWriter(partition, self._controller, self._note_missed)
+        target = MirrorWriter(partition, self._controller, self._count_missed)
         try:
             with trio.CancelScope() as self._copiers[key]:
                 async with trio.open_nursery() as nursery:
@@ -181,7 +181,7 @@ class MirrorService(BaseServerService):
             del self._copiers[key]
             self._state_copiers.pop(key, None)
 
-    def _note_missed(self, offsets: int) -> None:
+    def _count_missed(self, offsets: int) -> None:
         self._missed += offsets
 
     def problems(self) -> Iterable[ServerProblem]:

@@ -114,14 +114,14 @@ def journal_prefix(level: int) -> str:
 
 def is_journal(stream: TextIO) -> bool:
     """Whether a stream is connected to the systemd journal, whose device and inode are in JOURNAL_STREAM."""
-    named = os.environ.get("JOURNAL_STREAM")
-    if not named:
+    journal_stream = os.environ.get("JOURNAL_STREAM")
+    if not journal_stream:
         return False
     try:
         status = os.fstat(stream.fileno())
     except (OSError, ValueError):  # not backed by a file descriptor
         return False
-    return named == f"{status.st_dev}:{status.st_ino}"
+    return journal_stream == f"{status.st_dev}:{status.st_ino}"
 
 
 def setup(

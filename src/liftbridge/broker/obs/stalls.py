@@ -47,7 +47,7 @@ class LoopStallMonitor:
         self._ended = threading.Event()
         self._logged_at = -LOG_INTERVAL_SECONDS
 
-    def note(self, delay: float) -> None:
+    def record(self, delay: float) -> None:
         """Record a delay of `delay` seconds."""
         self.counts[bisect_left(BOUNDS, delay)] += 1
         self.total += delay
@@ -65,7 +65,7 @@ class LoopStallMonitor:
                 self._due = time.perf_counter() + interval
                 await trio.sleep(interval)
                 delay = max(0.0, time.perf_counter() - self._due)
-                self.note(delay)
+                self.record(delay)
                 self.counts[0] += round(interval / INTERVAL_SECONDS) - 1
                 quiet = delay <= QUIET_DELAY_SECONDS
                 interval = min(2 * interval, QUIET_INTERVAL_SECONDS) if quiet else INTERVAL_SECONDS

@@ -95,7 +95,7 @@ class PartitionService(BaseServerService):
         )
         corrector = storage.log_resources.clock
         self._expirer = KeyExpirer(
-            self._clocks, storage.clock.now, corrector, self._cleaner.hasten, self._is_only_server
+            self._clocks, storage.clock.now, corrector, self._cleaner.clean_soon, self._is_only_server
         )
         corrector.confirmed_time = self._expirer.confirmed_time
         self.publisher = NatsPublisher(

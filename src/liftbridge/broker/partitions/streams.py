@@ -488,9 +488,9 @@ class ReplicaManager:
                     or stream.partition_subjects(0) != before.partition_subjects(0)
                 ):
                     partition.apply_settings(settings)
-                    self._cleaner.hasten(partition)
+                    self._cleaner.clean_soon(partition)
                 if metadata.purged != purged:
-                    self._cleaner.hasten(partition)
+                    self._cleaner.clean_soon(partition)
                 self._eraser.add(partition)
                 self._expirer.add(partition)
                 if not was_paused and partition.state is ReplicaState.PAUSED:

@@ -94,7 +94,7 @@ class DeadJobManager:
                 async with self._lock:
                     await self._store_pending()
             except (RpcFailedError, MetadataError) as error:  # noqa: PERF203 (it waits)
-                self._note_problem(error)
+                self._report_problem(error)
                 await trio.sleep(RETRY_DELAY)
             else:
                 await self.wakeup.wait()
@@ -151,7 +151,7 @@ class DeadJobManager:
                 size += len(letters[offset])
         return letters, removed
 
-    def _note_problem(self, error: Exception) -> None:
+    def _report_problem(self, error: Exception) -> None:
         status = status_of(error)
         if status is not None and status.status_message != self.problem and self._queue.runs:
             self.problem = status.status_message
@@ -176,7 +176,7 @@ class DeadJobManager:
                 return [], None
             answer = await self._dead_letters.ask(stream, request)
         except (RpcFailedError, MetadataError) as error:
-            self._note_problem(error)
+            self._report_problem(error)
             raise DeadLettersUnavailableError(self.problem, unerased) from error
         jobs = [job_of(api_pb2.Message.FromString(letter)) for letter in answer.letters]
         keys = ErasedKeys(map(ERASED_KEY.unpack, self._partition.metadata.erasures.keys))

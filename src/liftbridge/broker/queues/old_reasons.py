@@ -28,7 +28,7 @@ class LegacyFailureReasonIndex:
         # Keyed by stream and partition, then by job offset: the offset and key of each record.
         self._records: defaultdict[tuple[str, int], dict[int, list[tuple[int, bytes]]]] = defaultdict(dict)
 
-    def note(self, record: api_pb2.Message) -> None:
+    def add(self, record: api_pb2.Message) -> None:
         """Remember a record if it contains failure reasons."""
         stream, partition, _, part = split_key(record.key)
         for dying in pb.Page.FromString(record.value).dying if part.startswith(PAGE) else ():

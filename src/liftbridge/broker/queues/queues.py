@@ -77,7 +77,7 @@ class QueueManager:
         self._names: dict[int, Sequence[pb.Name]] = {}
         self._described: dict[QueueKey, queue_pb2.QueuePartition] = {}
         self._stopping = False
-        self.leaders.controller.subscribe(self._note, self._note_snapshot)
+        self.leaders.controller.subscribe(self._on_operation, self._on_snapshot)
         tasks.start_soon(retrying, "queue", self._refresh_regularly)
 
     def check_usable(self) -> None:
@@ -211,7 +211,7 @@ class QueueManager:
         for queue in running:
             queue.end(_stopping())
 
-    def _note(self, _index: int, operation: object, _outcome: object) -> None:
+    def _on_operation(self, _index: int, operation: object, _outcome: object) -> None:
         if self._stopping or CURSORS_STREAM not in self.leaders.state.streams:
             return
         if isinstance(operation, DeleteStreamOperation):
@@ -221,7 +221,7 @@ class QueueManager:
             if self.store.cursors().partitions[number].leader == self.leaders.controller.broker:
                 self._tasks.start_soon(retrying, "erasure", partial(self.store.erase_old_reasons, number))
 
-    def _note_snapshot(self) -> None:
+    def _on_snapshot(self) -> None:
         """Catch up on erasures. The next listing removes the queues of deleted streams."""
         cursors = self.leaders.state.streams.get(CURSORS_STREAM)
         for metadata in () if cursors is None or self._stopping else cursors.partitions:

@@ -399,7 +399,7 @@ class RunningQueue:
     def tick(self) -> None:
         """Advance the queue's timers to the current time."""
         self.core.tick(now())
-        self._note_limit()
+        self._update_limit()
         self.step()
         removed = self.core.state.counts.removed
         if removed > self._removed and time.monotonic() > self._removed_at + 10:
@@ -411,7 +411,7 @@ class RunningQueue:
             )
             self._removed, self._removed_at = removed, time.monotonic()
 
-    def _note_limit(self) -> None:
+    def _update_limit(self) -> None:
         core = self.core
         jobs = self.core.state.jobs
         congestion = 1 if core.awaited_jobs() else core.congestion

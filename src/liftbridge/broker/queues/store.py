@@ -143,7 +143,7 @@ class QueueStateStore:
         end = await committed(partition, leader_role)
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])
-            reasons.note(message)
+            reasons.add(message)
         # This raises if leadership was lost during the scan, in which case the log may have changed.
         await committed(partition, leader_role)
         self._tables[partition.metadata.id] = leader_role, table

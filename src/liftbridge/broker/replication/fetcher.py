@@ -97,7 +97,7 @@ class ReplicaFetcher(BatchReceiver):
             and self.machine.apply_metadata(metadata)
         )
 
-    def note_rejected(self, reason: str) -> None:
+    def _log_rejection(self, reason: str) -> None:
         """Log a warning the first time that the leader's data cannot be appended."""
         if not self._rejected:
             self._rejected = True
@@ -142,7 +142,7 @@ class ReplicaFetcher(BatchReceiver):
             self._spawn(partial(self._truncate, action))
         elif isinstance(action, RestartSessionAction):
             if action.reason is not None:
-                self.note_rejected(action.reason.value)
+                self._log_rejection(action.reason.value)
             self.begin()
         elif isinstance(action, WaitForMetadataAction):
             if action.retry:
@@ -154,7 +154,7 @@ class ReplicaFetcher(BatchReceiver):
             self.partition.role.conflicts(None)
 
     def _reject(self, reason: str) -> None:
-        self.note_rejected(reason)
+        self._log_rejection(reason)
         self._spawn(self._begin_later)
 
     def _note_failed_append(self, error: Exception) -> None:

@@ -153,7 +153,7 @@ class FollowerLink(BatchSender):
         if is_catching_up:
             if more:
                 self.held_back[partition] = None
-            self._led.note_catch_up(sent)
+            self._led.count_catch_up(sent)
 
 
 class LedPartitionRegistry(SendCycle):
@@ -251,7 +251,7 @@ class LedPartitionRegistry(SendCycle):
             else stream.partitions[key[1]].leader_epoch
         )
 
-    def note_catch_up(self, size: int) -> None:
+    def count_catch_up(self, size: int) -> None:
         """Count bytes that were sent to a replica that is out of sync."""
         now = trio.current_time()
         self.throttle.observe(self.appended_bytes, self._other_appends(), now)

@@ -295,12 +295,12 @@ class DamagedLogRepairer:
                 except LogClosedError:
                     return False  # the log is being closed or reopened
                 except (OSError, LogError) as error:
-                    self._note_failure(case.partition, error)
+                    self._handle_failure(case.partition, error)
             case.changed.set()
             case.changed = trio.Event()
         return settled
 
-    def _note_failure(self, partition: RepairableReplica, error: Exception) -> None:
+    def _handle_failure(self, partition: RepairableReplica, error: Exception) -> None:
         if partition.log.failed is not None:
             partition.replica_log.fail(f"the log failed: {error}")
         else:

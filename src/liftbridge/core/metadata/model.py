@@ -30,7 +30,7 @@ class FirstAndLatestChangeTimes:
     first_ns: int = 0
     latest_ns: int = 0
 
-    def noted(self, now_ns: int) -> FirstAndLatestChangeTimes:
+    def with_change_at(self, now_ns: int) -> FirstAndLatestChangeTimes:
         """Return a copy with `latest_ns` set to `now_ns`, and `first_ns` too if it was still 0."""
         return FirstAndLatestChangeTimes(self.first_ns or now_ns, now_ns)
 

@@ -101,7 +101,7 @@ def _is_open(partition: PartitionRecord) -> bool:
 def _with_readonly(partition: PartitionRecord, operation: SetStreamReadonlyOperation) -> PartitionRecord:
     if partition.readonly == operation.readonly:
         return partition
-    times = partition.readonly_times.noted(operation.time_ns)
+    times = partition.readonly_times.with_change_at(operation.time_ns)
     return partition._replace(readonly=operation.readonly, readonly_times=times)
 
 
@@ -119,5 +119,5 @@ def _with_pause(
     return partition._replace(
         paused=paused and not partition.moving,
         running_for_move=paused and partition.moving,
-        pause_times=partition.pause_times.noted(operation.time_ns),
+        pause_times=partition.pause_times.with_change_at(operation.time_ns),
     )

@@ -35,7 +35,7 @@ class LeaderChangeBacklog:
         self._state = state
         self._index = _NOTHING
         self._giving_up: frozenset[str] = frozenset()
-        self._noted: dict[uuid.UUID, list[PartitionKey]] = {}
+        self._keys_by_stream: dict[uuid.UUID, list[PartitionKey]] = {}
         self.leaderless: PartitionsByKey = {}
         self.needing_transfer: PartitionsByKey = {}
         self.displaced: PartitionsByKey = {}
@@ -54,7 +54,7 @@ class LeaderChangeBacklog:
         forgotten = state.applied_index - since > DELETED_IDS_KEPT
         if forgotten or giving_up != self._giving_up:
             since = _NOTHING
-            for stream_id in [*self._noted]:
+            for stream_id in [*self._keys_by_stream]:
                 self._forget(stream_id)
         self._index = state.applied_index
         self._giving_up = giving_up
@@ -62,16 +62,16 @@ class LeaderChangeBacklog:
             self._forget(stream_id)
             stream = state.stream_by_id(stream_id)
             if stream is not None:
-                self._note(stream)
+                self._add(stream)
         return True
 
     def _forget(self, stream_id: uuid.UUID) -> None:
-        for where in self._noted.pop(stream_id, ()):
+        for where in self._keys_by_stream.pop(stream_id, ()):
             for found in (self.leaderless, self.needing_transfer, self.displaced):
                 found.pop(where, None)
 
-    def _note(self, stream: StreamRecord) -> None:
-        noted = []
+    def _add(self, stream: StreamRecord) -> None:
+        keys = []
         for partition in stream.partitions:
             kinds = []
             if not partition.leader:
@@ -83,11 +83,11 @@ class LeaderChangeBacklog:
                     kinds.append(self.displaced)
             if kinds:
                 where = stream.stream_id, partition.id
-                noted.append(where)
+                keys.append(where)
                 for found in kinds:
                     found[where] = stream, partition
-        if noted:
-            self._noted[stream.stream_id] = noted
+        if keys:
+            self._keys_by_stream[stream.stream_id] = keys
 
     def _needs_transfer(self, partition: PartitionRecord) -> bool:
         return partition.leader in self._giving_up or (

@@ -47,7 +47,7 @@ class DataDirectoryRevision:
         self.own = self._inherited = highest + (_SKIPPED_REVISIONS << RANDOM_BITS)
         self.newer = 0
 
-    def following(self, noise: int, steps: int = 1) -> int:
+    def next_revision(self, noise: int, steps: int = 1) -> int:
         """Return a later revision, with the random number `noise` as its low bits, without issuing it."""
         return ((self.own >> RANDOM_BITS) + steps) << RANDOM_BITS | noise
 

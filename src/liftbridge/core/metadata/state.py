@@ -301,7 +301,7 @@ class ClusterState:
         elif isinstance(operation, DeleteStreamOperation):
             outcome = self._streams[operation.name]
             self._remove(outcome)
-            self._note_deletion(outcome, index if operation.noted else outcome.after_deletion)
+            self._record_deletion(outcome, index if operation.noted else outcome.after_deletion)
             self._groups.stream_changed(index, operation.name, self._streams)
         elif isinstance(operation, StreamOperation):
             outcome = changed_stream(index, self._streams[operation.name], operation)
@@ -554,7 +554,7 @@ class ClusterState:
             oldest = next(iter(self._deleted))
             del self._deleted[oldest], self._changed[oldest]
 
-    def _note_deletion(self, stream: StreamRecord, index: int) -> None:
+    def _record_deletion(self, stream: StreamRecord, index: int) -> None:
         if index:
             self._deletions[stream.name] = index
             if len(self._deletions) > DELETIONS_KEPT:

@@ -50,14 +50,14 @@ class SubjectAnchors:
         self._changed.set()
         if self._leaves is not LeafNodes.ABSENT:
             for subject in sorted(subjects - self._sids.keys()):
-                answered = partial(self._note_answer, subject)
+                answered = partial(self._drop_if_refused, subject)
                 self._sids[subject] = self._connection.request(
                     subject, self._sink, "", answered, is_optional=True
                 )
         for subject in sorted(self._sids.keys() - subjects):
             self._connection.unsubscribe(self._sids.pop(subject))
 
-    def _note_answer(self, subject: str, refusal: str) -> None:
+    def _drop_if_refused(self, subject: str, refusal: str) -> None:
         if refusal:  # retries would compete with those of listening followers for `max_subscriptions`
             self._connection.unsubscribe(self._sids[subject])
             text = "leaf nodes may drop a message on %r in a failover, as NATS refuses a subscription: %s"

@@ -533,7 +533,7 @@ class NatsConnection:
                     opened = await self._open(self.servers)
                 except NatsConnectError as error:
                     self.last_error = str(error)
-                    self._note_lost()
+                    self._report_deferred_loss()
                     self.outage.failed(self, error.failures)
                     delay = backoff.next_delay()
                     self._log.debug("trying again in %.2f s: %s", delay, error)
@@ -604,7 +604,7 @@ class NatsConnection:
         if link.is_outdated and self.warns_if_outdated and link.info["version"] != self._outdated_version:
             self._outdated_version = link.info["version"]
             self._log.warning(_OUTDATED, link.opened.address, self._outdated_version, *MIN_VERSION)
-        self._note_lost()
+        self._report_deferred_loss()
         self.last_error = ""
         self._up.set()
         self._up = trio.Event()
@@ -678,7 +678,7 @@ class NatsConnection:
         elif self.on_lost is not None:
             self.on_lost()
 
-    def _note_lost(self) -> None:
+    def _report_deferred_loss(self) -> None:
         """Call `on_lost` if it was deferred until the end of the first reconnect attempt."""
         self.writer.closed_reason = None
         if self._too_large and self.on_lost is not None:

@@ -266,7 +266,7 @@ class GrpcServerConnection:
             or self._timeouts.incomplete_since is not None
             or self._header_block is not None
         ):
-            self._timeouts.note_incomplete(
+            self._timeouts.set_incomplete(
                 pending=self._frames.pending,
                 in_block=self._header_block is not None,
                 progress=self._frames.progress,
@@ -302,7 +302,7 @@ class GrpcServerConnection:
 
     async def wait_for_room(self) -> None:
         """Wait in FIFO order for room to send. The caller must check `flow.send_room` again afterwards."""
-        self._writer.when_sent(self._note_sent)
+        self._writer.when_sent(self._on_sent)
         await self._waiting_for_room.park()
 
     def pass_room_on(self) -> None:
@@ -311,12 +311,12 @@ class GrpcServerConnection:
         if self._waiting_for_room and self.flow.send_room() > 0:
             self._waiting_for_room.unpark()
 
-    def _note_sent(self) -> None:
+    def _on_sent(self) -> None:
         # Wait until the buffer is half empty. Filling every small gap would produce ever smaller frames.
         if self._writer.queued <= self.limits.write_buffer // 2:
             self.pass_room_on()
         if self._waiting_for_room:
-            self._writer.when_sent(self._note_sent)
+            self._writer.when_sent(self._on_sent)
 
     def header_prefix(self) -> bytes:
         """Return the HPACK table size update that must precede the next header block, or b"" if

@@ -175,7 +175,7 @@ class RpcServer:
             logger.debug("a connection broke while it was being accepted: %r", error)
         refusal = self._refusal(address)
         if refusal and not self._has_reserve(address):
-            self._note_refusal(address, refusal)
+            self._record_refusal(address, refusal)
             await trio.aclose_forcefully(stream)
             return
         slot = (
@@ -186,7 +186,7 @@ class RpcServer:
         transport = SocketConnection(stream.socket, self._read_cycle)
         try:
             with slot.scope:
-                over_limit = partial(self._note_refusal, address, refusal) if refusal else None
+                over_limit = partial(self._record_refusal, address, refusal) if refusal else None
                 await self._serve_stream(transport, peer, slot, over_limit)
         except OSError as error:
             log_broken(peer, error)
@@ -219,7 +219,7 @@ class RpcServer:
             and self._reserve[address] < _RESERVED_PER_ADDRESS
         )
 
-    def _note_refusal(self, address: str, reason: str) -> str:
+    def _record_refusal(self, address: str, reason: str) -> str:
         """Count a refused connection, and log it unless it was logged recently. Return the error message for
         the client."""
         self.refused += 1

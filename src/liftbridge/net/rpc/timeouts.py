@@ -33,7 +33,7 @@ class ConnectionTimeouts:
         self.idle_since: float | None = self.last_received  # the end of the last call; None during calls
         self.incomplete_since: float | None = None  # start of an incomplete frame or header block
 
-    def note_incomplete(self, *, pending: bool, in_block: bool, progress: bool) -> None:
+    def set_incomplete(self, *, pending: bool, in_block: bool, progress: bool) -> None:
         """Record whether a frame (`pending`) or a header block is incomplete.
 
         `progress` means that the last read completed a frame, which restarts the timeout.

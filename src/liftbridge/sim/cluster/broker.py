@@ -156,9 +156,9 @@ class SimulatedBroker:
         """The local monotonic time in microseconds."""
         return self.host.clock.monotonic()
 
-    def note(self, what: str, *values: object) -> None:
+    def log_event(self, what: str, *values: object) -> None:
         """Add an event to the trace."""
-        self._world.note(what, self.name, *values)
+        self._world.log_event(what, self.name, *values)
 
     def report(self, what: str, where: PartitionKey) -> None:
         """Report an event of a replica that may trigger a fault."""
@@ -220,7 +220,7 @@ class SimulatedBroker:
         try:
             action(*arguments)
         except (InjectedCrashError, DiskFullError) as error:
-            self.note("died", type(error).__name__)
+            self.log_event("died", type(error).__name__)
             may_lose_power = isinstance(error, InjectedCrashError) and self._cluster.hooks.power
             self.host.crash(power=may_lose_power and self._world.random.random() < 0.5)
 
@@ -295,7 +295,7 @@ class SimulatedBroker:
 
     def _opened(self) -> None:
         self.running = True
-        self.note("open", self._ended.name, *(log.next_offset for log in self.logs.values()))
+        self.log_event("open", self._ended.name, *(log.next_offset for log in self.logs.values()))
         self.changed()
         self._tick()
 
@@ -314,14 +314,14 @@ class SimulatedBroker:
     def leave(self) -> None:
         """Start a graceful shutdown, which first transfers the leaderships."""
         if self.running and not self.leaving:
-            self.note("leave")
+            self.log_event("leave")
             self.leaving = True
             self._left_at = self.now
 
     def _stop(self) -> None:
         """Sync all logs, write the clean-shutdown marker, and exit."""
         self._stopping = True
-        self.note("stop")
+        self.log_event("stop")
         for replica in self.replicas.values():
             replica.end_role()
             replica.store_mark()
@@ -357,7 +357,7 @@ class SimulatedBroker:
     def wipe(self) -> None:
         """Kill the process and erase its data directory, except for the Raft files."""
         self.host.kill()
-        self.note("wipe")
+        self.log_event("wipe")
         for where, disk in self._data.items():
             disk.wipe()
             self.checks.lost_synced(self, where)
@@ -371,7 +371,7 @@ class SimulatedBroker:
         if proven < 2:
             return False
         self.host.kill()
-        self.note("flip")
+        self.log_event("flip")
         self._data[where].flip(LOG, 1 + int(self._world.random.random() * (proven - 1)))
         self.checks.lost_synced(self, where)
         return True
@@ -384,7 +384,7 @@ class SimulatedBroker:
             return False
         self.host.kill()
         kept = 1 + int(self._world.random.random() * (length - 1))
-        self.note("shorten", length, kept)
+        self.log_event("shorten", length, kept)
         disk.shorten(LOG, kept)
         self.checks.shortened(self, where)
         return True
@@ -480,9 +480,9 @@ class SimulatedBroker:
 
     def _refreshed(self, source: int, refreshed: CommitIndexResponse) -> None:
         self._agreed.append(refreshed)
-        self._note_refreshed()
+        self._advance_refreshed_at()
 
-    def _note_refreshed(self) -> None:
+    def _advance_refreshed_at(self) -> None:
         applied = [each.sent for each in self._agreed if each.agreed <= self.machine.index]
         if applied:
             self._agreed = [each for each in self._agreed if each.agreed > self.machine.index]
@@ -508,7 +508,7 @@ class SimulatedBroker:
                 self.lease.set_broker_epoch(0)
             return
         if record.epoch != self.epoch:
-            self.note("registered", record.epoch)
+            self.log_event("registered", record.epoch)
             self.epoch = record.epoch
             self.lease.set_broker_epoch(record.epoch)
             self.sessions = sessions_of(record.epoch)
@@ -516,7 +516,7 @@ class SimulatedBroker:
             for replica in self.replicas.values():
                 replica.end_role()
         self._count_confirmed()
-        self._note_refreshed()
+        self._advance_refreshed_at()
         active = {
             name: broker.epoch for name, broker in state.brokers.items() if broker.state is BrokerState.ACTIVE
         }

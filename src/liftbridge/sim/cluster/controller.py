@@ -63,7 +63,7 @@ class SimulatedController:
             self.control = ControllerDecisionMaker(
                 broker.machine.cluster, now, session=broker.settings.session
             )
-            broker.note("decide", core.term)
+            broker.log_event("decide", core.term)
         for operation in self.control.poll(now):
             self._propose(self.control, operation)
         if now >= self._asked_at + broker.settings.beat:
@@ -79,7 +79,7 @@ class SimulatedController:
 
     def _propose(self, control: ControllerDecisionMaker, operation: Operation) -> None:
         broker = self._broker
-        broker.note("due", operation)
+        broker.log_event("due", operation)
 
         def on_answer(index: int | None) -> None:
             if index is not None:

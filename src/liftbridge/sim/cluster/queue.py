@@ -144,7 +144,7 @@ class SimulatedQueueLeader:
         self.core = QueueStateMachine(state, self.queue.max_open, self._role.high_watermark + 1, self._now())
         if self.core.check_log(self._replica.log.epochs, self._replica.log.next_offset):
             self.queue.went_back()
-        self.broker.note("queue", "loaded at", state.next)
+        self.broker.log_event("queue", "loaded at", state.next)
         self._tick()
 
     def _tick(self) -> None:

@@ -189,7 +189,7 @@ class SimulatedReplica:
             self.role = FollowerStateMachine(
                 broker.name, broker.epoch, partition, self.log, high_watermark=mark, sessions=broker.sessions
             )
-            broker.note("follow", self.epoch, partition.leader)
+            broker.log_event("follow", self.epoch, partition.leader)
             self._connect()
             return
         try:
@@ -213,7 +213,7 @@ class SimulatedReplica:
         self.fetches = {}
         self._cursors = {}
         self._cursors_to = self.log.start_offset
-        broker.note("lead", self.epoch, self.log.next_offset, mark)
+        broker.log_event("lead", self.epoch, self.log.next_offset, mark)
         broker.checks.leads(self, leader)
         broker.checks.appended(self, batch, led=True)
         broker.report("lead", self.where)
@@ -273,7 +273,7 @@ class SimulatedReplica:
     def _cut(self, offset: int, *, drop: bool) -> None:
         """Truncate the log at `offset`, or with `drop` restart it there. Fetching resumes after a sync."""
         self.broker.checks.cuts(self, offset)
-        self.broker.note("drop" if drop else "cut", offset, self.log.next_offset)
+        self.broker.log_event("drop" if drop else "cut", offset, self.log.next_offset)
         try:
             if drop:
                 self.log.restart(offset)
@@ -407,7 +407,7 @@ class SimulatedReplica:
         for offset, record in enumerate(publish.records, first):
             expected = publish.expected if offset == first else -1
             self.broker.checks.acks(self, offset, record, publish.policy, expected)
-        self.broker.note("ack", publish.policy, first, publish.records)
+        self.broker.log_event("ack", publish.policy, first, publish.records)
         self.broker.report("ack", self.where)
         self.broker.send(waiting.client, PublishAck(publish.number, first, ""))
 
@@ -437,7 +437,7 @@ class SimulatedReplica:
         except DiskFullError:
             self._refuse(client, publish, "the disk is full")
             return
-        self.broker.note("append", leader.epoch, batch.first, publish.records)
+        self.broker.log_event("append", leader.epoch, batch.first, publish.records)
         self.broker.checks.appended(self, batch, led=True)
         if publish.policy != "none":
             waiting = self._by_all if publish.policy == "all" else self._by_leader
@@ -455,7 +455,7 @@ class SimulatedReplica:
         change = leader.propose(self.broker.now)
         if change is None:
             return
-        self.broker.note("propose", [name for name, _ in change.isr], change.epoch)
+        self.broker.log_event("propose", [name for name, _ in change.isr], change.epoch)
         self.broker.report("propose", self.where)
 
         def on_answer(outcome: object) -> None:

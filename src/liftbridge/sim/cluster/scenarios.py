@@ -495,7 +495,7 @@ class ScenarioRunner:
         if scenario is not None and self._context is not None:
             scenario.close()
             self._context.mend()
-            self._world.note("played")
+            self._world.log_event("played")
 
     def happened(self, what: str, where: PartitionKey) -> None:
         """Continue the current scenario if it is waiting for this replica event."""

@@ -74,7 +74,7 @@ class ClusterSimulation(SimulationBase):
             least = 3
         guarantees = DurabilitySettings(least, unclean, random.random() < 0.5)
         partitions = 1 if quiet else random.choice((1, 1, 2))
-        world.note("settings", settings, guarantees)
+        world.log_event("settings", settings, guarantees)
         self.cluster.begin(guarantees, partitions, factor)
         self._clients(random, partitions, quiet=quiet, plays=plays)
         for broker in self.cluster.brokers.values():
@@ -116,7 +116,7 @@ class ClusterSimulation(SimulationBase):
             self._run_with_faults()
             self._recover()
         except UndetectableLossError as end:
-            self.world.note("hopeless", end)
+            self.world.log_event("hopeless", end)
             self.hopeless = 1
 
     def statistics(self) -> RunStatistics:
@@ -165,7 +165,7 @@ class ClusterSimulation(SimulationBase):
         victim = (
             random.choice(victims) if random.random() < 0.8 else random.choice([*cluster.brokers.values()])
         )
-        self.world.note("fault", "kill", victim)
+        self.world.log_event("fault", "kill", victim)
         victim.host.kill()
         died = scheduler.now
         before = cluster.acks

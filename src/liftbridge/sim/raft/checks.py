@@ -401,7 +401,7 @@ class RaftInvariantChecker(RaftHostCallbacks):
         term = core.term
         node = core.node_id
         first = self._leaders.setdefault(term, node)
-        self._world.note("leader", host.number, node, term)
+        self._world.log_event("leader", host.number, node, term)
         if first != node:
             self.fail(f"two leaders in term {term}: {first} and {node}")
         if term in self._starts:

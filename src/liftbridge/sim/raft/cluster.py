@@ -150,7 +150,7 @@ class RaftCluster:
                 return
             self.checks.ack(client.name, number, index)
             self.acked += 1
-            self.world.note("ack", f"{client.name}:{number}", index)
+            self.world.log_event("ack", f"{client.name}:{number}", index)
             self.world.scheduler.after(self._random_below(self._pause), self._next, client)
 
         random = self.world.random
@@ -200,7 +200,7 @@ class RaftCluster:
                 result = core.demote(node)
             else:
                 result = core.remove(node)
-            self.world.note("members", host.number, what, node, result)
+            self.world.log_event("members", host.number, what, node, result)
             host.work()
 
     def join(self, host: RaftHost) -> None:
@@ -231,7 +231,7 @@ class RaftCluster:
             or any(other.core is None for other in self.hosts if other.node)
         ):
             return False
-        self.world.note("wipe", host.number, node)
+        self.world.log_event("wipe", host.number, node)
         host.kill()
         self.wiped.add(node)
         self._found(host, None)
@@ -243,7 +243,7 @@ class RaftCluster:
             return
         revision = DataDirectoryRevision(self.revisions.get(host.number, 0))
         self.copies[host.number] = host.node, revision.own, host.disk.copy()
-        revision.issue(revision.following(self.world.random.getrandbits(RANDOM_BITS)))
+        revision.issue(revision.next_revision(self.world.random.getrandbits(RANDOM_BITS)))
         self.revisions[host.number] = revision.own
 
     def restore(self, host: RaftHost) -> bool:
@@ -256,7 +256,7 @@ class RaftCluster:
             return True
         if not self.may_lose(node) or any(other.core is None for other in self.hosts if other.node):
             return False
-        self.world.note("restore", host.number, node)
+        self.world.log_event("restore", host.number, node)
         host.kill()
         host.disk.restore(copy)
         revision = DataDirectoryRevision(stored)

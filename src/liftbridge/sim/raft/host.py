@@ -173,7 +173,7 @@ class RaftHost:
             self.disk.replace(SNAPSHOT, [snapshot])
             self.disk.append(JOURNAL, (RaftHardState(snapshot.meta.term), 0))
             self.disk.append(JOURNAL, (snapshot.meta, 0))
-        self._world.note("found", self.number, self.node)
+        self._world.log_event("found", self.number, self.node)
         # There is no need to wait for this sync: until it completes, no other node knows the new node's id.
         self.disk.sync(_nothing)
         self.start()
@@ -182,13 +182,13 @@ class RaftHost:
         """Start a process. Return False if the disk is too damaged for that."""
         assert not self.runs
         self._process += 1
-        self._world.note("start", self.number, self.node)
+        self._world.log_event("start", self.number, self.node)
         if not self.disk.read(IDENTITY):
             return False
         try:
             self.storage = RaftStorage(self.disk, self._died, self._synced)
         except DamagedJournalError as error:
-            self._world.note("damaged", self.number, str(error))
+            self._world.log_event("damaged", self.number, str(error))
             return False
         self.stopped = False
         self.storage.start(self._begin)
@@ -218,7 +218,7 @@ class RaftHost:
         """Kill the process, if one is running. With `power`, the disk also loses unsynced writes."""
         if not self.runs:
             return
-        self._world.note("power" if power else "kill", self.number)
+        self._world.log_event("power" if power else "kill", self.number)
         if power:
             self.disk.power_loss()
         else:
@@ -228,14 +228,14 @@ class RaftHost:
     def stop(self) -> None:
         """Suspend the process until `resume` is called."""
         if self.core is not None and not self.stopped:
-            self._world.note("stop", self.number)
+            self._world.log_event("stop", self.number)
             self.stopped = True
 
     def resume(self) -> None:
         """Resume a suspended process, and deliver the messages that were buffered meanwhile."""
         if not self.stopped:
             return
-        self._world.note("go on", self.number)
+        self._world.log_event("go on", self.number)
         self.stopped = False
         inbox = self._inbox
         self._inbox = []
@@ -256,7 +256,7 @@ class RaftHost:
 
     def _died(self, error: Exception) -> None:
         """Crash after a failed write. An injected crash may also be a power loss; a full disk never is."""
-        self._world.note("died", self.number, type(error).__name__)
+        self._world.log_event("died", self.number, type(error).__name__)
         power = not isinstance(error, DiskFullError) and self._world.random.random() >= 0.5
         self.crash(power=power and self._checks.power)
 
@@ -287,7 +287,7 @@ class RaftHost:
         core = self.core
         if core is None:
             return
-        self._world.note("take", self.number, message)
+        self._world.log_event("take", self.number, message)
         if message.target == self.node:
             self.last_messages[message.source] = self.last_tick
         before = self._checks.before(self, core, message)
@@ -319,7 +319,7 @@ class RaftHost:
         index = core.propose([data])
         if index is None:
             return False
-        self._world.note("propose", self.number, index, core.term, data)
+        self._world.log_event("propose", self.number, index, core.term, data)
         self.waiting[index] = (core.term, on_result)
         self.work()
         return True
@@ -328,7 +328,7 @@ class RaftHost:
         """Request a linearizable read, if this node leads."""
         core = self.core
         if core is not None and not self.stopped and core.is_leader:
-            self._world.note("read", self.number, floor)
+            self._world.log_event("read", self.number, floor)
             core.read_index(PendingRead(floor, core.sequence))
             self.work()
 

@@ -135,8 +135,8 @@ class StandbyCoordinator:
                 f"{own}, and would lose some with it. List several working NATS servers in nats.servers"
             )
 
-    def _replica_for(self, named: standby_pb2.Partition) -> PartitionReplica | None:
-        partition = self._find((uuid.UUID(bytes=named.stream_id), named.partition))
+    def _replica_for(self, ref: standby_pb2.Partition) -> PartitionReplica | None:
+        partition = self._find((uuid.UUID(bytes=ref.stream_id), ref.partition))
         return None if partition is None or partition.closing else partition
 
     # -- rounds
@@ -263,8 +263,8 @@ class StandbyCoordinator:
     async def _answer_invitation(self, invitation: standby_pb2.Partitions) -> None:
         for stream_id in invitation.streams:
             await self._activate_stream(uuid.UUID(bytes=stream_id))
-        async for named in in_slices(invitation.partitions):
-            if (partition := self._replica_for(named)) is not None:
+        async for ref in in_slices(invitation.partitions):
+            if (partition := self._replica_for(ref)) is not None:
                 partition.intake.activate(is_recent=False)
                 if partition.intake.complete_standby is not None:  # the leader waits for a confirmation
                     self.intakes.poll_soon()
@@ -285,33 +285,33 @@ class StandbyCoordinator:
             await self.nats_paths.drain.ask()
         heard = trio.current_time()
         same_nats = answer.nats_server == self._connection.server_name
-        async for named in in_slices(answer.partitions):
-            partition = self._replica_for(named)
+        async for ref in in_slices(answer.partitions):
+            partition = self._replica_for(ref)
             if partition is None or (standby := partition.intake.standby) is None:
                 continue
             with contained("standby", partition):
-                if not _follows(partition, named):
+                if not _follows(partition, ref):
                     continue
-                if named.unneeded:
+                if ref.unneeded:
                     partition.intake.deactivate()
                     continue
                 standby.state.checkpoint(
-                    asked, heard, named.end, same_nats=same_nats, generation=named.alignment_generation
+                    asked, heard, ref.end, same_nats=same_nats, generation=ref.alignment_generation
                 )
                 partition.intake.committed()
                 if standby.state.is_aligning:
                     self.intakes.poll_soon()
 
     async def _answer_fetch(self, question: standby_pb2.Fetch) -> standby_pb2.Held:
-        named = question.partition
-        if (partition := self._replica_for(named)) is None or partition.intake.complete_standby is None:
+        ref = question.partition
+        if (partition := self._replica_for(ref)) is None or partition.intake.complete_standby is None:
             return standby_pb2.Held()
 
         if not question.max_bytes and self._connection.has_migrated_within(UNORDERED_SECONDS):
             return standby_pb2.Held(later=True)  # the leader should prefer a listener that has kept the order
 
         def has_caught_up() -> bool:
-            has_log = _follows(partition, named) and partition.replica_log.written_offset + 1 >= named.end
+            has_log = _follows(partition, ref) and partition.replica_log.written_offset + 1 >= ref.end
             return has_log and partition.metadata.gaps.skips >= question.skips
 
         with trio.move_on_after(self._timeout), suppress(NatsUnavailableError):
@@ -366,26 +366,26 @@ class StandbyCoordinator:
             await self._connection.flush()
         except NatsUnavailableError:
             return answer
-        async for named in in_slices(question.partitions):
-            partition = self._replica_for(named)
+        async for ref in in_slices(question.partitions):
+            partition = self._replica_for(ref)
             if partition is None or (role := partition.leader_role) is None or not partition.serves_as_leader:
                 continue
             role.complete_batch()
             intake = partition.intake
-            if partition.metadata.leader_epoch != named.leader_epoch or not (
+            if partition.metadata.leader_epoch != ref.leader_epoch or not (
                 intake.is_subscribed and role.stores_messages
             ):
                 continue
-            named.end = partition.log.next_offset
-            named.unneeded = not intake.may_need_listeners
-            if not named.unneeded:
+            ref.end = partition.log.next_offset
+            ref.unneeded = not intake.may_need_listeners
+            if not ref.unneeded:
                 standby = intake.activate(is_recent=False)
-                named.alignment_generation = standby.alignment_generation
+                ref.alignment_generation = standby.alignment_generation
                 standby.listeners[question.broker] = trio.current_time()
                 standby.complete_listeners.discard(question.broker)
-                if named.complete:
+                if ref.complete:
                     standby.complete_listeners.add(question.broker)
-            answer.partitions.append(named)
+            answer.partitions.append(ref)
         return answer
 
     async def wait_listening(self, successors: Sequence[tuple[PartitionKey, str]]) -> None:
@@ -444,9 +444,9 @@ def _update(intake: NatsIntake) -> None:
         intake.deactivate()
 
 
-def _follows(partition: PartitionReplica, named: standby_pb2.Partition) -> bool:
-    """Return whether a replica's log is a prefix of the log of the leader that has sent `named`."""
-    is_current = partition.metadata.leader_epoch == named.leader_epoch
+def _follows(partition: PartitionReplica, ref: standby_pb2.Partition) -> bool:
+    """Return whether a replica's log is a prefix of the log of the leader that has sent `ref`."""
+    is_current = partition.metadata.leader_epoch == ref.leader_epoch
     return is_current and isinstance(partition.replica_log.role, FollowerRole) and partition.matches_leader
 
 

@@ -76,7 +76,7 @@ class _PartitionCleaningState:
     unfinished: bool = False  # the last compaction could not process all keys
     required: int = 0  # the leader waits until the offsets below this one are compacted
     due: _ScheduledJob | None = None  # the next job; None while one runs or is queued for compaction
-    hastened: bool = False  # run the next job as soon as the current one ends
+    rerun_at_once: bool = False  # run the next job as soon as the current one ends
     retry_delay: float = FIRST_RETRY_DELAY  # the backoff while the log exceeds its retention limit
     quiet_until: float = -inf  # removals are not logged before this time
 
@@ -145,20 +145,20 @@ class LogCleaner:
             and (keys := partition.log.keys) is not None
             and not keys.is_complete
         ):
-            self.hasten(partition)  # the job reports any damage, which is then repaired
+            self.clean_soon(partition)  # the job reports any damage, which is then repaired
 
     def _on_segment_full(self, partition: PartitionReplica) -> None:
         if _has_urgent_size_limit(partition) or partition.settings.log.keyed:
-            self.hasten(partition)
+            self.clean_soon(partition)
 
-    def hasten(self, partition: PartitionReplica) -> None:
+    def clean_soon(self, partition: PartitionReplica) -> None:
         """Clean a registered partition as soon as possible."""
         entry = self._entries.get(partition)
         if entry is None or entry.discarded:
             return
         entry.retry_delay = FIRST_RETRY_DELAY
         if entry.due is None:
-            entry.hastened = True
+            entry.rerun_at_once = True
         else:
             self._push(entry, trio.current_time())
             self._forget_outdated()
@@ -167,7 +167,7 @@ class LogCleaner:
         """Compact a registered partition up to an offset as soon as possible, even if little is dirty."""
         if (entry := self._entries.get(partition)) is not None and entry.required != offset:
             entry.required = offset
-            self.hasten(partition)
+            self.clean_soon(partition)
 
     def discard(self, partition: PartitionReplica) -> None:
         """Start no more jobs for a partition. A running job continues."""
@@ -216,8 +216,8 @@ class LogCleaner:
 
     def _schedule(self, entry: _PartitionCleaningState, delay: float) -> None:
         partition = entry.partition
-        if entry.hastened:
-            entry.hastened = False
+        if entry.rerun_at_once:
+            entry.rerun_at_once = False
             self._push(entry, trio.current_time())
             return
         if (

@@ -45,7 +45,7 @@ from liftbridge.log import (
     LogClosedError,
     LogError,
 )
-from liftbridge.log.erasure import note_completed, read_completed
+from liftbridge.log.erasure import read_completed, write_completed
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.containment import contained, report_failure
 
@@ -255,7 +255,7 @@ class LogEraser:
         await self._remove_given_up(partition, progress)
         complete = _complete(partition, progress)
         if complete > progress.confirmed and partition.metadata.erasures.forgotten == erasures.forgotten:
-            await trio.to_thread.run_sync(note_completed, log.directory, complete)
+            await trio.to_thread.run_sync(write_completed, log.directory, complete)
             progress.confirmed = complete
         return hindrance
 

@@ -141,8 +141,10 @@ class LogScrubber:
         """Check the segments of a partition that are due."""
         sealed = partition.log.segments.sealed
         since = self._clock() - self._interval
-        noted = await trio.to_thread.run_sync(lambda: [each.last_check for each in sealed])
-        times = [max(time, self._checked.get(each, 0.0)) for each, time in zip(sealed, noted, strict=True)]
+        stored_times = await trio.to_thread.run_sync(lambda: [each.last_check for each in sealed])
+        times = [
+            max(time, self._checked.get(each, 0.0)) for each, time in zip(sealed, stored_times, strict=True)
+        ]
         progress = self._progress[partition] = ScrubProgress(sum(each.size for each in sealed))
         progress.checked = sum(
             each.size for each, checked in zip(sealed, times, strict=True) if checked > since

@@ -121,7 +121,7 @@ class DirectPublishRegistry:
                 if subject == stream.partition_subject(0 if route.plain else partition_id):
                     intake.refuse_subject(cause)
 
-    def note_in_nats(self, subject: str) -> None:
+    def mark_in_nats(self, subject: str) -> None:
         """Keep later messages in lanes from overtaking one that was just published on a subject."""
         for route, partition_id in self._routes_of(subject):
             route.in_nats.add(partition_id)

@@ -106,7 +106,7 @@ class SubjectSubscriptions(Generic[Sink]):
         self._leaving |= removed
         self._update_filter()
         for subject in removed.values():
-            self._note_answer(subject, "")
+            self._update_refused(subject, "")
         self._changed = trio.Event()
         self._spawn(partial(self._complete_change, list(removed), self._changed))
 
@@ -140,7 +140,7 @@ class SubjectSubscriptions(Generic[Sink]):
     def _request(self) -> None:
         for subject in self._subjects:
             if subject not in self._sids:
-                answered = partial(self._note_answer, subject)
+                answered = partial(self._update_refused, subject)
                 self._sids[subject] = self._connection.request(
                     subject, self.sink, self.group, answered, is_optional=self._is_optional
                 )
@@ -161,7 +161,7 @@ class SubjectSubscriptions(Generic[Sink]):
         self._update_filter()
         changed.set()
 
-    def _note_answer(self, subject: str, refusal: str) -> None:
+    def _update_refused(self, subject: str, refusal: str) -> None:
         assert self._on_change is not None, "subscriptions are requested after `begin`"
         if refusal and subject in self._sids:
             self._refused[subject] = refusal

@@ -131,7 +131,7 @@ class NatsPublisher:
         try:
             self.copies.send()
             await self.connection.send(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(payload), payload))
-            self.paths.note_in_nats(subject)
+            self.paths.mark_in_nats(subject)
         finally:
             self._sending.discard(left)
             left.set()

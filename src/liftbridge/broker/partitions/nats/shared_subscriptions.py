@@ -62,7 +62,7 @@ class _StreamSubscriptions:
 
     def tell_members(self) -> None:
         for member in list(self.members.values()):
-            member.note_refusals()
+            member.on_refusals_changed()
 
 
 def _new_group(stream_id: uuid.UUID) -> str:
@@ -128,7 +128,7 @@ class _Member(NatsSubscriptions):
     def refused(self) -> dict[str, str]:
         return super().refused | ({} if self._shared is None else self._shared.subscriptions.refused)
 
-    def note_refusals(self) -> None:
+    def on_refusals_changed(self) -> None:
         if self._on_change is not None:
             self._on_change()
 

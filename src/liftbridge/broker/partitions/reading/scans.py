@@ -124,7 +124,7 @@ class FilteredScan:
         except BlockingIOError:
             return await trio.to_thread.run_sync(read, limiter=limits.filtered_reads)
 
-    def note(self, offset: int, next_offset: int, size: int, sent: TrafficMeter) -> None:
+    def record_read(self, offset: int, next_offset: int, size: int, sent: TrafficMeter) -> None:
         """Update the traffic counters and the scan position after a read that returned `size` bytes. The read
         started at `offset`, and the next one starts at `next_offset`."""
         if size:

@@ -213,7 +213,7 @@ async def forward(
                 yield _gap(begin, scan)
                 first = begin
         if scan is not None:
-            scan.note(first, offset, len(messages.data), partition.replica_log.sent)
+            scan.record_read(first, offset, len(messages.data), partition.replica_log.sent)
         elif messages.data:
             partition.replica_log.sent.add(offset - first, len(messages.data), time.monotonic())
         if messages.data:
@@ -304,7 +304,7 @@ class _LiveMessageSender(TailSender):
         if data and not self._outlet.send_at_once(data):
             return False
         deadline = scan.deadline
-        scan.note(self.offset, next_offset, len(data), self._partition.replica_log.sent)
+        scan.record_read(self.offset, next_offset, len(data), self._partition.replica_log.sent)
         self.offset = next_offset
         # Unless it is a watcher, the task has a timer for reports, and must be woken to reset it.
         return next_offset >= limit and (scan.is_indexable or scan.deadline == deadline)
@@ -337,7 +337,7 @@ async def _backward(
             scan.report()  # discard the pending position report, which is older than this message
             return
         if scan is not None:
-            scan.note(last, max(offset, floor - 1), size, partition.replica_log.sent)
+            scan.record_read(last, max(offset, floor - 1), size, partition.replica_log.sent)
         elif size:
             partition.replica_log.sent.add(last - offset, size, time.monotonic())
         if size:

@@ -60,7 +60,7 @@ _STANDBY_MODES = {
 }
 # A partition's replicas stop listening when it has stored its share of this many messages since the stream's
 # last no-ack one, but not within the given seconds.
-MAX_AWAITED_MESSAGES = 1_000_000
+MAX_MESSAGES_SINCE_NO_ACK = 1_000_000
 MIN_LISTENING_SECONDS = 10.0
 # After a change, this many rounds of the coordinator follow each other quickly, enough for an alignment.
 QUICK_ROUNDS = 6
@@ -151,7 +151,7 @@ class NatsIntake:
     def may_need_listeners(self) -> bool:
         """Whether the stream's last no-ack message, or else the election of this leader, is recent."""
         end, at = self._last_no_ack
-        limit = MAX_AWAITED_MESSAGES // len(self.replica.stream.partitions)
+        limit = MAX_MESSAGES_SINCE_NO_ACK // len(self.replica.stream.partitions)
         return (
             self.replica.written_offset + 1 - end < limit or trio.current_time() < at + MIN_LISTENING_SECONDS
         )

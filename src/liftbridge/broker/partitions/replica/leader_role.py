@@ -44,7 +44,7 @@ from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.intake import LEADING, IntakeState
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter
-from liftbridge.net.poller import note_new_deadline
+from liftbridge.net.poller import recheck_deadlines
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import Reason
 
@@ -185,9 +185,9 @@ class LeaderRole(ReplicaRole):
         self._intake.reject(reason, cause)
         self._refuse_waiting(cause)
         super().end()
-        self._note_lost_share()
+        self._open_gap_if_deposed()
 
-    def _note_lost_share(self) -> None:
+    def _open_gap_if_deposed(self) -> None:
         """Open a gap for what NATS has given to a deposed leader in its load-balance group."""
         replica = self._replica
         is_replaced = replica.metadata.leader not in ("", replica.services.replicator.broker)
@@ -271,7 +271,7 @@ class LeaderRole(ReplicaRole):
             self._timer = trio.CancelScope()
             self.spawn(partial(self._complete_batch_later, self._timer))
         self._timer.deadline = trio.current_time() + seconds
-        note_new_deadline()
+        recheck_deadlines()
 
     def cancel_delay(self) -> None:
         """Postpone the timer of `delay_batch`, because the batch was appended early."""

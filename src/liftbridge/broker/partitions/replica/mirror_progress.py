@@ -37,7 +37,7 @@ class MirrorProgress:
         # that offset, `complete_ns` advances to that time.
         self._goal: tuple[int, int] | None = None
 
-    def note(self, source_end: int, seen_ns: int, high_watermark: int) -> None:
+    def update(self, source_end: int, seen_ns: int, high_watermark: int) -> None:
         """Record the source's end offset as seen at `seen_ns`, and the mirror's current high watermark."""
         self.copying = True
         self.source_end = source_end
