@@ -706,13 +706,13 @@ async def test_maximum_payload_comes_from_the_server(tmp_path):
 async def test_changed_maximum_payload_is_noticed(tmp_path, log):
     with start(tmp_path, "max_payload: 4096") as nats:
         async with connected(nats.url) as connection, trio.open_nursery() as watch:
-            watch.start_soon(connection.watch_max_payload)
+            watch.start_soon(connection.payload_limit.run)
             for limit in (8192, 1024):
                 reload(nats, f"max_payload: {limit}")
                 with trio.fail_after(SECONDS):
                     while connection.max_payload != limit:
-                        connection._limit_asked = -math.inf
-                        await connection.check_max_payload()
+                        connection.payload_limit._polled_at = -math.inf
+                        await connection.payload_limit.refresh()
             await log.wait("the maximum payload of NATS is now 1024 bytes, no longer 8192")
             assert connection.reconnects == 0
             watch.cancel_scope.cancel()

@@ -17,8 +17,7 @@ from nats_connections import SECONDS, Inbox, be_patient, connected, publish, sta
 from rounds import soak
 from waiting import until_async
 
-from liftbridge.net.nats import connection as connection_module
-from liftbridge.net.nats import link, transport
+from liftbridge.net.nats import link, migration, transport
 
 MESSAGES = 3000
 
@@ -120,10 +119,10 @@ async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, c
 @pytest.mark.parametrize("first_probe_lost", [False, True])
 async def test_writes_keep_their_order_during_a_move(tmp_path, log, monkeypatch, first_probe_lost):
     if first_probe_lost:  # as if it had overtaken the subscription
-        receiver_class = connection_module._RoutingProbeReceiver
+        receiver_class = migration._RoutingProbeReceiver
         handlers = chain([lambda self: self.sink.take()], repeat(receiver_class.on_messages))
         monkeypatch.setattr(receiver_class, "on_messages", lambda self: next(handlers)(self))
-        monkeypatch.setattr(connection_module, "ROUTING_TIMEOUT", math.inf)
+        monkeypatch.setattr(migration, "ROUTING_TIMEOUT", math.inf)
     with cluster(tmp_path, 2) as servers, trio.fail_after(SECONDS * 3):
         await wait_joined(servers)
         async with (

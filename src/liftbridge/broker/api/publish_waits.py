@@ -89,7 +89,7 @@ class ObstacleWaiter:
                 await wait_until(call, lambda: responses.is_settled)
                 call.place_producer(await self._publishing.producers.next_numbers(*detail))
             case PublishWaitReason.PAYLOAD_LIMIT:
-                await self._partitions.publisher.connection.check_max_payload()
+                await self._partitions.publisher.connection.payload_limit.refresh()
                 call.limit_checked = True
             case PublishWaitReason.LANE_NOT_EMPTY:
                 await wait_finished(detail)

@@ -126,7 +126,7 @@ class ConnectionService(BaseServerService):
         self.tasks.start_soon(retrying, "monitoring", self._access.certificates.run)
         for connection in self._to_nats:
             self.tasks.start_soon(connection.run)
-        self.tasks.start_soon(retrying, "nats", self.publishes.watch_max_payload)
+        self.tasks.start_soon(retrying, "nats", self.publishes.payload_limit.run)
         listeners, host = await listen(self._config)
         self.bound = listeners[0].socket.getsockname()[:2]
         await self.tasks.start(self.rpc.serve, listeners)

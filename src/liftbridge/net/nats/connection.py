@@ -8,17 +8,8 @@ reconnects with backoff. Nothing is buffered while disconnected: `send` raises a
 False. A publish that fails at once is better than one that arrives minutes later.
 
 A NATS server in lame duck mode announces its shutdown some seconds before it closes its connections. During
-that time, the connection migrates to another server:
-
-1. The new link requests all subscriptions. The old link then publishes a probe message, whose arrival on the
-   new link proves that the old server knows the new subscriptions.
-2. The send buffer switches to the new link once everything sent so far has reached the new server.
-3. After `PROPAGATION_DELAY`, the old link unsubscribes and reads the remaining messages (`_retire`). The old
-   server forwards later messages from other NATS servers to the new one.
-
-NATS gives each message to one member of a queue group. So each message reaches one of the two links, with no
-loss or duplication, but in no order. Subscriptions without a queue group briefly receive duplicates.
-`move_to_first` begins the same migration, but only after a probe has shown that it will work.
+that time, the connection migrates to another server without losing messages (`migration.py`). `move_to_first`
+begins the same migration, but only after a probe has shown that it will work.
 
 A server that stops responding cannot take part in that. Its link is closed as soon as another server is
 reachable. NATS may take minutes to notice, and meanwhile gives the old link a share of the messages of its
@@ -27,7 +18,7 @@ queue groups. `on_interrupted` therefore lets subscribers change their groups be
 Invariants:
 * A subscription is in `_subscriptions` from `subscribe` to `unsubscribe`, and is retried until NATS accepts
   it (`subscriptions.py`).
-* The send buffer is attached to `_link`, except while `_moving` is set and it is between two links.
+* The send buffer is attached to `_link`, except while a migration switches it between two links.
 * At most `MAX_PENDING` bytes plus one write are buffered. `send` waits for space, whereas `enqueue` drops the
   data and counts that.
 * Each server list from NATS replaces the previously discovered servers, so the list stays bounded.
@@ -45,16 +36,12 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.native._wire import MessageCollectingSink, NatsParser, SubscriptionSink
+from liftbridge.native._wire import NatsParser, SubscriptionSink
 from liftbridge.net.nats.link import FLUSH_TIMEOUT, MIN_VERSION, NatsLink
+from liftbridge.net.nats.migration import LinkMigrator
 from liftbridge.net.nats.outage import OutageLogger
-from liftbridge.net.nats.probes import (
-    LeafNodes,
-    anybody_may_publish,
-    find_leaf_nodes,
-    identify,
-    read_max_payload,
-)
+from liftbridge.net.nats.payload_limit import DEFAULT_MAX_PAYLOAD, PayloadLimit
+from liftbridge.net.nats.probes import LeafNodes, anybody_may_publish, find_leaf_nodes, identify
 from liftbridge.net.nats.subscriptions import SubscriptionTable
 from liftbridge.net.nats.transport import (
     EstablishedConnection,
@@ -78,19 +65,6 @@ STABLE_SECONDS = 5.0
 REFUSAL_LOG_INTERVAL = 1.0
 PING_INTERVAL = 2.0
 MAX_PENDING = 16 << 20
-DEFAULT_MAX_PAYLOAD = 1 << 20  # the default of nats-server
-UNLIMITED_PAYLOAD = 64 << 20  # the most that nats-server permits
-# How often `max_payload` is polled. An oversized message triggers an extra check, at most once per
-# MIN_PAYLOAD_CHECK_INTERVAL.
-MAX_PAYLOAD_POLL_INTERVAL = 10.0
-MIN_PAYLOAD_CHECK_INTERVAL = 1.0
-# The backoff and the batch size for retrying refused subscriptions. NATS logs every refusal.
-FIRST_RESUBSCRIBE_DELAY = 0.1
-MAX_RESUBSCRIBE_DELAY = 3.0
-RESUBSCRIBE_BATCH_SIZE = 256
-# During a migration: the timeout for a message from the old NATS server to reach the new one.
-ROUTING_TIMEOUT = 2.0
-PROBE_INTERVAL = 0.05
 # The time for all NATS servers to begin using new subscriptions. A migration keeps the old ones no longer
 # than this, because the messages of two links have no order.
 PROPAGATION_DELAY = 0.1
@@ -128,6 +102,7 @@ class NatsConnection:
 
     Attributes:
         writer: the send buffer. Callers may write to it directly after checking that it has room.
+        payload_limit: keeps `max_payload` up to date.
         on_lost: called when the connection is lost. If the cause was a message above `max_payload`, the call
             is deferred until after the next connection attempt, which reveals the new limit.
         on_refused: called with the subject of each publish that NATS refuses.
@@ -173,18 +148,15 @@ class NatsConnection:
         self._read_cycle = read_cycle or ReadCycle()
         self.writer = SendBuffer(self._read_cycle)
         self.writer.limit = MAX_PENDING
-        self.writer.max_message = DEFAULT_MAX_PAYLOAD
+        self.payload_limit = PayloadLimit(self.writer, lambda: self._link, self._name, credentials, self._log)
         self.connected = False  # whether there is a `_link`
         self._parser = NatsParser()  # belongs to `_link`, or to the next link while disconnected
         self._link: NatsLink | None = None
         self._links: list[NatsLink] = []  # `_link` and, during a migration, the other link
-        self._moving: trio.Event | None = None
+        self._migrator = LinkMigrator(self, self._subscriptions, self._read_cycle, self._log, self._adopt)
         self._received = 0  # messages counted by the parsers of closed links
         self._up = trio.Event()
         self._is_restoring = False  # from the loss of a link until a later one has the subscriptions
-        self._limit_asked = -math.inf
-        self._limit_requested = trio.Event()
-        self._limit_known = trio.Event()
         self._outdated_version = ""  # the last one that was logged
         self._unlogged_refusals = 0
         self._refusal_logged_at = -REFUSAL_LOG_INTERVAL
@@ -195,7 +167,6 @@ class NatsConnection:
         self.on_migrating: Callable[[], None] | None = None
         self.warns_if_outdated = False
         self._migrated_at = -math.inf
-        self._has_logged_no_route = False
         self.interruptions = 0
         self.last_error = ""
         self.reconnects = 0
@@ -508,8 +479,7 @@ class NatsConnection:
 
         Raises NatsUnavailableError if the connection is lost, or if the server is silent for 10 s.
         """
-        while self._moving is not None:
-            await self._moving.wait()
+        await self._migrator.wait_switched()
         link = self._link
         if link is None:
             raise NatsUnavailableError("not connected to NATS")
@@ -616,7 +586,7 @@ class NatsConnection:
         its cluster."""
         if link is not self._link:
             return
-        self._limit_payload(int(link.info.get("max_payload", DEFAULT_MAX_PAYLOAD)))
+        self.payload_limit.set(int(link.info.get("max_payload", DEFAULT_MAX_PAYLOAD)))
         if "connect_urls" in link.info:
             self._discovered = discovered_servers(link.info, link.opened.address)
 
@@ -685,44 +655,6 @@ class NatsConnection:
             self.on_lost()
         self._too_large = False
 
-    # -- the maximum payload
-
-    def _limit_payload(self, limit: int) -> None:
-        self.writer.max_message = limit if limit > 0 else UNLIMITED_PAYLOAD
-
-    async def watch_max_payload(self) -> None:
-        """Poll `max_payload` until cancelled, because NATS only reports a changed value to new connections.
-
-        All checks run in this task, because a handshake needs the asyncio loop, which RPC
-        handlers do not have.
-        """
-        while True:
-            with trio.move_on_after(MAX_PAYLOAD_POLL_INTERVAL):
-                await self._limit_requested.wait()
-            self._limit_requested = trio.Event()
-            await self._ask_max_payload()
-            self._limit_asked = trio.current_time()
-            self._limit_known.set()
-            self._limit_known = trio.Event()
-
-    async def check_max_payload(self) -> None:
-        """Refresh `max_payload`, at most once per second. `watch_max_payload` must be running."""
-        if trio.current_time() - self._limit_asked >= MIN_PAYLOAD_CHECK_INTERVAL:
-            self._limit_requested.set()
-            await self._limit_known.wait()
-
-    async def _ask_max_payload(self) -> None:
-        link = self._link
-        if link is None:
-            return
-        limit = await read_max_payload(link.opened, self._name, self._credentials)
-        if limit is None or link is not self._link:
-            return
-        before = self.max_payload
-        self._limit_payload(limit)
-        if self.max_payload != before:
-            self._log.info("the maximum payload of NATS is now %d bytes, no longer %d", limit, before)
-
     # -- migration to another NATS server
 
     async def _migrate(self, links: trio.Nursery, link: NatsLink) -> NatsLink | None:
@@ -766,7 +698,7 @@ class NatsConnection:
             old.close()
             await old.over.wait()
             new = self._connect(links, opened)
-        elif not await self._try_migration(old, new := self._begin(links, opened, NatsParser())):
+        elif not await self._migrator.migrate(old, new := self._begin(links, opened, NatsParser())):
             await self._close_drained(new)
             return None
         self.moves += 1
@@ -784,143 +716,17 @@ class NatsConnection:
             self._migrated_at = trio.current_time()
         link.close()
 
-    async def _try_migration(self, old: NatsLink, new: NatsLink) -> bool:
-        """Take the steps in the module docstring, and return whether `new` has become the current link."""
-        new.is_drained = True  # until it has the subscriptions
-        try:
-            if await self._hand_over(old, new):
-                await self._request_all(new)
-                if new.is_open:
-                    self._adopt(new)
-        finally:
-            if self._moving is not None:
-                self._moving.set()
-                self._moving = None
-        return self._link is new
-
-    async def _hand_over(self, old: NatsLink, new: NatsLink) -> bool:
-        """Subscribe on the new link, and switch the send buffer once the old server knows of that.
-
-        Returns False if the old link should stay, because it works and a move is impossible or unwanted now.
-        """
-        arrival = _RoutingProbeReceiver()
-        subject = f"{self.inboxes}.{secrets.token_hex(11)}"
-        passage = self._subscriptions.add(subject, "", arrival.sink, lambda _: None)
-
-        async def probe_arrives() -> bool:
-            """Publish probes on the old link, and return whether one arrives on the new link.
-
-            They are repeated, because the old server drops them until it knows the new subscription.
-            """
-            payload = arrival.expect()
-            with trio.move_on_after(ROUTING_TIMEOUT):
-                while old.is_open and not old.silent and not arrival.event.is_set():
-                    old.writer.write(f"PUB {subject} {len(payload)}\r\n{payload}\r\n".encode())
-                    with trio.move_on_after(PROBE_INTERVAL):
-                        await arrival.event.wait()
-            return arrival.event.is_set()
-
-        try:
-            if not old.stops:
-                new.parser.attach(passage.sid, passage.sink)
-                new.ping(passage)
-                if not (self._check_route(new, is_routed=await probe_arrives()) and self.may_move()):
-                    return False
-                self.unsubscribe(passage.sid)  # the next probe has to follow all subscriptions
-                passage = self._subscriptions.add(subject, "", arrival.sink, lambda _: None)
-            new.is_drained = False
-            if self.on_migrating is not None:
-                self.on_migrating()
-            await self._request_all(new)
-            routed = await probe_arrives()
-            self._moving = trio.Event()
-            await self._move_writer(old, new, probe_arrives if routed else None)
-            return True
-        finally:
-            self.unsubscribe(passage.sid)
-
-    def _check_route(self, new: NatsLink, *, is_routed: bool) -> bool:
-        if not (is_routed or self._has_logged_no_route):
-            text = (
-                "not moving to the NATS server at %s, because it gets no messages from %s; check its routes"
-            )
-            self._log.warning(text, new.opened.address, self.server_name)
-        self._has_logged_no_route = not is_routed
-        return is_routed
-
-    async def _request_all(self, link: NatsLink) -> None:
-        """Request all subscriptions on a link, including those that are added while NATS responds."""
-        while link.is_open and (
-            missing := [s for s in self._subscriptions.active if s.sid not in link.requested]
-        ):
-            for subscription in missing:
-                link.parser.attach(subscription.sid, subscription.sink)
-            for ping in [link.ping(subscription) for subscription in missing]:
-                await link.wait_answer(ping)
-
-    async def _move_writer(
-        self, old: NatsLink, new: NatsLink, probe_arrives: Callable[[], Awaitable[bool]] | None
-    ) -> None:
-        """Attach the send buffer to the new link once the old server has processed everything.
-
-        `probe_arrives` waits for messages that are still in transit between the two servers, which later
-        messages could otherwise overtake.
-        """
-        if old.is_open:
-            old.opened.stream.replace_output(SendBuffer(self._read_cycle))
-        if not old.silent:
-            await old.wait_answer(old.ping())
-        if probe_arrives is not None:
-            await probe_arrives()
-        link = new if new.is_open else old
-        if link.is_open:
-            link.opened.stream.replace_output(self.writer)
-        else:
-            self.writer.close()
-
     async def _retry_subscriptions(self, link: NatsLink) -> None:
-        """Retry refused subscriptions until NATS accepts them."""
+        """Wait for the responses to the subscriptions of a new link, and keep retrying the refused ones."""
         await link.ping().answered.wait()  # the PONG follows the responses to all subscriptions
         self._end_outage()
-        backoff = ExponentialBackoff(FIRST_RESUBSCRIBE_DELAY, MAX_RESUBSCRIBE_DELAY)
-        delay = backoff.next_delay()
-        while True:
-            with trio.move_on_after(delay) as waiting:
-                await self._subscriptions.wait_changed()
-            if not waiting.cancelled_caught:
-                backoff.reset()
-                await trio.sleep(backoff.next_delay())  # wait for related refusals, to log them in one line
-            self._subscriptions.report()
-            asked = [link.ping(each) for each in self._subscriptions.longest_missing(RESUBSCRIBE_BATCH_SIZE)]
-            for ping in asked:
-                await ping.answered.wait()
-            delay = backoff.next_delay() if asked else math.inf
+        await self._subscriptions.retry_refused(link.ping)
 
     def _end_outage(self) -> None:
         """Become ready once a reconnect has restored the subscriptions."""
         if self._link is not None and self._is_restoring:
             self._is_restoring = False
             self._log_connected(self._link)
-
-
-class _RoutingProbeReceiver:
-    """The receiver of the probe message that tests routing during a move to another NATS server. It sets
-    `event` when the probe arrives."""
-
-    def __init__(self) -> None:
-        self.event = trio.Event()
-        self.sink = MessageCollectingSink(self)
-        self._round = 0
-
-    def expect(self) -> str:
-        """Return the payload of a new probe. Late repetitions of earlier ones are ignored from now on."""
-        self.event = trio.Event()
-        self._round += 1
-        return str(self._round)
-
-    def on_messages(self) -> None:
-        if any(payload == b"%d" % self._round for _, _, payload in self.sink.take()):
-            self.event.set()
 
 
 def _migration_reason(link: NatsLink) -> str:

@@ -1,6 +1,6 @@
 """A link: one TCP connection to one NATS server, after its handshake.
 
-A `NatsConnection` has one link, or two while it migrates between NATS servers (`connection.py`). Incoming
+A `NatsConnection` has one link, or two while it migrates between NATS servers (`migration.py`). Incoming
 data is parsed in C. NATS processes commands in order, so a command is confirmed by sending a PING after it
 and waiting for the PONG.
 

@@ -31,6 +31,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 import re
 import time
 from collections.abc import Callable
@@ -40,9 +41,14 @@ from itertools import islice
 import trio
 
 from liftbridge.native._wire import SubscriptionSink
+from liftbridge.util.backoff import ExponentialBackoff
 
 # A log line names at most this many subscriptions, and gives only a count of the rest.
 MAX_LOGGED_SUBJECTS = 5
+# The backoff and the batch size for retrying refused subscriptions. NATS logs every refusal.
+FIRST_RESUBSCRIBE_DELAY = 0.1
+MAX_RESUBSCRIBE_DELAY = 3.0
+RESUBSCRIBE_BATCH_SIZE = 256
 
 _REVOKED = re.compile(
     r'(?P<reason>permissions violation for subscription to .*) \(sid "(?P<sid>\d+)"\)', re.IGNORECASE
@@ -193,6 +199,22 @@ class SubscriptionTable:
             return False
         asked.refusal = _explain(text)
         return True
+
+    async def retry_refused(self, subscribe: Callable[[NatsSubscription], PendingPing]) -> None:
+        """Request refused subscriptions again with backoff, and log the changes, until cancelled."""
+        backoff = ExponentialBackoff(FIRST_RESUBSCRIBE_DELAY, MAX_RESUBSCRIBE_DELAY)
+        delay = backoff.next_delay()
+        while True:
+            with trio.move_on_after(delay) as waiting:
+                await self.wait_changed()
+            if not waiting.cancelled_caught:
+                backoff.reset()
+                await trio.sleep(backoff.next_delay())  # wait for related refusals, to log them in one line
+            self.report()
+            asked = [subscribe(each) for each in self.longest_missing(RESUBSCRIBE_BATCH_SIZE)]
+            for ping in asked:
+                await ping.answered.wait()
+            delay = backoff.next_delay() if asked else math.inf
 
     async def wait_changed(self) -> None:
         """Wait until NATS has refused a subscription, or accepted one that it had refused."""

@@ -120,7 +120,7 @@ class NatsPublisher:
         """
         payload = encode_publish_envelope(message.SerializeToString())
         if len(payload) > self.connection.max_payload:
-            await self.connection.check_max_payload()  # the limit may have been raised
+            await self.connection.payload_limit.refresh()  # the limit may have been raised
         if len(payload) > self.connection.max_payload:
             raise PublishRefusedError(
                 f"the message takes {len(payload)} bytes with its envelope, NATS accepts "
