@@ -227,7 +227,7 @@ async def test_messages_that_a_predecessor_fails_to_hand_over_are_a_gap(cluster,
     FAULTS[fault].end(cluster, LEADER)
     await wait_healthy(cluster)
     assert await plain.finish(allow_gaps=True) == []
-    assert "has not handed over" in "".join(world.lines)
+    assert "has not sent the messages that it held" in "".join(world.lines)
     assert max(end - begin for begin, end in plain.gaps) < FAILOVER
 
 

@@ -566,7 +566,7 @@ def test_new_stream_has_only_live_replicas_in_its_isr():
     cluster.fence("c")
     stream = cluster.apply(create("other", 2, partitions=(ReplicaPlacement(("a", "b", "c"), "a"),)))
     assert stream.partitions[0].isr == ("a", "b")
-    with pytest.raises(MetadataError, match="is fenced"):
+    with pytest.raises(MetadataError, match="is down"):
         cluster.apply(create("third", 3, partitions=(ReplicaPlacement(("a", "c"), "c"),)))
 
 

@@ -212,7 +212,7 @@ async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, monk
             frozen_at = time.time_ns()
             monkeypatch.setattr(link, "SILENT_PINGS", 2)
             try:
-                await log.wait(f"moved to NATS .* at {servers[1].url}, because .* does not answer")
+                await log.wait(f"switched to NATS .* at {servers[1].url}, because .* does not answer")
                 await connection.flush()
                 await publisher.send(b"".join(publish("numbers", b"%d" % each) for each in range(100)))
                 assert await inbox.wait(100) == [b"%d" % each for each in range(100)]
@@ -238,7 +238,7 @@ async def test_connection_moves_to_its_first_choice_only_if_messages_get_there(t
             connection.try_first(1)
             assert await connection.can_move_to_first()
             connection.move_to_first()
-            await log.wait("moved to NATS" if routes == "open" else "not moving .* check its routes")
+            await log.wait("switched to NATS" if routes == "open" else "not switching .* check its routes")
             await until_async(lambda: not connection.is_migrating)
             assert connection.has_migrated_within(3600) == (routes == "open")
             assert connection.server_name == ("n1" if routes == "open" else "n0")

@@ -363,7 +363,7 @@ def test_stopping_server_stores_only_what_it_acks(tmp_path):
         responses = api.PublishAsync(requests, timeout=TIMEOUT)
         acked = take(responses, 15)
         assert server.stop() == 0
-        with refused(grpc.StatusCode.UNAVAILABLE, "it has stored the messages with acks"):
+        with refused(grpc.StatusCode.UNAVAILABLE, "every acknowledged message is stored"):
             acked.extend(responses)
         server.start()
         assert len(read_all(server.api(), stream)) == len(acked) < 2000

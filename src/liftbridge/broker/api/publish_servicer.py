@@ -441,8 +441,7 @@ class PublishServicer(api_grpc.APIServicer):
             request.rest_not_run = not responses.has_unanswered
             raise rpc_error(
                 Reason.UNAVAILABLE,
-                "the server is shutting down; it has stored the messages with acks (all that it has "
-                "acknowledged)",
+                "the server is shutting down; every acknowledged message is stored",
             )
         if responses.interruption is not None:
             advice = "open a new call, and resend in order what is not acked"

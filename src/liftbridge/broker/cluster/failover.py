@@ -139,7 +139,7 @@ class FailoverService(BaseServerService):
         own = self._controller.broker
         changes = successors(state, own, fit.__contains__, paused=False)
         if changes:
-            logger.warning("handing over %d partitions to other servers: %s", len(changes), problem.reason)
+            logger.warning("failing over %d partitions to other servers: %s", len(changes), problem.reason)
         for first in range(0, len(changes), MAX_LEADER_CHANGES):
             batch = changes[first : first + MAX_LEADER_CHANGES]
             withdrawal = WithdrawReplicasOperation(
@@ -151,7 +151,7 @@ class FailoverService(BaseServerService):
             try:
                 await self._controller.propose(withdrawal)
             except MetadataError as error:
-                logger.warning("the partitions could not be handed over: %s", error.text)
+                logger.warning("the failover of the partitions was not possible: %s", error.text)
                 return
 
     async def _count_unlinked(self, _: None) -> int:

@@ -378,8 +378,8 @@ class BrokerSessionManager:
         for operation in operations:
             if isinstance(operation, WithdrawReplicasOperation):
                 logger.warning(
-                    "stalled leader: %s is alive, but its followers receive nothing from it; moving %d of "
-                    "its partitions to other leaders",
+                    "stalled leader: %s is alive, but its followers receive nothing from it; failing over %d "
+                    "of its partitions",
                     operation.broker,
                     len(operation.replicas),
                 )

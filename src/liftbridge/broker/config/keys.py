@@ -177,8 +177,8 @@ class ClusteringConfig:
     )
     """† The time without a heartbeat after which a server counts as dead. Up to `60s`, for slow networks."""
     leader_rebalance_enabled: bool = _option(values.boolean(), True)
-    """† Move leaderships back to their preferred servers automatically, not only on `cluster elect`. Only
-    the setting on the current controller counts."""
+    """† Transfer leaderships back to their preferred servers automatically, not only on `cluster elect`.
+    Only the setting on the current controller counts."""
     upgrade_finish_delay: int = _option(values.duration(TIMEOUT), 24 * 60 * MINUTE)
     """† The delay between upgrading the last server and finishing the upgrade automatically."""
     raft_snapshot_retain: int = _option(values.integer(), 2)

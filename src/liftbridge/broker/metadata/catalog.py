@@ -218,7 +218,7 @@ class StreamCatalog:
         if not brokers:
             raise MetadataError(
                 Reason.FAILED_PRECONDITION,
-                "no broker accepts new partitions: each is fenced, drained or being removed",
+                "no broker accepts new partitions: each is down, drained or being removed",
             )
         marked = sum(broker.alive and broker.marked for broker in self._state.brokers.values())
         down = self.planned_broker_count - len(brokers)

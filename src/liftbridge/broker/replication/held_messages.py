@@ -163,20 +163,20 @@ class LeaderHandoverBuffer:
         `is_joined` says that both leaders were in one queue group.
         """
         if left is None:
-            return "its previous leader has not handed over what it held"
+            return "its previous leader has not sent the messages that it held"
         if left.overflowed:
             return OVERFLOWED
         if left.interrupted:
             return "its previous leader lost the connection to NATS during a transfer"
         if is_joined and not self._is_routed_to(peer, left.nats_cluster):
-            return "its leadership moved across a NATS leaf node or gateway"
+            return "its leadership was transferred across a NATS leaf node or gateway"
         return ""
 
     # -- on the old leader
 
     def hold(self, key: PartitionKey, leadership: EndedLeadership) -> None:
         """Keep the messages of an ended leadership until the partition's new leader asks for them."""
-        assert key not in self._held, f"{leadership.name} still has held messages from an earlier handover"
+        assert key not in self._held, f"{leadership.name} still has held messages from an earlier transfer"
         # Decide now, because the successor may be upgraded or removed before the messages expire.
         successor = self._controller.state.brokers.get(leadership.successor)
         if successor is None or successor.feature_level >= STANDBY_LEVEL:

@@ -153,9 +153,7 @@ class BrokerRegistry:
                 f"operation was meant for epoch {operation.broker_epoch}"
             )
         if isinstance(operation, DrainBrokerOperation) and not record.alive:
-            raise _failed(
-                f"broker {operation.broker!r} cannot be drained: it is fenced and leads no partition"
-            )
+            raise _failed(f"broker {operation.broker!r} cannot be drained: it is down and leads no partition")
         if isinstance(operation, UnregisterBrokerOperation) and holds_replicas:
             raise _failed(f"broker {operation.broker!r} holds replicas; move them to other brokers first")
 

@@ -98,7 +98,7 @@ _NEVER = float("-inf")
 
 class HeartbeatResult(Enum):
     CONFIRMED = "the heartbeat is confirmed"
-    FENCED = "the broker is fenced, or about to be fenced"
+    FENCED = "the broker is marked as down, or is about to be"
     REGISTERED_ANEW = "a later run of this broker has registered"
     UNKNOWN = "the controller does not know this registration, or not yet"
     REMOVED = "the broker was removed from the cluster"

@@ -74,7 +74,7 @@ class PartitionChangeRefusal(Enum):
     LEADER_EPOCH = "it has a newer leader epoch"
     NOT_A_REPLICA = "a broker holds no replica of it"
     BROKER_EPOCH = "a broker has a newer registration, or none"
-    NOT_ALIVE = "a broker is fenced or was removed"
+    NOT_ALIVE = "a broker is down or was removed"
     LEADER_NOT_IN_SYNC = "the leader must be an in-sync replica"
     NOT_ELIGIBLE = "the broker may lack committed messages"
     NOT_ALLOWED = "an unclean election is not allowed, or not needed"

@@ -466,7 +466,7 @@ class ClusterState:
                 raise MetadataError(
                     Reason.FAILED_PRECONDITION,
                     f"leader {placement.leader!r} of partition {partition_id} of stream {operation.name!r} "
-                    "is fenced or was removed; place it on another broker",
+                    "is down or was removed; place it on another broker",
                 )
 
     def _check_partitions(self, operation: PartitionsOperation) -> None:

@@ -702,7 +702,7 @@ class NatsConnection:
             await self._close_drained(new)
             return None
         self.moves += 1
-        text = "moved to NATS %s at %s, because the server at %s %s"
+        text = "switched to NATS %s at %s, because the server at %s %s"
         level = logging.WARNING if old.silent else logging.INFO
         self._log.log(level, text, new.info.get("version", "?"), opened.address, old.opened.address, reason)
         await self._close_drained(old)

@@ -132,7 +132,8 @@ class LinkMigrator:
     def _check_route(self, new: NatsLink, *, is_routed: bool) -> bool:
         if not (is_routed or self._has_logged_no_route):
             text = (
-                "not moving to the NATS server at %s, because it gets no messages from %s; check its routes"
+                "not switching to the NATS server at %s, because it gets no messages from %s; "
+                "check its routes"
             )
             self._log.warning(text, new.opened.address, self._owner.server_name)
         self._has_logged_no_route = not is_routed

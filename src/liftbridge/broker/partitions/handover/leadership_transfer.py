@@ -149,7 +149,7 @@ class LeadershipTransfer:
                 for change in changes:
                     await self._wait_taken_over(change)
             if waiting.cancelled_caught and not force:
-                logger.info("leaderships were not moved: this server is still taking them over")
+                logger.info("leaderships were not transferred: this server is still taking them over")
                 return
             await self._streams.standbys.wait_listening(
                 [((change.stream_id, change.partition), change.leader) for change in changes]
@@ -186,7 +186,7 @@ class LeadershipTransfer:
             with trio.move_on_after(seconds) as flushing, suppress(NatsUnavailableError):
                 await self._ingest.flush()
             if flushing.cancelled_caught and not force:
-                logger.info("leaderships were not moved: NATS does not answer")
+                logger.info("leaderships were not transferred: NATS does not answer")
                 return
             held = [each for key in keys if (each := self._hold(key)) is not None]
             try:
@@ -200,7 +200,7 @@ class LeadershipTransfer:
                     with trio.move_on_after(self._held_messages.timeouts.handover_start):
                         await self._held_messages.taken(keys)
             except MetadataError as error:
-                logger.info("leaderships were not moved: %s", error.text)
+                logger.info("leaderships were not transferred: %s", error.text)
             finally:
                 for _, intake in held:
                     intake.resume()
