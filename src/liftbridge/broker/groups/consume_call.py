@@ -1,7 +1,7 @@
 """The `Consume` call, in which this server acts as a member of a consumer group for its client.
 
-The member is that of the Python client (`client/_groups/member.py`). This module turns its events into
-numbered responses, and the client's commits into progress.
+The server reuses the Python client's implementation of a member (`client/_groups/member.py`). This module
+turns its events into numbered responses, and the client's commits into progress.
 
 Invariants:
 - A position advances, and a revoked partition is released, only when the client has committed that response.
@@ -56,7 +56,7 @@ HEARTBEAT_INTERVAL = 5.0
 CHECKPOINT_INTERVAL = 1.0
 # This bounds the server's bookkeeping for a client that allows very many uncommitted records.
 MAX_UNCOMMITTED_RESPONSES = 1_000
-# How long a broken call takes at most to store its positions. It delays a shutdown.
+# The timeout for storing the positions of a broken call. A shutdown may be delayed by this much.
 _CLEANUP_TIMEOUT = 2.0
 _OPTIONS = Options(tracing=False)
 
@@ -155,13 +155,13 @@ class ConsumeCall:
         self._is_hung = False
         self._commits = ReusableEvent()
         self._watching = trio.CancelScope()
-        # One task sends, because a revocation would cancel a reader in the middle of a response.
+        # A separate task sends all responses. If readers did, a revocation could cancel one in mid-response.
         self._outbox, self._unsent = trio.open_memory_channel[tuple[EncodedGrpcMessages, trio.Event]](
             math.inf
         )
 
     async def run(self, requests: AsyncIterator[ConsumeRequest]) -> None:
-        """Be a member until the client closes its side of the call. Raises RpcFailedError."""
+        """Act as a group member until the client closes its side of the call. Raises RpcFailedError."""
         member = self._member
         try:
             await member.join()

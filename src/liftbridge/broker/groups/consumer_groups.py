@@ -226,7 +226,7 @@ class ConsumerGroupManager:
         released: Collection[tuple[str, int]],
         wait: float,
     ) -> ConsumerGroupRecord:
-        """Apply the releases of a cooperative member that has seen `epoch`, and wait for another epoch.
+        """Release the partitions that a cooperative member has given up, and wait for the epoch to change.
 
         The member relies on the result for a whole timeout, so it must not be stale. Raises the errors of
         `assignments` and `learn_epoch`.
@@ -245,7 +245,7 @@ class ConsumerGroupManager:
         Raises RpcFailedError UNAVAILABLE, after which clients try again.
         """
         group = self._controller.state.groups.get(group_id)
-        # The epoch 0 may be that of a new group with the id of one that has ended.
+        # Epoch 0 may belong to a new group that reuses the id of an ended one.
         if group is None or epoch > group.epoch or epoch == 0 < group.epoch:
             await self._controller.require_current(f"the epoch of group {shown(group_id)} cannot be verified")
 

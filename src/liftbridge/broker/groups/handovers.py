@@ -31,7 +31,7 @@ logger = logging.getLogger("liftbridge.groups")
 
 
 class HandoverSupervisor:
-    """Follows the changes of the groups that this server coordinates."""
+    """Tracks the revocations in the groups that this server coordinates, and enforces their deadlines."""
 
     def __init__(self, controller: MetadataController) -> None:
         self._controller = controller

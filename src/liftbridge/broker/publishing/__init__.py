@@ -1,7 +1,9 @@
-"""Takes the messages of this server's gRPC clients to their leaders, and those of other servers to its own.
+"""Delivers published messages to the leaders of their partitions, on this server or another one.
 
-The messages themselves stay in `native/wire`, whose `lanes.pxi` sends them and whose `intake.pxi` stores
-them. `supervisor.py` tells the lanes where their leaders are and when to retry, `transport.py` connects them
-to other servers, `admission.py` limits what is in flight, and `producers.py` finds what a producer has
-stored.
+A *lane* is this server's ordered path to one partition, and a *part* is a group of messages that it sends
+together. The messages never reach Python: `native/wire/lanes.pxi` sends them, and `intake.pxi` stores them.
+
+`supervisor.py` tells the lanes where their leaders are and when to retry, and `transport.py` connects them to
+other servers. `admission.py` limits the messages in flight, and `producers.py` looks up which messages of a
+producer are already stored.
 """

@@ -1,8 +1,8 @@
 """Limits the messages in flight to what can be acked in time, and shares that fairly among connections.
 
-The window is what the leaders have answered in one `TARGET_DELAY`, so that is about how long a message waits
-under overload. Further requests stay unread, and flow control slows their clients down. A call with little in
-flight does not wait for the window (`LaneTable.admits`).
+The window is the amount that the leaders acknowledge within `TARGET_DELAY` at their current rate, so under
+overload a message waits about that long. Further requests stay unread, and flow control slows their clients
+down. A call with little in flight does not wait for the window (`LaneTable.admits`).
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from liftbridge.native._wire import LaneTable
 MIB = 1 << 20
 TARGET_DELAY = 0.25
 # Acks can take longer than the target without any overload, for example between regions. The window therefore
-# falls below its first size only to stay within this delay.
+# shrinks below `FIRST_WINDOW` only as far as necessary to keep the delay below this limit.
 MAX_DELAY = 2.0
 MIN_WINDOW = MIB
 FIRST_WINDOW = 4 * MIB
 MAX_WINDOW = 32 * MIB
-# The cost that a connection earns in one turn. A larger request takes several turns.
+# The credit that a connection receives in one turn. A larger request takes several turns.
 QUANTUM = MIB // 4
 
 
@@ -32,7 +32,7 @@ class AdmissionWindow:
 
     def __init__(self, lanes: LaneTable, budget: int) -> None:
         self._lanes = lanes
-        # The window, the quiet calls and the parked parts may each take this much.
+        # This limit applies separately to the window, to the calls that bypass it, and to the parked parts.
         lanes.max_window = min(MAX_WINDOW, budget // 8)
         lanes.window = min(FIRST_WINDOW, lanes.max_window)
         self._turn = trio.StrictFIFOLock()

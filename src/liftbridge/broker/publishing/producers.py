@@ -1,9 +1,9 @@
 """Finds the messages that a producer has stored before partitions were added to their stream.
 
 Adding partitions moves keys, so a resent message could be stored a second time in another partition. Before a
-call publishes numbered messages by key to such a stream, it therefore asks the leaders how far the producer
-has come under each earlier partition count. Messages below these numbers go to their former partitions, where
-they are duplicates (`native/wire/routing.pxi`).
+call publishes numbered messages by key to such a stream, it therefore asks the leaders for the producer's
+next sequence number under each earlier partition count. Messages below these numbers go to their former
+partitions, which recognize them as duplicates (`native/wire/routing.pxi`).
 
 Invariant: an answer is final. It covers only committed messages, and a leader that knows the new count stores
 no further message under an earlier one (`native/wire/intake.pxi`).
@@ -30,7 +30,7 @@ PRODUCER_NUMBERS = PeerRequest("publish.producer", ProducerQuestion, ProducerAns
 
 
 class ProducerLookup:
-    """Asks about producers and answers for this server's partitions. `timeout` is in seconds."""
+    """Sends these lookups, and answers those for this server's partitions. `timeout` is in seconds."""
 
     def __init__(
         self, state: ClusterState, partitions: PartitionService, requests: RequestRouter, timeout: float

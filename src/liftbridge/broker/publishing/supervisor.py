@@ -1,8 +1,8 @@
 """Tells the lanes (`native/wire/lanes.pxi`) where their leaders are, and when to retry or give up.
 
-A lane uses NATS instead of its leader's server only where NATS has to choose or order:
+A lane sends its messages through NATS, instead of directly to the leader's server, only in these cases:
 
-- in a load-balance group;
+- in a load-balance group, where NATS chooses the stream;
 - if another stream has the same subject, so that both store their messages in the same order;
 - while the cluster has a server before 0.7.0.
 
@@ -39,7 +39,8 @@ from liftbridge.util.containment import contained, run_contained
 FLUSH_INGEST = PeerRequest("publish.flush", NOTHING, NOTHING)
 FLUSH_TIMEOUT = 5.0
 RETRY_DELAY = 0.02
-# A new leader of thousands of partitions should not spend its time on declining their parts.
+# The delay grows with the number of stalled lanes, so that a server that is taking over thousands of
+# partitions is not kept busy declining retries.
 RETRY_DELAY_PER_LANE = 0.0001
 
 logger = logging.getLogger("liftbridge.streams")
@@ -96,11 +97,11 @@ class LaneSupervisor:
         return self._state.stream_by_id(uuid.UUID(bytes=lane.route.stream_id))
 
     def locate(self, lane: PublishLane) -> None:
-        """Point a lane at its current leader. If that changes its way, the parts in flight are resent."""
+        """Point a lane at its current leader, and resend the parts in flight if leader or link changed."""
         leader = ""
         if (stream := self._stream_of(lane)) is not None:
             partition = stream.partitions[lane.partition]
-            # A server that is shutting down still leads what no other one can take over.
+            # A server that is shutting down still leads the partitions that no other server can take over.
             leader = partition.leader or (self._own if lane.partition in lane.route.intakes else "")
             lane.via_nats = not self._is_enabled or self._publisher.paths.needs_nats(stream, lane.partition)
             lane.is_numbered = partition.replicas != (self._own,)
@@ -113,7 +114,10 @@ class LaneSupervisor:
         lane.writer = writer
 
     def explain_timeout(self, lane: PublishLane) -> str:
-        """Return why the parts of a lane get no answer. Released clients would misread a stream's name."""
+        """Return why the parts of a lane get no response.
+
+        The text omits the stream's name, because released clients match error texts and could misread it.
+        """
         if (stream := self._stream_of(lane)) is None:
             return "no stream has acked the message"
         partition = stream.partitions[lane.partition]
@@ -128,7 +132,10 @@ class LaneSupervisor:
         return f"partition {partition.id} {cause} (see `liftbridge cluster status`)"
 
     def _explain_missing_leader(self, stream_id: bytes, partition: int) -> tuple[bool, str]:
-        """Return whether a part that no leader here takes is refused rather than declined, and why."""
+        """For a part whose partition has no working leader here, return whether it fails for good, and why.
+
+        Otherwise the part is only declined, and its sender retries.
+        """
         replica = self._streams.replica((uuid.UUID(bytes=stream_id), partition))
         if replica is None or replica.metadata.leader != self._own:
             return False, f"server {self._own} does not lead partition {partition}"

@@ -1,8 +1,8 @@
 """Carries frames of parts to the leaders on other servers, and their results back.
 
-Frames take a link of their own, so that they delay neither Raft nor replication. If that cannot be opened,
-they are sent as requests, which can take a detour through a third server. Nothing here has to keep their
-order, because each part names its predecessor.
+Frames use a dedicated link, so that they delay neither Raft nor replication. If that cannot be opened, they
+are sent as requests, which can take a detour through a third server. Nothing here has to keep their order,
+because each part names its predecessor.
 
 Tests: tests/virtual/test_virtual_forwarded_publishes.py.
 """
@@ -24,7 +24,7 @@ PUBLISH_PARTS = PeerRequest("publish.parts", BYTES, BYTES)
 # A control link has room for 1,024 requests and 8 MiB, and heartbeats need some of it.
 MAX_REQUESTS = 256
 MAX_OPEN_BYTES = 4 << 20
-# How long frames wait for a link, on which their results also keep their order.
+# How long frames wait for a link before they are sent as requests. A link keeps their results in order.
 LINK_WAIT_SECONDS = 0.5
 
 
@@ -32,7 +32,7 @@ class PartTransport:
     """The publish links of one server, in both directions. `on_change` is called when one opens or is lost.
 
     Attributes:
-        writers: of the open outgoing links, by server.
+        writers: the writer of each open outgoing link, by server.
     """
 
     def __init__(

@@ -108,7 +108,7 @@ class ReplicaFetcher(BatchReceiver):
         if self.link is not None:
             self.link.forget(self._linked)
         self.link = None if self._stopped else link
-        # This refers to the fetcher, so keeping it would leave the log to the garbage collector.
+        # `_linked` forms a reference cycle with this fetcher. Clear it, so that the log is freed promptly.
         self._linked = None if self.link is None else LinkedPartition(self.key, self)
         self.begin()
 
@@ -179,7 +179,7 @@ class ReplicaFetcher(BatchReceiver):
     async def _truncate(self, action: TruncateLogAction | ResetLogAction) -> None:
         """Remove the records that the leader does not have, in a worker thread.
 
-        They are set aside first. If the leader has lost them unnoticed, they were committed.
+        A copy is kept first, because they may be committed records that the leader has lost without noticing.
         """
         assert self._idle is not None
         log = self.partition.log

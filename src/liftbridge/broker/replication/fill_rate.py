@@ -23,10 +23,11 @@ from liftbridge.core.metadata.model import PartitionKey
 WINDOW_BYTES = 1 << 20
 # After an idle period, this many seconds' worth of bytes may be sent in one burst.
 _BURST_SECONDS = 0.02
-# Beyond the window, the backlog is sent this many times slower until _BUSY_SECONDS after the last append.
+# Once the window is full, the backlog is sent this many times slower, until _BUSY_SECONDS after the last
+# append.
 _BUSY_SLOWDOWN = 8
 _BUSY_SECONDS = 0.1
-# Bytes that were appended long before a catch-up began are part of its backlog.
+# At most this many appended bytes count as new. Older ones are part of the backlog.
 _MAX_NEW_BYTES = 8 << 20
 
 
@@ -67,7 +68,7 @@ class CatchUpThrottle:
         self._new_bytes = 0  # how much may still be sent at the full rate while the server is busy
 
     def observe(self, led_bytes: int, other_appends: int, now: float) -> None:
-        """Note how many bytes this server has appended as a leader, and the count of its other appends."""
+        """Record how many bytes this server has appended as a leader, and the count of its other appends."""
         if (led_bytes, other_appends) != self._appends:
             new = self._new_bytes + 2 * (led_bytes - self._appends[0])
             self._new_bytes = min(new, _MAX_NEW_BYTES)
@@ -81,7 +82,7 @@ class CatchUpThrottle:
             self._new_bytes -= new
             cost = new + (size - new) * (_BUSY_SLOWDOWN if now < self._busy_until else 1)
             self._free_at = max(self._free_at, now - _BURST_SECONDS) + size / self._rate
-            # What the window has let through early leaves no debt.
+            # Bytes that were sent early because the window had room do not delay later ones.
             self._exempt_at = max(min(self._exempt_at, now), now - _BURST_SECONDS) + cost / self._rate
 
     def delay(self, now: float, unconfirmed: int = 0) -> float:

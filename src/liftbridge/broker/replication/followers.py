@@ -5,7 +5,7 @@ the page cache. State machines decide which batches a follower needs, what the h
 (`core/replication/leader.py`), and which replicas are in the ISR (`core/replication/isr.py`).
 
 The base classes (`native/replication/sending.pxi`) send, commit and ack in the steady state. This module has
-what may have to wait: each link's task, repairs, and the proposals of ISR changes.
+the work that may have to wait: each link's task, repairs, and the proposals of ISR changes.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class FollowerLink(BatchSender):
     Attributes:
         early_fetches: fetch positions that arrived before this broker learned that it is the leader.
         held_back: partitions that the catch-up throttle is delaying, because this follower is out of sync.
-        window: what such partitions have sent and the follower has not confirmed.
+        window: the batches of those partitions that were sent, but not yet confirmed by the follower.
     """
 
     link: LinkToFollower
@@ -406,7 +406,7 @@ class PartitionFollowerTracker(FollowerSessions):
                 self._repairing = True
                 self.partition.role.spawn(partial(self._send_when_repaired, offset))
         elif not isinstance(error, LogClosedError):  # a closed log means that the role is changing
-            # No other replica may ever get these messages, so let one of them lead without them.
+            # The followers may never be able to get these messages, so let one of them lead without them.
             self.partition.fail(f"the data for its followers cannot be read: {error}")
         return 0, False
 

@@ -1,9 +1,9 @@
-"""Holds messages for the next leader of a partition while leadership moves between two live brokers.
+"""Holds messages for the next leader of a partition during a leadership transfer between two live brokers.
 
-NATS stores nothing: a message reaches those who are subscribed when it is published. Two leaders cannot
-exchange a subscription at the same instant. Messages that both received would be stored twice, and messages
-that neither received would be lost. A leader therefore subscribes in a queue group, in which NATS delivers
-each message to only one member. The transfer has these steps:
+NATS stores nothing: a message reaches only the subscriptions that exist when it is published. Two leaders
+cannot exchange a subscription at the same instant. Messages that both received would be stored twice, and
+messages that neither received would be lost. A leader therefore subscribes in a queue group, in which NATS
+delivers each message to only one member. The transfer has these steps:
 
 1. The old leader stops storing messages. It stays subscribed and holds new ones (`PartitionSink.holding`).
 2. The new leader requests the queue group (`join`) and subscribes in it. Each message now reaches one of the
@@ -16,16 +16,16 @@ has been listening (`broker/partitions/replica/standby.py`) therefore skips it a
 as does the successor of a leader on shared subscriptions. Its standby cancels the messages that both have
 received.
 
-A leader that was declared dead holds nothing, and its successor uses a new queue group. Otherwise NATS would
-still give messages to a broker that does not respond. The successor does the same if step 2 gets no response.
-Both then receive every message, so the old leader must not store its copies if it leads again. The
-successor also leaves the group after step 3 if NATS may not have got the old leader's request to unsubscribe.
+A leader that is down holds nothing, and its successor uses a new queue group. Otherwise NATS would still give
+messages to a broker that does not respond. The successor does the same if step 2 gets no response. Both then
+receive every message, so the old leader must not store its copies if it leads again. The successor also
+leaves the group after step 3 if NATS may not have received the old leader's request to unsubscribe.
 
 Invariants:
 - A message that NATS delivers to either leader is stored once, as long as both are alive and connected.
 - A new leader waits for its predecessor only for a short time.
 - Held messages that no successor requests are dropped, counted and logged, and are never acked.
-- The new leader reports a possible loss as a gap, or the old one if the new one's version cannot.
+- The new leader reports a possible loss as a gap. If its version is too old for that, the old leader does.
 """
 
 from __future__ import annotations
@@ -55,8 +55,9 @@ JOIN = PeerRequest("succession.join", internal_pb2.PartitionsMoving, internal_pb
 TAKE = PeerRequest("succession.take", internal_pb2.PartitionsMoving, internal_pb2.PartitionsLeft)
 # The maximum size of the held messages in one response. A partition with more gets a response of its own.
 MAX_RESPONSE_BYTES = 16 << 20
-# How long the old leader stays subscribed beside the new one. It outlasts the 10 ms for which NATS holds a
-# message because of slow subscribers, but is no longer, since the messages of the two leaders have no order.
+# How long the old leader stays subscribed alongside the new one. This must exceed the 10 ms for which NATS
+# may delay a message because of slow subscribers. It is kept short, because the order of the messages that
+# the two leaders receive meanwhile is unknown.
 OVERLAP = 0.02
 OVERFLOWED = "more messages arrived during a leadership transfer than a leader can hold"
 
@@ -68,13 +69,14 @@ class EndedLeadership:
     """What a leader leaves behind for its successor.
 
     Attributes:
-        name: that of the partition, for the log.
+        name: the name of the partition, for log messages.
         sink: holds the messages of the NATS subscriptions `sids`, which are in the queue group `group`.
         epoch, next_offset: the leader epoch in which this broker led, and the end of its log.
         release: stops the messages that come from subscriptions shared with other partitions.
         refused: the sink's count of refused messages when it began to hold.
-        unreported: from the record of gaps, which the metadata lacks until an upgrade is finished.
-        record_loss: gets the reason for a possible loss that the version of `successor` does not record.
+        unreported: the partition's unreported gap. The successor needs it from here during an upgrade,
+            because the metadata does not record gaps until the upgrade is finished.
+        record_loss: records a possible loss, given its reason, if `successor` is too old to do so itself.
     """
 
     name: str
@@ -97,8 +99,9 @@ class _HeldPartitionMessages:
     Attributes:
         sids: the NATS subscriptions, until this broker unsubscribes.
         until: the deadline at which the messages are dropped.
-        interruptions: that count of the NATS connection when holding began, or None if it was not intact.
-        messages: those that arrived before unsubscribing.
+        interruptions: the NATS connection's count of interruptions when holding began, or None if the
+            connection was not intact then.
+        messages: the messages that arrived before this broker unsubscribed.
         taken: set when they were taken or dropped.
     """
 
@@ -158,7 +161,7 @@ class LeaderHandoverBuffer:
         return self._controller.state.registry.alive(broker)
 
     def loss_reason(self, peer: str, left: internal_pb2.PartitionLeft | None, *, is_joined: bool) -> str:
-        """Return why a handover to or from `peer` may have lost messages, or "".
+        """Return why a transfer to or from `peer` may have lost messages, or "".
 
         `is_joined` says that both leaders were in one queue group.
         """
@@ -187,7 +190,7 @@ class LeaderHandoverBuffer:
         self._wakeup.set()
 
     def _report_loss(self, leadership: EndedLeadership, left: internal_pb2.PartitionLeft | None) -> None:
-        """Report a possible loss in place of an older successor. `left` is None if that has not asked."""
+        """Report a possible loss for an older successor. `left` is None if it never fetched the messages."""
         reason = self.loss_reason(leadership.successor, left, is_joined=True)
         if reason and leadership.record_loss is not None:
             leadership.record_loss(reason)
@@ -315,7 +318,7 @@ class LeaderHandoverBuffer:
                 next_offset=held.leadership.next_offset,
                 unordered=self._ingest.has_migrated_within(self.timeouts.handover_start),
             )
-            self._report_loss(held.leadership, left)  # which would take `nats_cluster` for the successor's
+            self._report_loss(held.leadership, left)  # first, or it reads `nats_cluster` as the peer's
             left.nats_cluster = self._ingest.cluster_name
             del self._held[key]
             held.taken.set()

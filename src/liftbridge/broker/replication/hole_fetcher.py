@@ -34,14 +34,14 @@ class HoleFetcher:
         self._requests = requests
         self._replica = replica
         self._size = 0
-        self._log_start = 0  # the highest one of the replicas that have answered
+        self._log_start = 0  # the highest log start among the replicas that have responded
         self.copied: list[ReplicaBatchRange] = []
         self.sources: dict[str, None] = {}
         self.unanswered: dict[str, str] = {}
 
     @property
     def has_asked_for_all(self) -> bool:
-        """Whether the attempt has not been ended by its limit."""
+        """Whether the attempt has stayed below `MAX_FETCHED_BYTES`, and so has skipped no range."""
         return self._size < MAX_FETCHED_BYTES
 
     @property
@@ -63,7 +63,7 @@ class HoleFetcher:
         sources = sorted(others, key=lambda each: (each != metadata.leader, each not in metadata.isr))
         for each in damage:
             missing = [(each.first_offset, each.next_offset)]
-            if each.first_offset < each.next_offset:  # otherwise only the marker of an epoch is wanted
+            if each.first_offset < each.next_offset:  # otherwise only an epoch's marker is missing
                 missing = list(without(missing, given_up))
             for source in sources:
                 if source not in self.unanswered:
@@ -93,7 +93,7 @@ class HoleFetcher:
         return [*missing, (place, next_offset)]
 
     def decided_start(self, holes: OffsetRanges) -> int:
-        """Return up to which offset retention or a purge explains a hole at the start of the log, or 0."""
+        """Return the offset below which a hole at the log's start is due to retention or a purge, or 0."""
         log = self._replica.log
         if not holes or holes[0][0] != log.start_offset:
             return 0

@@ -1,7 +1,7 @@
 """Transfers ranges of offsets between the replicas of a partition, for the repair of damaged logs.
 
-Any replica with an open log answers, even if it is paused or out of sync. It supplies what belongs into the
-hole (`core/replication/verdict.py`), and reports which parts of the range it lacks.
+Any replica with an open log answers, even if it is paused or out of sync. It supplies the messages that
+belong in the hole (`core/replication/verdict.py`), and reports which parts of the range it lacks.
 
 Responses are limited to about `RESPONSE_BYTES`. A much larger batch is split over several responses, and the
 batch's checksum verifies that the fragments were reassembled correctly.
@@ -102,7 +102,7 @@ async def _may_have_erased_messages(replica: RangeSource) -> bool:
 
 
 def suppliable_end_for(replica: RangeSource, question: internal_pb2.ReadRange) -> int:
-    """Return the offset below which a log has the messages that a request means."""
+    """Return the offset below which this replica's messages are the ones that the requester is missing."""
     log = replica.log
     ends = tuple((each.epoch, each.end) for each in question.epochs)
     unclean_epoch = max(question.unclean_epoch, replica.metadata.unclean_epoch)

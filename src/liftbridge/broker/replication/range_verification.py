@@ -1,7 +1,8 @@
-"""Has a replica read a range of its log, for a server that is about to delete its own copy of it.
+"""Asks a replica to verify a range of its log, before another server deletes its own copy of that range.
 
-A replica that finds damage repairs it from that copy. Releases before 0.7.0 decline the request, and are
-asked for the messages themselves, which also makes them read. They repair only from current replicas.
+A replica that finds damage repairs it from that copy. Releases before 0.7.0 decline the request. They are
+asked to send the messages instead, which also makes them read the range, but they repair damage only from
+current replicas.
 
 Tests: tests/virtual/test_virtual_departures.py, tests/system/clustering/test_mixed_departures.py.
 """
@@ -34,7 +35,7 @@ REQUEST_TIMEOUT = 300.0
 async def ask_to_verify(
     requests: RequestRouter, broker: str, question: internal_pb2.VerifyRange
 ) -> ReadReport:
-    """Have a broker read a range, or a prefix of it. Raises RangeRequestRefusedError."""
+    """Ask a broker to verify a range. It may verify only a prefix. Raises RangeRequestRefusedError."""
     first = question.range.first
     answer = await requests.ask(broker, VERIFY_RANGE, question, REQUEST_TIMEOUT)
     if isinstance(answer, NoResponse):

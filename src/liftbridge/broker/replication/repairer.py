@@ -187,7 +187,7 @@ class DamagedLogRepairer:
         self._begin(case)
 
     def add_source(self, partition: RepairableReplica, broker: str) -> None:
-        """Repair the damage that was just reported also from the copy of a former replica on `broker`."""
+        """Add the former replica on `broker` as a source for repairing the damage that was just reported."""
         case = self._cases[partition]
         if broker not in case.departing:
             case.departing.add(broker)
@@ -345,7 +345,10 @@ class DamagedLogRepairer:
         return not left or bool(found_since) or _size(left) < _size(damage)
 
     async def _discard_old_files(self, case: _PartitionRepairState, finder: str) -> bool:
-        """Have the segments copied again that a repair would leave with deleted values, if there are any."""
+        """Discard the segments that would keep deleted values after a repair, so that they are copied again.
+
+        Returns whether there were any.
+        """
         partition = case.partition
         log = case.partition.log
         await self._controller.wait_current()
@@ -382,14 +385,15 @@ class DamagedLogRepairer:
     async def _give_up(
         self, partition: RepairableReplica, holes: OffsetRanges, fetched: HoleFetcher
     ) -> OffsetRanges:
-        """Have the cluster give up the accepted losses among `holes` if it may, and return those offsets."""
+        """Ask the cluster to give up the holes whose loss an operator has accepted. Returns those offsets."""
         state = self._controller.state
         stream = partition.stream
         metadata = partition.metadata
         accepted = overlap(partition.log.promised.accepted, without(holes, fetched.ranges))
         if not accepted or not fetched.has_asked_for_all:
             return ()
-        # Earlier releases refuse for as long as they are out of sync, which the hole itself may cause.
+        # Do not wait for servers of earlier releases. They refuse range requests while they are out of sync,
+        # and the hole itself may be what keeps them out of sync.
         running = [
             each.id for each in state.brokers.values() if each.alive and each.feature_level >= MANIFEST_LEVEL
         ]

@@ -113,7 +113,7 @@ class RepairableReplica(Protocol):
 
 
 class SourceHistory(Protocol):
-    """What a log knows of commits and removals."""
+    """The commit and removal state of a log that supplies a repair."""
 
     high_watermark: int
     erasures_before: int
@@ -123,7 +123,7 @@ class SourceHistory(Protocol):
 
 
 class RangeSource(Protocol):
-    """What supplies a repair: a replica, or a former one (`broker/partitions/departing_copy.py`)."""
+    """A current or former replica (`broker/partitions/departing_copy.py`) that supplies a repair."""
 
     metadata: PartitionRecord
 

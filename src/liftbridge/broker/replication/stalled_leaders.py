@@ -49,7 +49,8 @@ class StalledLeaderDetector:
         self.stalled: Mapping[PartitionKey, LeaderStall] = {}
         self._fetchers = fetchers
         self._eligible = eligible
-        # The replicas that have been eligible since the start, so that no leader has checked their logs.
+        # The replicas that have been in the ELR ever since this server started. No leader has checked their
+        # logs.
         self._unchecked: set[PartitionKey] | None = None
         self._fetch_timeout = fetch_timeout or math.inf
         self._leader_timeout = leader_timeout or math.inf

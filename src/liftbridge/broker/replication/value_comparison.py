@@ -30,7 +30,7 @@ from liftbridge.util.quantities import INT64_MAX
 CURRENT_VALUES = PeerRequest("replicas.current_values", CurrentValuesQuestion, CurrentValuesAnswer)
 REQUEST_TIMEOUT = 600.0
 MAX_LISTED_OFFSETS = 1 << 19
-# The memory of a scan, with which it is kept below that of a compaction.
+# A scan's memory per key. Large logs are scanned in parts, to use no more memory than a compaction.
 BYTES_PER_KEY = 48
 MAX_PARTS = 256
 

@@ -1,22 +1,23 @@
 """The states of a replica's intake from NATS, and the plan with which a new leader takes over.
 
-`broker/partitions/replica/intake.py` carries these out. A state alone decides what happens to a message:
+`broker/partitions/replica/intake.py` carries these out. The state alone determines what happens to a message:
 
 | state | the replica | a message is |
 |---|---|---|
 | `IDLE` | has no subscriptions | |
 | `LISTENING` | follows | held by the standby until the log has it, or dropped if its publisher will retry |
 | `REJECTING` | is named leader, but has no usable log | refused |
-| `STARTING` | is taking over | queued behind what its predecessor hands over |
-| `MERGING` | is taking over, and may hear what its predecessor does | held by the standby |
+| `STARTING` | is taking over | queued behind the messages that the old leader holds |
+| `MERGING` | is taking over, and may receive the same messages as the old leader | held by the standby |
 | `RECOVERING` | leads, and may lack older messages | held by the standby |
 | `BLOCKED` | leads, and cannot write | held by the standby, or refused if its publisher will retry |
 | `STORING` | leads | stored |
-| `TRANSFERRING` | is handing over | queued for its successor |
+| `TRANSFERRING` | is transferring its leadership | queued for its successor |
 
 Invariants:
 - Held messages come first. Once a leader's standby holds messages, only `RECOVERED` leads back to `STORING`.
-- A takeover counts as covered only if it is the partition's first, or the predecessor hands over.
+- A takeover counts as free of gaps only if it is the partition's first, or if the old leader passes on the
+  messages that it holds.
 
 Tests: tests/core/replication/test_intake.py.
 """
@@ -91,7 +92,7 @@ class Predecessor(Enum):
     NONE = auto()  # the partition was just created, resumed or promoted
     GONE = auto()  # it has failed, or holds nothing
     JOINABLE = auto()  # it holds messages, in a queue group that the new leader can join
-    SEPARATE = auto()  # it holds messages, and each of the two receives all new ones
+    SEPARATE = auto()  # it holds messages, and both leaders receive every new one
 
 
 class Listening(Enum):
@@ -110,8 +111,8 @@ class TakeoverPlan(NamedTuple):
         start: the event with which it subscribes.
         joins: whether it subscribes in the queue group of its predecessor.
         takes: whether it first stores what its predecessor holds.
-        is_covered: whether nothing is missing before it, provided that the handover succeeds. Otherwise only
-            a complete standby can prove that.
+        is_covered: whether no message can have been missed before it, provided that the transfer succeeds.
+            Otherwise only a complete standby can prove that.
     """
 
     start: IntakeEvent
@@ -124,7 +125,7 @@ _QUEUE = IntakeEvent.START
 _MERGE = IntakeEvent.START_MERGE
 _FIRST = TakeoverPlan(_QUEUE, is_covered=True)
 _JOIN = TakeoverPlan(_QUEUE, joins=True, takes=True, is_covered=True)
-# Matching cannot tell equal messages apart, so a merge proves nothing for messages that nobody will retry.
+# A merge cannot tell identical messages apart, so it cannot rule out the loss of a no-ack message.
 _MERGE_BOTH = TakeoverPlan(_MERGE, takes=True)
 _AFTER_FAILURE = TakeoverPlan(_QUEUE)
 _L = Listening

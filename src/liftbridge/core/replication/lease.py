@@ -13,9 +13,9 @@ metadata as the controller had, so a broker that was fenced knows which leadersh
 
 While a controller is being elected, a leader continues as long as all other in-sync and eligible replicas
 confirm within the lease duration that they follow it. Unless the election is unclean, the next leader is one
-of those replicas and stops following first. After an unclean election, and when an operator moves leadership,
-two leaders may act for at most the duration of the lease. Components that cannot tolerate this first wait for
-the latest metadata, as `broker/internal_streams/cursors.py` does.
+of those replicas and stops following first. After an unclean election, and when an operator transfers
+leadership, two leaders may act for at most the duration of the lease. Components that cannot tolerate this
+first wait for the latest metadata, as `broker/internal_streams/cursors.py` does.
 
 Invariant: a response extends the lease from the time of its request, never from its arrival. Likewise, a
 fetch position counts from the time at which the leader sent the last message that the follower had received.

@@ -1,16 +1,20 @@
-"""Decides when a replica that listens on NATS holds all that its log lacks, and what it may forget.
+"""Decides when a replica that listens on NATS has every message that its log lacks, and which it may drop.
 
-A listener adds the messages that it hears, and the records of its log, to a buffer that matches them
-(`native/wire/standby.pxi`). It regularly *samples* the position of that buffer, after it has read all that
-NATS has sent, and then asks the leader for a *checkpoint*: the end of its log after it has done the same.
-Once that offset is committed, the leader has dealt with the messages before the sample, except for those that
-NATS delivers later to one server than to the other.
+A listener adds the messages that it receives from NATS, and the records of its log, to a buffer in which each
+record cancels an identical message (`native/wire/standby.pxi`). At regular intervals, the listener reads
+everything that NATS has sent it, and takes a *sample* of the buffer's position. It then asks the leader for a
+*checkpoint*: the end of the leader's log, after the leader has also read everything from NATS. Once that
+offset is committed, the leader has handled all messages before the sample, except for any that NATS delivered
+to the leader later than to the listener.
 
-A listener begins in the middle of the traffic, so records of messages that it never heard may cancel equal
-later ones, which would lose them. Two checkpoints *align* it. It has heard the messages of all records after
-the first, and matches again with only those. The second tells which of the remaining messages are stored.
-Servers and NATS may lag for longer than usual, so the listener waits for the messages on their way after the
-first, and the leader does before the second.
+A listener subscribes while messages are flowing, so its log gets records of messages that it never received.
+Such a record could cancel an identical later message, which would then be lost. Two checkpoints *align* the
+buffer to prevent that. The listener has received the message of every record after the first checkpoint, so
+it repeats the matching with only those records. The second checkpoint tells it which of the remaining
+messages are already stored. Servers and NATS may lag more than usual, so the listener waits for messages in
+flight after the first checkpoint, and the leader waits for them before the second.
+
+A message is *doubtful* if it may be stored although no record has cancelled it.
 
 | what stays unmatched | is forgotten after | and means |
 |---|---|---|
@@ -19,7 +23,8 @@ first, and the leader does before the second.
 | a record | `MAX_SKEW` | this listener has missed a message, and aligns again |
 
 Invariants:
-- An unmatched message is forgotten only because of a committed checkpoint, so none while the leader is away.
+- Only a committed checkpoint lets a listener forget an unmatched message, so it forgets none while the leader
+  is down.
 - Nothing is released during an alignment.
 - No clocks of different servers are compared.
 
@@ -32,9 +37,10 @@ import math
 from collections import deque
 from typing import NamedTuple, Protocol
 
-# The seconds until all NATS servers know a subscription, and by which two subscribers usually differ.
+# The usual upper bound, in seconds, both for a subscription to reach all NATS servers and for the delay
+# between the arrivals of a message at two subscribers.
 USUAL_SKEW = 0.1
-# A message that has not arrived this many seconds after it has reached another subscriber never will.
+# A message counts as missed if it has not arrived this many seconds after it reached another subscriber.
 MAX_SKEW = 5.0
 
 
@@ -101,7 +107,7 @@ class ListenerState:
         return self._first is not None
 
     def is_first_checkpoint(self, asked: float) -> bool:
-        """Return whether the answer to a question from the time `asked` would begin an alignment."""
+        """Return whether the response to a request sent at the time `asked` would begin an alignment."""
         has_sample = self._sample_at(asked - USUAL_SKEW) is not _NO_SAMPLE
         return self.is_aligning and self._first is None and has_sample
 
@@ -115,7 +121,7 @@ class ListenerState:
         return next((each for each in reversed(self._samples) if each.time <= time), _NO_SAMPLE)
 
     def sample(self, began: float, now: float) -> None:
-        """Note that the listener has read all that NATS had sent to it at the time `began`."""
+        """Take a sample. The listener has read everything that NATS had sent it by the time `began`."""
         unheard = self._buffer.forget_records(self._sample_at(began - MAX_SKEW).position)
         if (unheard and self._is_complete) or self._buffer.evicted != self._evicted:
             self._is_complete = False
@@ -126,7 +132,7 @@ class ListenerState:
             self._samples.popleft()
 
     def follow(self, epoch: int) -> None:
-        """Note the current leader epoch. The offsets in checkpoints of another one mean nothing in it."""
+        """Set the current leader epoch. A change discards the checkpoints, whose offsets may be invalid."""
         if epoch != self._epoch:
             self._epoch = epoch
             self._generation = 0
@@ -135,10 +141,10 @@ class ListenerState:
     def checkpoint(
         self, asked: float, heard: float, end: int, *, same_nats: bool, generation: int = 0
     ) -> None:
-        """Note the answer of the current leader to a question from the time `asked`.
+        """Record the current leader's response to a checkpoint request sent at the time `asked`.
 
         Arguments:
-            heard: for a first checkpoint, a time by which the listener had heard the messages below `end`.
+            heard: for a first checkpoint, a time by which the listener had received the messages below `end`.
             same_nats: whether both receive from the same NATS server.
             generation: changes when the leader may have stored messages twice. Their records have then
                 cancelled other messages.
@@ -156,9 +162,9 @@ class ListenerState:
             self._uncommitted = checkpoint
 
     def commit(self, committed: int) -> tuple[int, int] | None:
-        """Note that the current leader has committed the offsets below `committed`.
+        """Handle the commit of the offsets below `committed`: apply a checkpoint and release messages.
 
-        Returns the period in which this listener has heard messages that the leader has missed, if any.
+        Returns the period in which this listener has received messages that the leader has missed, if any.
         """
         checkpoint = self._uncommitted
         missed = None

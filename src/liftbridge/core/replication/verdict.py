@@ -3,10 +3,11 @@
 The manifest (`log/manifest.py`) says what a log must contain, and whatever its files lack is a hole. A hole
 keeps its offsets and its leader epochs. A damaged log therefore takes part in elections and in replication
 like an intact one, and `TABLE` lists the exceptions. They all have one cause: the manifest lags behind by up
-to a second, and can be lost itself, so a log may have been longer than anything shows.
+to a second, and can be lost itself, so a log may have been longer than its files and the manifest show.
 
 Invariants:
-- A candidate's position is below the last committed message only if it tells the election to wait for others.
+- A candidate that may report a position below the last committed message also makes the election wait for
+  other replicas.
 - A replica supplies only messages that the asking replica has had, or that are committed.
 - Only an unclean election makes a replica discard a message that it knows to be committed.
 - A former replica is deleted only after every in-sync replica has read the same messages from its own files.
@@ -58,9 +59,10 @@ class Verdict(NamedTuple):
     """A row of `TABLE`.
 
     Attributes:
-        awaits: the replicas that an election has to hear before it may rely on this log.
+        awaits: the replicas whose positions an election needs before it may rely on this log.
         claims_hole: whether the log's position includes a hole at its end that is not known to be committed.
-            If another candidate lacks those offsets, they never were, and nobody could fill the hole.
+            It must not if there are other candidates: if one of them lacks those offsets, they were never
+            committed, and no replica might be able to fill the hole.
     """
 
     duty: Duty
@@ -146,10 +148,10 @@ def election_position(log: LogView, committed: int, verdict: Verdict) -> LogEndP
 
 @dataclass(frozen=True, slots=True)
 class HoleIdentity:
-    """What identifies the messages that belong into a hole.
+    """What identifies the messages that belong in a hole.
 
     Attributes:
-        epoch_ends: the leader epochs of the damaged log, each with the offset up to which it surely reaches.
+        epoch_ends: the leader epochs of the damaged log, each with the offset that it is known to reach.
         same_epochs_only: false if the epochs in the hole are unknown, but the log is known to match its
             leader's. Any committed message then belongs there.
         unclean_epoch: the last unclean election that the damaged replica knows of.
@@ -163,7 +165,8 @@ class HoleIdentity:
 def suppliable_end(log: LogView, epoch_ends: Epochs, committed: int, hole: HoleIdentity) -> int:
     """Return the offset below which a log may fill another replica's hole, whether it is in sync or not.
 
-    `epoch_ends` are its own, and it knows that the offsets below `committed` are committed.
+    `epoch_ends` describes the supplying log, in which the offsets below `committed` are known to be
+    committed.
     """
     agreed = agreed_end(epoch_ends, hole.epoch_ends)
     if is_abandoned(log, hole.unclean_epoch):
@@ -200,7 +203,7 @@ def may_truncate(log: LogView, offset: int, committed: int, partition: Partition
 # -- may its files go?
 
 Confirmations = dict[tuple[str, int], OffsetRanges]
-"""The offsets for which a replica does not need a departing copy, by its broker's id and epoch."""
+"""By broker id and epoch, the offsets for which a replica has confirmed that it needs no departing copy."""
 
 
 class ReadReport(NamedTuple):
@@ -233,9 +236,10 @@ def witnesses(
 
 
 def confirmed_by(report: ReadReport, committed: int) -> OffsetRanges:
-    """Return the offsets that a report settles for a copy which knows those below `committed` as committed.
+    """Return the offsets for which a report shows that the departing copy is not needed.
 
-    Its later messages may be committed too, unless an in-sync replica has neither them nor a hole for them.
+    The copy knows that the offsets below `committed` are committed. Its later messages may be committed too,
+    unless an in-sync replica has neither those messages nor a hole in their place.
     """
     return without([(report.first, report.next_offset)], [*report.damaged, (report.shared_end, committed)])
 
@@ -264,6 +268,6 @@ def may_delete(
 
 
 def may_replace(partition: PartitionRecord, brokers: Mapping[str, RegisteredBroker], own: str) -> bool:
-    """Whether a replica may set an unusable log aside and copy the leader's, which reads every message."""
+    """Whether a replica may set an unusable log aside and copy the leader's, which verifies every message."""
     is_led_elsewhere = partition.leader not in ("", own)
     return is_led_elsewhere and not partition.is_candidate(own) and bool(witnesses(partition, brokers, own))

@@ -9,9 +9,10 @@ are committed:
 3. The leader proposes its successor to the controller, and holds messages that arrive in the meantime for
    that successor (`held_messages.py`).
 
-Publishers only notice a delay. Programs that publish to NATS directly are not blocked. A successor that has
-been listening keeps their order. Any other joins the old leader's queue group for a few milliseconds, and
-messages that arrive then may be stored out of order, unless another follower listens.
+Publishers only notice a delay. Programs that publish to NATS directly are not blocked. If the successor has
+been listening, their messages keep their order. Otherwise it joins the old leader's queue group for a few
+milliseconds, and messages that arrive during that time may be stored out of order, unless another follower is
+listening.
 
 Invariants:
 - Every message is acked once, by one of the two leaders.
@@ -50,7 +51,9 @@ from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 
-MOVE = PeerRequest("handover.move", Codec(lambda operation: operation.encode(), operations.decode), NOTHING)
+TRANSFER = PeerRequest(
+    "handover.move", Codec(lambda operation: operation.encode(), operations.decode), NOTHING
+)
 HOLD = PeerRequest("handover.hold", internal_pb2.PartitionsMoving, NOTHING)
 RESUME = PeerRequest("handover.go-on", internal_pb2.PartitionsMoving, NOTHING)
 # The maximum number of partitions transferred together. Their publishers are blocked until all are done.
@@ -64,7 +67,7 @@ COMMIT_TIMEOUT = 1.0
 # leave the ISR, because messages that are still uncommitted when it expires are rejected.
 SHUTDOWN_TRANSFER_TIMEOUT = 4.0
 
-MOVES_REMEMBERED = 256
+TRANSFERS_REMEMBERED = 256
 # The maximum number of partitions for which a server blocks publishers when it shuts down.
 MAX_BLOCKED_PARTITIONS = 10_000
 
@@ -97,16 +100,15 @@ class LeadershipTransfer:
         self._turn = trio.Lock()
         # The ids of finished transfers. A request to block publishers may be processed after the request to
         # unblock them, and must then be ignored.
-        self._finished: deque[int] = deque(maxlen=MOVES_REMEMBERED)
-        requests.serve(MOVE, self._answer_move)
+        self._finished: deque[int] = deque(maxlen=TRANSFERS_REMEMBERED)
+        requests.serve(TRANSFER, self._answer_transfer)
         requests.serve(HOLD, self._answer_hold)
         requests.serve(RESUME, self._answer_resume)
 
     # -- on the leader of the partitions
 
     async def transfer_all(self) -> None:
-        """Transfer every leadership that another server can take, and block publishers to the remaining
-        partitions that this server leads."""
+        """Transfer every leadership that another server can take, and block publishers to the others."""
         tried: set[tuple[uuid.UUID, int, int]] = set()  # a partition that has changed since is tried again
         end = trio.current_time() + SHUTDOWN_TRANSFER_TIMEOUT
         while True:
@@ -116,7 +118,7 @@ class LeadershipTransfer:
                 break
             tried.update((each.stream_id, each.partition, each.epoch) for each in changes[:BATCH_SIZE])
             seconds = max(COMMIT_TIMEOUT, end - trio.current_time())
-            await self._move(changes[:BATCH_SIZE], seconds, force=True)
+            await self._transfer(changes[:BATCH_SIZE], seconds, force=True)
         left = [
             (stream.stream_id, partition.id)
             for stream in self._controller.state.streams.values()
@@ -126,19 +128,19 @@ class LeadershipTransfer:
         if left:
             # Publishers resume when a new leader is known or after a timeout, so they need no explicit
             # unblock.
-            await self._hold_clients(_request_for(left[:MAX_BLOCKED_PARTITIONS]))
+            await self._block_clients(_request_for(left[:MAX_BLOCKED_PARTITIONS]))
 
     def _may_lead(self, broker: str) -> bool:
         record = self._controller.state.brokers.get(broker)
         return record is not None and record.state is BrokerState.ACTIVE and broker in self._requests.linked()
 
-    async def _answer_move(self, operation: operations.Operation) -> None:
+    async def _answer_transfer(self, operation: operations.Operation) -> None:
         """Handle the controller's request to transfer leaderships, and wait for the outcome."""
         assert isinstance(operation, ChangeLeadersOperation), operation
         for first in range(0, len(operation.changes), BATCH_SIZE):
-            await self._move(operation.changes[first : first + BATCH_SIZE], COMMIT_TIMEOUT, force=False)
+            await self._transfer(operation.changes[first : first + BATCH_SIZE], COMMIT_TIMEOUT, force=False)
 
-    async def _move(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
+    async def _transfer(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
         """Transfer a batch of leaderships, after any transfer that is in progress.
 
         Without `force`, give up if NATS does not answer, or the messages are not committed, within `seconds`.
@@ -182,7 +184,8 @@ class LeadershipTransfer:
     async def _transfer_batch(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
         keys = [(change.stream_id, change.partition) for change in changes]
         async with self._clients_blocked(keys):
-            # A silent connection would keep publishers blocked even after another server has taken over.
+            # Without a timeout, an unresponsive NATS server would keep publishers blocked even after another
+            # server has taken over.
             with trio.move_on_after(seconds) as flushing, suppress(NatsUnavailableError):
                 await self._ingest.flush()
             if flushing.cancelled_caught and not force:
@@ -206,7 +209,7 @@ class LeadershipTransfer:
                     intake.resume()
 
     def _hold(self, key: PartitionKey) -> tuple[LeaderRole, NatsIntake] | None:
-        """Queue a partition's new messages for the next leader, if that is possible."""
+        """Queue a partition's new messages for the next leader. Returns None if that is not possible."""
         partition = self._streams.replica(key)
         role = None if partition is None else partition.leader_role
         if (
@@ -226,7 +229,7 @@ class LeadershipTransfer:
         request = _request_for(keys)
         others = self._requests.linked()
         try:
-            await self._hold_clients(request)
+            await self._block_clients(request)
             yield
         finally:
             self._streams.routes.unblock_clients(keys)
@@ -234,7 +237,7 @@ class LeadershipTransfer:
                 # A server that misses this unblocks its publishers after a timeout.
                 await self._requests.ask_all(others, RESUME, request, BLOCK_TIMEOUT)
 
-    async def _hold_clients(self, request: internal_pb2.PartitionsMoving) -> None:
+    async def _block_clients(self, request: internal_pb2.PartitionsMoving) -> None:
         """Block publishers on all servers, and wait up to BLOCK_TIMEOUT for NATS to receive their
         earlier messages."""
         with trio.move_on_after(BLOCK_TIMEOUT):
@@ -262,7 +265,7 @@ class LeadershipTransfer:
                 by_leader.setdefault(stream.partitions[change.partition].leader, []).append(change)
         for leader, changes in by_leader.items():
             batch = ChangeLeadersOperation(tuple(changes))
-            if isinstance(response := await self._requests.ask(leader, MOVE, batch), NoResponse):
+            if isinstance(response := await self._requests.ask(leader, TRANSFER, batch), NoResponse):
                 logger.info("%s does not transfer its leaderships: %s", leader, response)
                 await self._controller.propose(batch)
 

@@ -1,12 +1,13 @@
 """Polls the intakes of a server that have a standby or an open gap, and sends their requests.
 
-A leader that stores a no-ack message tells the other servers of its stream, and invites its own followers to
-listen. Each of them then asks for checkpoints, in one request for all partitions of that leader, until it
-answers that such messages have stopped. A server without such partitions does nothing here.
+When a leader stores a no-ack message, it notifies the other servers of the stream and invites its followers
+to listen. Each listener then polls the leader for checkpoints, with one request for all partitions of that
+leader, until the leader responds that no-ack messages have stopped. A server without such partitions does
+nothing here.
 
 Invariants:
-- A checkpoint comes from a leader that has nothing to recover, and has read all that NATS has sent to it.
-- At most one request of each kind is on its way to a server, and a silent server delays no other.
+- A leader gives a checkpoint only if it has nothing to recover and has read everything that NATS has sent it.
+- At most one request of each kind is in flight to a server, and an unresponsive server delays no other.
 
 Tests: tests/virtual/test_virtual_standby.py.
 """
@@ -58,7 +59,7 @@ CHECKPOINT_INTERVAL = 0.5
 INVITATION_INTERVAL = 1.0
 # While a stream keeps getting no-ack messages, each of its leaders tells the other servers this often.
 ANNOUNCEMENT_INTERVAL = 2.0
-# Before a transfer, the successor has to repeat that it is complete, unless it has said so this recently.
+# Before a transfer, the successor must confirm that its standby is complete, unless it did so this recently.
 CONFIRMATION_SECONDS = 0.2
 POLL_INTERVAL = 0.01
 
@@ -98,10 +99,10 @@ class StandbyCoordinator:
         self._held_messages = held_messages
         self._find = find
         self._running: set[Hashable] = set()
-        # The streams of whose no-ack messages each server has yet to be told.
+        # For each server, the streams whose no-ack messages have not been announced to it yet.
         self._unannounced: defaultdict[str, set[uuid.UUID]] = defaultdict(set)
         self._announced_at: dict[uuid.UUID, float] = {}  # within the last `ANNOUNCEMENT_INTERVAL`
-        self._nats_servers: dict[str, str] = {}  # of the listening servers
+        self._nats_servers: dict[str, str] = {}  # the NATS server of each listening server
         self.nats_paths = cluster_service.nats_paths
         requests.serve(INVITE, self._answer_invitation)
         requests.serve(CHECKPOINT, self._answer_checkpoint)
@@ -116,7 +117,7 @@ class StandbyCoordinator:
         return self.intakes.memory.limit > 0 and self._state.in_effect(STANDBY_LEVEL)
 
     def notices(self) -> Iterator[str]:
-        """Yield what keeps the listening followers from protecting their streams."""
+        """Yield a warning for each reason why followers cannot protect a stream's plain messages."""
         own = self._connection.server_name
         refused: dict[str, str] = {}
         dependent: set[str] = set()
@@ -159,9 +160,9 @@ class StandbyCoordinator:
                     await trio.sleep(ALIGNMENT_INTERVAL)
 
     def _may_move(self) -> bool:
-        """Return whether a move to another NATS server is worth it now.
+        """Return whether an optional migration to another NATS server should begin now.
 
-        It can reorder the messages of leaders without listeners, and those of a leadership that is changing.
+        A migration can reorder the messages of a partition that has no listeners or is changing its leader.
         """
         intakes = self.intakes.watched
         if self._held_messages.is_holding or any(
@@ -171,13 +172,13 @@ class StandbyCoordinator:
         return any(each.has_listeners for each in intakes) or not any(each.gets_no_ack for each in intakes)
 
     def _on_migrating(self) -> None:
-        """Let leaders take their messages from a listener while their own arrive in no order."""
+        """Make leaders fetch their messages from a listener, because a migration reorders their own."""
         for intake in self.intakes.watched:
             if intake.state is IntakeState.STORING and intake.standby and intake.standby.complete_listeners:
                 intake.fall_behind()
 
     async def _update_intakes(self) -> None:
-        """Do what needs no response from NATS."""
+        """Update the watched intakes and queue their announcements. This does not wait for NATS."""
         subjects: set[str] = set()
         announced: set[uuid.UUID] = set()
         due = trio.current_time() - ANNOUNCEMENT_INTERVAL
@@ -336,7 +337,7 @@ class StandbyCoordinator:
     # -- on a leader
 
     def _attend_leader(self, intake: NatsIntake, standby: Standby, flushed: float) -> list[str]:
-        """Free what a recovery has left behind. Returns the replicas to invite."""
+        """Free the memory that a leader's last recovery has used, and return the replicas to invite."""
         standby.state.sample(flushed, trio.current_time())
         intake.shrink_standby()
         if not (intake.has_listeners and intake.may_need_listeners):
@@ -361,7 +362,7 @@ class StandbyCoordinator:
         answer = standby_pb2.Partitions(nats_server=self._connection.server_name)
         self._nats_servers[question.broker] = question.nats_server
         if not self._state.in_effect(STANDBY_LEVEL):
-            return answer  # this server marks no records yet
+            return answer  # this server does not mark the records of no-ack messages yet
         try:
             await self._connection.flush()
         except NatsUnavailableError:
@@ -389,7 +390,7 @@ class StandbyCoordinator:
         return answer
 
     async def wait_listening(self, successors: Sequence[tuple[PartitionKey, str]]) -> None:
-        """Give some partitions a moment to store what they hold, and their next leaders to listen."""
+        """Before a transfer, wait briefly until recoveries have ended and the successors are listening."""
 
         def is_awaited(key: PartitionKey, broker: str) -> bool:
             intake = None if (partition := self._find(key)) is None else partition.intake
@@ -412,7 +413,7 @@ class StandbyCoordinator:
                 await trio.sleep(POLL_INTERVAL)
 
     async def restore(self, intake: NatsIntake) -> None:
-        """Make one attempt to store what a leader holds, and to end its gap."""
+        """Make one attempt to store the messages in a leader's standby, and to close its gap."""
         role = intake.replica.role
         connection = self._connection
         if not isinstance(role, LeaderRole):
@@ -428,7 +429,7 @@ class StandbyCoordinator:
 
 
 def _update(intake: NatsIntake) -> None:
-    """Begin to listen, end or show a gap, and drop a standby that is no longer needed."""
+    """Make a follower listen, close or display a gap, and drop a standby that is no longer needed."""
     role = intake.replica.role
     standby = intake.standby
     if isinstance(role, FollowerRole):

@@ -1,14 +1,16 @@
-"""Lets a leader that has fallen behind store the messages that it lacks, before those that it holds.
+"""Recovers the NATS messages that a leader has missed, and stores them before the newer ones that it holds.
 
-If its own standby is complete, as that of an elected listener usually is, it has everything. Otherwise the
-leader first stores what another listener holds. Each answer of that listener serves as a checkpoint, until
-the leader's own standby is aligned with it. If nobody has the messages, the leader reports its gap.
+If the leader's own standby is complete, as is usual when a listener was elected, it already has every
+message. Otherwise the leader first stores the messages of another listener. Each response of that listener
+serves as a checkpoint, until the leader's own standby is aligned with it. If no replica has the messages, the
+leader reports a gap.
 
 Invariants:
 - Messages are stored in the order of their arrival, and before all that arrive later.
 - The leader gives no checkpoint meanwhile, so the listeners forget nothing.
-- A listener that is slow or briefly unreachable causes no gap. If the leader gives up on it, the metadata
-  says so before anything newer is stored, unless no controller responds for as long again.
+- A listener that is slow or briefly unreachable causes no gap. If the leader stops waiting for it, that is
+  recorded in the metadata before any newer message is stored, unless the controller also fails to respond
+  within the same timeout.
 
 Tests: tests/virtual/test_virtual_standby.py.
 """
@@ -54,10 +56,10 @@ class _InterruptedError(Exception):
 
 
 class StandbyRecovery:
-    """One attempt of a leader in the state `RECOVERING` to store messages again.
+    """One attempt to bring a leader from the state `RECOVERING` back to `STORING`.
 
     Arguments:
-        drain_at: waits until a server has received the messages that are on their way to it.
+        drain_at: waits until a server has received the messages that are in flight to it.
         timeout: for each answer of a listener.
     """
 
@@ -80,7 +82,7 @@ class StandbyRecovery:
         self._connection = intake.replica.services.ingest.connection
 
     async def run(self) -> None:
-        """Recover, unless the leader fails again meanwhile, or cannot tell that it leads."""
+        """Run the recovery. It is abandoned if the leader fails again or may have been deposed."""
         intake = self._intake
         standby = self._standby
         first = self._replica.log.next_offset
@@ -89,7 +91,8 @@ class StandbyRecovery:
             is_unordered = self._connection.has_migrated_within(UNORDERED_SECONDS)
             if intake.gets_no_ack and (is_unordered or not was_complete):
                 await self._fetch_from_any()
-            # A standby that only needed the order from a listener lacks nothing if that listener fails.
+            # If the standby was complete and asked a listener only for the order of the messages, it has lost
+            # nothing when that listener fails.
             is_complete = standby.state.is_complete or (was_complete and not standby.has_overflowed)
             if not is_complete:
                 if intake.coverage.open is not None and self._may_be_deposed():
@@ -128,7 +131,8 @@ class StandbyRecovery:
         if standby.has_overflowed and intake.coverage.open is None:
             intake.begin_gap(standby.held_since, "its leader had to hold them back")
         if intake.coverage.open is not None:
-            # Without an alignment, a record that waits for its message may be of one that was never heard.
+            # The standby is not aligned, so an unmatched record may belong to a message that it never
+            # received. Such a record would wrongly cancel an identical later message.
             self._buffer.forget_records(self._buffer.position)
             standby.alignment_generation += 1
             intake.end_gap(NO_MEMORY if self._buffer.evicted else intake.coverage.why_unheard())
@@ -142,7 +146,7 @@ class StandbyRecovery:
             brokers.remove(broker)
 
     async def _fetch_from(self, broker: str) -> bool:
-        """Store what a listener holds until the own standby is complete. Returns whether it is."""
+        """Store a listener's messages until this leader's standby is complete. Returns whether it is."""
         self._standby.mark_incomplete()
         self._standby.alignment_generation += 1
         state = self._standby.state
@@ -204,7 +208,7 @@ class StandbyRecovery:
             max_bytes=max_bytes,
             skips=metadata.gaps.skips,
         )
-        if not position:  # later records are of messages before the position
+        if not position:  # the listener's log must catch up only before the first fetch
             question.partition.end = self._replica.log.next_offset
         held = await self._requests.ask(broker, FETCH, question, self._timeout)
         self._check()

@@ -1,10 +1,10 @@
-"""Subscribes a new leader to NATS, and lets it first store the messages that were published before it.
+"""Subscribes a new leader to NATS, and stores the messages that were published earlier before any new ones.
 
-`core/replication/intake.py` has the plan for each case. `held_messages.py` describes what a predecessor
-holds, and `standby_recovery.py` what listeners do.
+`core/replication/intake.py` has the plan for each case. `held_messages.py` describes the messages that the
+previous leader holds for this one, and `standby_recovery.py` how those of listeners are stored.
 
-Invariant: a message with an ack that the predecessor has stored is not stored again. The new leader drops
-such messages until those that were on their way have arrived, and the predecessor holds the later ones.
+Invariant: a message that the previous leader has stored and acked is not stored again. The new leader drops
+messages that expect an ack until those in flight have arrived, and the previous leader holds the later ones.
 
 Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_leadership_transfer.py.
 """
@@ -29,7 +29,8 @@ from liftbridge.core.replication.standby import USUAL_SKEW
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto.internal_pb2 import PartitionLeft
 
-# A leadership that begins within this many ns after a resume is its result, and follows no outage.
+# If a leadership begins within this many ns after the partition was resumed, the resume is taken to be its
+# cause, and so there was no outage before it.
 RESUME_NS = 2 * 10**9
 
 
@@ -41,7 +42,7 @@ class Takeover:
         self._standbys = standbys
         self._intake = partition.intake
         self._replica = partition.replica_log
-        self._handover = self._replica.services.held_messages
+        self._held_messages = self._replica.services.held_messages
         self._connection = self._replica.services.ingest.connection
         self._key = key_of(partition)
         self._was_readonly = partition.metadata.readonly
@@ -61,11 +62,11 @@ class Takeover:
         predecessor, group = await self._find_predecessor()
         if role.ended:
             return
-        if predecessor is Predecessor.GONE:  # it may only hang, with messages that publishers now resend
+        if predecessor is Predecessor.GONE:  # it may be hung, and hold messages that are being resent
             self._replica.services.paths.copies.expect_late_copies()
         plan = plan_takeover(predecessor, self._listening())
         group = group if plan.joins else ""
-        held = self._handover.take_own(self._key, group, newest_epoch)
+        held = self._held_messages.take_own(self._key, group, newest_epoch)
         left = None
         interruptions = self._connection.interruptions
         if not plan.is_covered:
@@ -78,18 +79,18 @@ class Takeover:
                 await self._standbys.nats_paths.drain_at(self._previous)
             if plan.takes and not role.ended:
                 with trio.CancelScope(shield=True):  # cancelling would lose the predecessor's messages
-                    left = await self._handover.take(self._previous, self._key)
-                # A complete standby has all no-ack messages in their order, and the others are retried.
+                    left = await self._held_messages.take(self._previous, self._key)
+                # A complete standby has all no-ack messages in order, and publishers retry the others.
                 is_unreliable = left is not None and (left.unordered or left.interrupted)
                 if left is not None and not (is_unreliable and self._is_complete):
                     held += left.messages
-                self._check_handover(left, since, is_joined=plan.joins)
+                self._check_transfer(left, since, is_joined=plan.joins)
         finally:
             is_whole = left is not None and not (left.overflowed or left.interrupted)
             if role.ended:
-                self._handover.add(self._key, held)
+                self._held_messages.add(self._key, held)
             else:
-                # NATS may keep the predecessor or a broken link in the queue group.
+                # NATS may still count the previous leader or a broken link as a member of the queue group.
                 is_shared = plan.joins and (left is None or left.interrupted)
                 if is_shared or (
                     plan.start is IntakeEvent.START and self._connection.interruptions != interruptions
@@ -116,7 +117,10 @@ class Takeover:
         return Listening.IMPOSSIBLE if self._intake.gets_no_ack else Listening.UNNEEDED
 
     async def _drain_listener(self) -> None:
-        """Let a complete standby read what is on its way. One whose NATS server is silent is not complete."""
+        """Wait until a complete standby has received the messages in flight.
+
+        If NATS does not respond, the standby may have missed messages, and is discarded.
+        """
         if self._intake.complete_standby is None:
             return
         if self._previous:
@@ -127,12 +131,12 @@ class Takeover:
         self._intake.unsubscribe()
 
     async def _find_predecessor(self) -> tuple[Predecessor, str]:
-        """Return what the previous leader can hand over, and its queue group."""
+        """Return whether and how the previous leader can pass on held messages, and its queue group."""
         log = self._replica.log
         intake = self._intake
         if self._previous and intake.complete_standby is not None:
             return Predecessor.SEPARATE, ""
-        offer = await self._handover.join(self._previous, self._key) if self._previous else None
+        offer = await self._held_messages.join(self._previous, self._key) if self._previous else None
         if offer is None:
             is_resumed = self._replica.metadata.opened_ns > max(
                 log.last_timestamp, self._replica.services.clock() - RESUME_NS
@@ -140,7 +144,8 @@ class Takeover:
             return Predecessor.NONE if intake.is_first or is_resumed else Predecessor.GONE, ""
         if offer.group != SHARED_GROUP:
             return Predecessor.JOINABLE, offer.group
-        # If its log is longer, only a listener has the messages that belong before those which it holds.
+        # If the previous leader's log is longer than ours, its extra messages must be stored before the ones
+        # that it holds, and only a listener can supply them.
         if not self._standbys.is_enabled() or (intake.has_listeners and offer.next_offset > log.next_offset):
             return Predecessor.GONE, ""
         await self._standbys.nats_paths.drain.ask()
@@ -150,7 +155,8 @@ class Takeover:
         intake = self._intake
         replica = self._replica
         if intake.standby is not None and intake.complete_standby is None:
-            # What the previous leader has missed before it stored later messages would be out of order.
+            # Drop the messages that the previous leader missed while it stored later ones. Storing them now
+            # would put them out of order, so they become part of the gap.
             buffer = intake.standby.buffer
             skipped = buffer.forget_messages(buffer.newest_match())
             since = since if skipped is None else min(since, skipped[0])
@@ -159,8 +165,8 @@ class Takeover:
         )
         intake.begin_gap(since, "the partition had no leader", lasts_ns=DEAD_MEMBER_NS if is_shared else 0)
 
-    def _check_handover(self, left: PartitionLeft | None, since: int, *, is_joined: bool) -> None:
-        """Open a gap if the handover may have lost messages, and adopt the predecessor's unreported ones."""
+    def _check_transfer(self, left: PartitionLeft | None, since: int, *, is_joined: bool) -> None:
+        """Open a gap if the transfer may have lost messages, and adopt the old leader's unreported gap."""
         intake = self._intake
         if self._role.ended:
             return
@@ -168,7 +174,7 @@ class Takeover:
             intake.coverage.add_unreported(unreported)
             if intake.gets_no_ack:
                 intake.activate()
-        reason = self._handover.loss_reason(self._previous, left, is_joined=is_joined)
+        reason = self._held_messages.loss_reason(self._previous, left, is_joined=is_joined)
         if left is not None and left.next_offset > self._replica.log.next_offset:
             reason = "its previous leader had stored messages that it could not replicate"
         if reason:

@@ -56,7 +56,11 @@ class DirectPublishRegistry:
         self._streams.pop(name, None)
 
     def needs_nats(self, stream: StreamRecord, partition_id: int) -> bool:
-        """Return whether NATS has to choose among streams, or to give several the same order."""
+        """Return whether publishes to a partition must go through NATS.
+
+        That is so if NATS picks one stream of a load-balance group, or if several streams record the subject
+        and must store its messages in the same order.
+        """
         subject = stream.partition_subject(partition_id)
         return bool(stream.group) or any(
             name != stream.name and self._streams[name].partition_subject(other_id) == subject
@@ -77,11 +81,11 @@ class DirectPublishRegistry:
         return sorted(set(self._index.streams(subject)))
 
     def others_on(self, name: str, subjects: Iterable[str]) -> Iterator[str]:
-        """Yield the other streams that record some of these subjects, some of them repeatedly."""
+        """Yield the other streams that record any of these subjects. A stream may be yielded repeatedly."""
         return (other for subject in subjects for other in self._index.streams(subject) if other != name)
 
     def neighbours(self, name: str) -> set[str]:
-        """Return the streams that may overlap with an indexed one. A wildcard stands for its partitions."""
+        """Return the streams whose subjects may overlap with those of stream `name` or of its partitions."""
         subjects = self._streams[name].subjects if name in self._streams else ()
         return set(self.others_on(name, (*subjects, *(f"{subject}.*" for subject in subjects))))
 
@@ -113,7 +117,7 @@ class DirectPublishRegistry:
         intake.close()
 
     def refuse_subject(self, subject: str, cause: str) -> None:
-        """Refuse the messages whose copies NATS has not permitted, as far as they are not stored yet."""
+        """Refuse the messages that are not stored yet and whose copies NATS has rejected on this subject."""
         for route in dict(self._routes_of(subject)):
             stream = self._streams[route.name.decode()]
             for partition_id, intake in route.intakes.items():
@@ -127,6 +131,6 @@ class DirectPublishRegistry:
             route.in_nats.add(partition_id)
 
     def unordered_parts(self, subject: str) -> list[Part | None]:
-        """Return the parts that have to finish before a message on a subject cannot overtake any."""
+        """Return the parts in flight that a message on this subject could overtake, and so must wait for."""
         lanes = (route.lanes.get(partition_id) for route, partition_id in self._routes_of(subject))
         return [lane.last_unordered_part(None) for lane in lanes if lane is not None]

@@ -1,7 +1,7 @@
 """Reports the gaps of this server's partitions, and records them in the metadata.
 
-`core/metadata/nats_gaps.py` defines the record. Changes wait here until the controller has committed them,
-which during an upgrade is not before that is finished.
+`core/metadata/nats_gaps.py` defines the record. Changes are kept here until the controller has committed
+them. During a rolling upgrade, they wait until the upgrade is finished.
 
 Invariant: a partition's record is the one in the metadata, merged with the change that waits here.
 
@@ -67,7 +67,10 @@ class GapRecorder:
         self._pending.pop(stream_id, None)
 
     async def wait_skips_committed(self, stream: StreamRecord, partition_id: int) -> None:
-        """Wait until no listener can be elected without learning what its leader has skipped."""
+        """Wait until the metadata records that the leader has skipped messages.
+
+        A listener that is elected afterwards knows that it must not store them.
+        """
         while self.is_replicated and self._pending.get(stream.stream_id, {}).get(partition_id, NO_GAPS).skips:
             await self._committed.wait()
 

@@ -48,7 +48,10 @@ class NatsAckSubjectLookup:
         return subject.decode(errors="replace") in self._subjects[stream.name]
 
     def shared_acks(self, stream: StreamRecord, partition_id: int) -> tuple[bool, bool]:
-        """Return whether another stream acks envelopes on the subjects of a partition, and plain messages."""
+        """Return whether another stream also acks the messages on a partition's subjects.
+
+        The first result is for messages with an envelope, and the second for plain messages.
+        """
         if stream.group:
             return False, False  # its followers cannot listen, and its whole group counts as one stream
         has_rival = False
@@ -95,7 +98,7 @@ class NatsAckSubjectLookup:
 
 
 def _copy_conflict(stream: StreamRecord, other: StreamRecord) -> str | None:
-    """Return a warning if one of the streams would keep its gRPC messages from the other."""
+    """Return a warning if one stream would miss the other's gRPC messages, which get no NATS copies."""
     source, recorder = (stream, other) if stream.settings.nats_copies is False else (other, stream)
     if source.settings.nats_copies is not False or stream.mirror is not None or other.mirror is not None:
         return None

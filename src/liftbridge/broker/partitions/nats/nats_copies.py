@@ -4,8 +4,9 @@ The copies are for other NATS subscribers of the subject. The poller sends them 
 for example during an fsync, and after at most five milliseconds. They stay queued until a PONG confirms that
 NATS has them, and are resent if the connection is lost first.
 
-NATS delivers a copy back to the leader, which drops it. A connection without echo would save that, but would
-also hide the copy from this server's other streams, which a mapping in NATS can make its recipients.
+NATS delivers a copy back to the leader, which drops it. Turning off echo on the connection would avoid that,
+but would also hide the copy from this server's other streams, to which a subject mapping in NATS may route
+it.
 
 Invariant: copies and the messages that go through NATS leave in the order in which this server handled them.
 

@@ -31,7 +31,8 @@ from liftbridge.net.nats.connection import PROPAGATION_DELAY, NatsConnection
 
 # How long the subscription to a removed subject stays, in seconds.
 OVERLAP = 30.0
-# The same if the subscription is in the way. Nothing is filtered during this time, and the edit waits for it.
+# The overlap in a load-balance group, or if NATS refuses a new subject. Nothing is filtered during this time,
+# and the edit of the stream waits for it.
 SHORT_OVERLAP = 2.0
 
 Sink = TypeVar("Sink", bound=SubscriptionSink)
@@ -118,7 +119,7 @@ class SubjectSubscriptions(Generic[Sink]):
                 self._connection.change_queue(sid, group)
 
     def set_optional(self, *, is_optional: bool) -> None:
-        """Say whether the subscriptions give way to others if NATS limits their number."""
+        """Set whether the subscriptions are dropped in favor of others when NATS limits their number."""
         if is_optional != self._is_optional:
             self._is_optional = is_optional
             for sid in self._sids.values():
@@ -149,14 +150,14 @@ class SubjectSubscriptions(Generic[Sink]):
         await self._connection.wait_answers()
         # In a load-balance group, the filter would drop messages that another stream has to store. And if
         # NATS refuses a subject, the old subscriptions may be what exceeds its `max_subscriptions`.
-        is_in_the_way = self.is_balanced or bool(self._refused)
-        if removed and not is_in_the_way:
+        must_end_soon = self.is_balanced or bool(self._refused)
+        if removed and not must_end_soon:
             await trio.sleep(PROPAGATION_DELAY)
             await self._connection.drain()
             self._leaving |= {sid: "" for sid in removed if sid in self._leaving}
             self._update_filter()
             changed.set()
-        await self._connection.finish(removed, SHORT_OVERLAP if is_in_the_way else OVERLAP)
+        await self._connection.finish(removed, SHORT_OVERLAP if must_end_soon else OVERLAP)
         self._leaving = {sid: subject for sid, subject in self._leaving.items() if sid not in removed}
         self._update_filter()
         changed.set()

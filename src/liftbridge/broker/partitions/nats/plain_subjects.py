@@ -1,8 +1,8 @@
 """The private subjects of streams with `nats-plain` or without `nats-copies`.
 
-NATS subscribers get an ordinary message from such a stream (`native/wire/plain.pxi`), or none. An ordinary
-message has no key and no ack inbox, and does not name its partition. The full message, in its envelope, is
-therefore sent to the partition leader separately, on the private subject
+For each gRPC publish to such a stream, NATS subscribers get either a plain message (`native/wire/plain.pxi`)
+or nothing. A plain message has no envelope, and so no key, ack inbox or partition. The full message, in its
+envelope, is therefore sent to the partition leader separately, on the private subject
 `<namespace>.partition.<UUID of the stream>.<partition>.<subject>`. The leader stores it under `<subject>`.
 
 Invariant: no server publishes to a private subject before the partition leader has subscribed to

@@ -26,7 +26,8 @@ from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.native._wire import KeyRouterSink, PartitionSink
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 
-# What such a leader tells its successor in place of a queue group. No group can have this name.
+# A leader on shared subscriptions sends this to its successor in place of a queue group. It cannot be
+# mistaken for one, because a group's name has no spaces.
 SHARED_GROUP = " "
 
 Spawn = Callable[[Callable[[], Awaitable[None]]], None]
@@ -92,7 +93,7 @@ class SharedSubscriptions:
         return NatsSubscriptions(self._connection, spawn, group, sink, is_balanced=bool(stream.group))
 
     def is_taken(self, replica: Replica) -> bool:
-        """Return whether a partition's messages still go to a former leader, for its successor."""
+        """Return whether this replica's ended leadership still collects the messages for the next leader."""
         shared = self._streams.get(replica.stream.stream_id)
         return shared is not None and replica.metadata.id in shared.members
 
@@ -103,7 +104,7 @@ class SharedSubscriptions:
 
 
 class _Member(NatsSubscriptions):
-    """A replica's share of the subscriptions. The base class has only that to its private subject, if any."""
+    """A replica's share of the subscriptions. The base class subscribes only to its private subject."""
 
     __slots__ = ("_is_routed", "_replica", "_shared", "_streams")
 

@@ -1,7 +1,7 @@
 """Decides whether a replica may be read, and builds the errors that tell a client why not.
 
 A leader may have been deposed without knowing it, and a new one does not know at once which messages are
-committed. Neither may give an answer that claims to be current.
+committed. Neither may send a response that the client would take to be up to date.
 """
 
 from __future__ import annotations

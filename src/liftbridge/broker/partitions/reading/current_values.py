@@ -1,8 +1,9 @@
 """Subscriptions that start with LATEST_PER_KEY: the newest message of each key, and then every change.
 
 The key table gives the offsets of the current values, so the time to send them does not depend on how many
-older messages the log has. Writers continue meanwhile, and a key that changes may be missing from that part.
-A reader holds these offsets as a bitmap, for one window of the log at a time.
+older messages the log has. Publishers are not blocked meanwhile, so a key that changes may be missing from
+the current values, and arrive as a change instead. A reader holds these offsets as a bitmap, for one window
+of the log at a time.
 
 Invariant: the report that the reader has caught up follows all messages that the log had when the last
 current value was sent. By then the reader has a value of every key that is not deleted.
@@ -106,7 +107,8 @@ async def _values_below(
         # A reader that continues after an interruption may have a value of a key that was deleted since.
         tombstones = subscription.start > 0 or not (log.options.compact and log.options.tombstones)
         window = await _newest_offsets(_key_table(partition), keys, range(offset, end), tombstones=tombstones)
-        # A value is left out in favor of a newer one only if no later leader can lack the newer one.
+        # Skip a value in favor of a newer one only after the newer one is committed, so that it cannot be
+        # lost.
         await wait_committed(partition, log.next_offset - 1, replica=False)
         check_running(partition, subscription)
         while part := window.part(max(offset, partition.replica_log.start_offset), _OFFSETS_PER_READ):

@@ -4,8 +4,9 @@ Invariants:
 - A read returns only committed messages, and none that is older than a message of the same key that the log
   had when the read began. It therefore waits until the key's newest message is committed.
 - The messages of an append are in one batch, so they are committed together.
-- A response calls a history truncated only if a link leads to a message that is gone, and whole only if the
-  partition has lost nothing to retention, a purge or compaction that could have belonged to it.
+- Each record links to the previous one of its key. A response reports a key's history as truncated only if a
+  link points to a removed message. It reports the history as complete only if retention, purges and
+  compaction cannot have removed any of it.
 
 Tests: tests/system/server/test_server_keys.py.
 """
@@ -52,7 +53,7 @@ def check_keyed(stream: StreamRecord) -> None:
 
 
 def needs_no_checks(partition: PartitionReplica, request: api_pb2.FetchKeyRequest) -> bool:
-    """Return whether a request is valid, and this replica leads while no other one could."""
+    """Return whether a request is valid, and this replica is the leader and the only one that could be."""
     is_valid = partition.stream.settings.is_keyed and 0 < len(request.key) <= MAX_KEY_BYTES
     leads = partition.serves_as_leader and not partition.cut_off
     return is_valid and leads and partition.replica_log.followed_at == math.inf
@@ -89,7 +90,7 @@ def read_page(
         only.keep_newest(expired_deletes=deletes, tombstone_deletes=deletes and log.options.tombstones)
     linked = FilteredLogReader(only, keys=[request.key])
     page = _Page(request.limit, max_bytes)
-    # Links lead backwards, so a forward read does without them for as long as it finds messages.
+    # Links point backwards, so a forward read scans the log, and uses them only once a scan finds nothing.
     search, offset, bound = (
         (linked, offset, floor) if reverse else (FilteredLogReader(only), floor, offset + 1)
     )
@@ -121,7 +122,8 @@ def read_page(
         rest.before = offset + 1 if has_more else 0
     else:
         rest.next.value = offset if has_more else 0
-    # Without a message there is no link to go by, unless the key has none at all in the range.
+    # The link of the oldest message tells whether the history is truncated. An empty page has no such link,
+    # and allows a conclusion only if the key has no message in the whole range.
     has_beginning = not (reverse and has_more) if page.count else not (has_more or request.before)
     if has_beginning and (truncated := _is_truncated(partition, request, page, offsets.stop)) is not None:
         rest.truncated.value = truncated
@@ -163,7 +165,7 @@ def _is_truncated(
     log = partition.log
     previous = page.previous if page.count or log.keys is None else log.keys.newest(request.key)
     if previous >= end:
-        return None  # the key has got a message during the read
+        return None  # a message with this key was appended during the read
     if previous >= 0:
         return previous >= start
     # A key whose messages were all removed leaves no trace.

@@ -1,7 +1,7 @@
 """Checks whether a subscriber can continue where it left off (`protocol/reader_state.py`).
 
-It cannot if deletions that it has not read were removed, or if offsets that it has read now belong to other
-messages, as after an unclean election or a recovery.
+It cannot if compaction has removed deletions that it has not read yet, or if offsets that it has read now
+belong to other messages, as after an unclean election or a recovery.
 
 Invariant: a subscription that does not continue an earlier one is never refused.
 
@@ -29,7 +29,7 @@ from liftbridge.protocol.reasons import Reason
 async def with_reader_state(
     partition: PartitionReplica, request: api_pb2.SubscribeRequest, subscription: SubscriptionRange
 ) -> SubscriptionRange:
-    """Return the range with the state of its reader. Raises RpcFailedError if that cannot continue."""
+    """Add the reader's state to a subscription. Raises RpcFailedError if the reader cannot continue."""
     if request.reverse:
         return subscription
     metadata = partition.metadata
@@ -57,7 +57,7 @@ async def with_reader_state(
 def response_headers(
     partition: PartitionReplica, request: api_pb2.SubscribeRequest, subscription: SubscriptionRange
 ) -> tuple[tuple[str, str], ...]:
-    """Return the headers for a subscriber that has asked to be told of what it misses."""
+    """Return the response headers for a subscriber that has requested gap reports."""
     if subscription.reader is None or subscription.due is None:
         return ()
     state = STATE_HEADER, subscription.reader.encode()
@@ -72,7 +72,7 @@ def _has_start_offset(request: api_pb2.SubscribeRequest) -> bool:
 
 
 def _epochs(partition: PartitionReplica) -> Epochs:
-    """Return the epochs of a log, including that of a single replica that has stored nothing in it yet."""
+    """Return the epochs of a log, with the current one even if a single replica has not written it."""
     log = partition.log
     epoch = partition.metadata.leader_epoch
     if partition.serves_as_leader and log.last_epoch < epoch:
@@ -81,7 +81,7 @@ def _epochs(partition: PartitionReplica) -> Epochs:
 
 
 async def _check_offsets(partition: PartitionReplica, before: ReaderState, next_offset: int) -> None:
-    """Raise OFFSETS_REUSED if the log has or will have other messages below `next_offset` than the reader."""
+    """Raise OFFSETS_REUSED if offsets that the reader has read belong or will belong to other messages."""
     log = partition.log
     agreed = agreed_end(ends_of(before.epochs, next_offset), ends_of(log.epochs, log.next_offset))
     first = max(agreed, partition.replica_log.start_offset)

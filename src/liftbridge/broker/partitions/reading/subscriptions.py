@@ -64,7 +64,11 @@ READ_BYTES = 262144
 
 @dataclass(slots=True)
 class DeliveryPosition:
-    """The delivery position of a subscription, which both its task and its `_LiveMessageSender` advance."""
+    """The delivery position of a subscription.
+
+    `task_offset` is how far its task has come. While the task sleeps, `tail` sends new messages and advances
+    its own offset.
+    """
 
     task_offset: int | None = None
     tail: _LiveMessageSender | Watcher | None = None
@@ -133,7 +137,7 @@ async def deliver(
 ) -> AsyncGenerator[EncodedGrpcMessages, None]:
     """Yield the handshake and then the messages of a range. Always end with an RpcFailedError.
 
-    `batches` has the messages, if they are not simply those of the range.
+    If `batches` is given, it supplies the messages instead.
     """
     partition.subscribers += 1
     try:
@@ -223,7 +227,7 @@ async def forward(
 def _tail_of(
     partition: PartitionReplica, subscription: SubscriptionRange, delivery: Delivery
 ) -> _LiveMessageSender | Watcher | None:
-    """Return what follows the end of the log while the task sleeps. `deliver` closes a watcher."""
+    """Return the object that sends new commits while the task sleeps, if any. `deliver` closes a watcher."""
     if subscription.stop is not None:
         return None
     scan = subscription.scan
@@ -372,7 +376,7 @@ async def read_messages(
     def read_same_offsets(*, nowait: bool = False) -> Read:
         reader = partition.log.reader
         read_frames = reader.read_frames_reverse if reverse else reader.read_frames
-        # The size is generous, so that only the offsets end this read.
+        # The size is generous, so that the read ends at the same offset as the first one.
         return read_frames(start, end, framing, 2 * READ_BYTES, nowait, None if scan is None else scan.only)
 
     return EncodedGrpcMessages(data, partial(reread, read_same_offsets, scan)), next_offset

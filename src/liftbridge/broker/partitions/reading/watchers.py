@@ -1,11 +1,11 @@
 """Watchers: subscriptions that filter by key or subject, and wait at the end of a partition.
 
 A partition reads each commit once for all of its watchers, and looks the keys and subjects up in an index of
-their filters. Only the watchers that may match then read for themselves. The others cost nothing, because
-they share one position for as long as they sleep.
+their filters. Only the watchers whose filters may match then read the commit themselves. The others cost
+nothing, because they share one position for as long as they sleep.
 
 Invariants:
-- No message between the own offset of a sleeping watcher and the shared position passes its filter.
+- A sleeping watcher's filter matches no message between its own offset and the shared position.
 - Anything but an ordinary commit, such as a gap, damage or a new leader, wakes all watchers. Each of them
   then handles it like any other subscription.
 - A partition sends sleeping watchers at most `MAX_REPORTS` position reports in `REPORT_SECONDS`, in turn.
@@ -111,7 +111,7 @@ class _PartitionWatchers:
         self._members, self._numbers = 0, count()
         self._sleeping: dict[Watcher, trio.lowlevel.Task] = {}
         self._next_offset = self._timestamp = 0  # the shared position
-        self._restarts = 0  # how often the position was set anew, which outdates a read in progress
+        self._restarts = 0  # counts resets of the position, which invalidate a read in progress
         self._report_queue: dict[Watcher, None] = {}  # the sleeping watchers that want reports
         self._reported_at = trio.current_time()
         self._reports_due = math.inf
@@ -221,7 +221,7 @@ class _PartitionWatchers:
         await trio.lowlevel.checkpoint()
 
     def _dispatch(self, frame: bytes, next_offset: int) -> None:
-        """Serve or wake the watchers that a read at the shared position concerns, and move past it."""
+        """Serve or wake the watchers whose filters match a read, and advance the shared position past it."""
         partition = self._partition
         is_live = partition.replica_log.is_open and partition.readable and not partition.is_final
         if not (is_live and partition.replica_log.start_offset <= self._next_offset < next_offset):

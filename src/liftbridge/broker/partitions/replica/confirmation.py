@@ -1,4 +1,4 @@
-"""Confirms that this server still leads a partition, before it gives an answer that claims to be current.
+"""Confirms that this server still leads a partition, before it sends a response that must not be stale.
 
 A leader does not notice at once that it was deposed. It would report an old message as the newest one, or
 refuse a message that NATS has also delivered to its successor. Either of two proofs rules that out:

@@ -1,10 +1,11 @@
 """The periods in which a replica cannot prove that its partition has received and stored all NATS messages.
 
-A subscription covers the time from its confirmation until the last PING that NATS has answered behind its
-messages. Any other time is a gap, unless a complete standby fills it. A gap is reported if the stream is
-known to get no-ack messages, and otherwise stays in the partition's record until one arrives.
+A subscription covers the time from its confirmation until the last answered PING was sent, because NATS
+delivers all earlier messages before the PONG. Any other time is a gap, unless a complete standby fills it. A
+gap is reported if the stream is known to get no-ack messages. Otherwise it is kept in the partition's record,
+and reported when the first such message arrives.
 
-Invariant: an open gap ends only as a recorded one, or with `discard`.
+Invariant: an open gap is recorded when it ends, unless `discard` drops it.
 
 Tests: tests/virtual/test_virtual_gaps.py.
 """
@@ -18,9 +19,10 @@ from liftbridge.core.metadata.validation import RESERVED_NAMES
 
 # Messages and subscriptions need time to cross NATS, so a gap is this many ns wider at both ends.
 GAP_MARGIN = 10**9
-# With its default settings, NATS gives a dead connection a share of its queue groups for up to this many ns.
+# With its default settings, NATS keeps a dead connection in its queue groups for up to this many ns.
 DEAD_MEMBER_NS = 360 * 10**9
-# A gap in which messages are stored is recorded this many ns ahead, because no successor could find it.
+# If a leader keeps storing some messages during a gap, its successor could not detect the gap from the log.
+# Such a gap is therefore recorded in advance, this many ns into the future.
 RECORDED_AHEAD_NS = 60 * 10**9
 NO_LISTENER = "no other replica was listening, or could be reached"
 _EARLIER = "its leader was absent or could not store them, before the stream was known to get such messages"
@@ -59,12 +61,12 @@ class Coverage:
             self.open = gap.extended(self.open)
 
     def discard(self) -> None:
-        """Drop the open gap, because a standby has filled it or the next leader will judge it."""
+        """Drop the open gap, because a standby has filled it or the next leader will detect it."""
         self.open = None
         self._is_shown = False
 
     def show(self) -> None:
-        """Show the open gap as far as it has lasted."""
+        """Display the open gap, up to the present, in the status and the metrics."""
         if self.open is not None:
             self._show(self._until_now(self.open), is_new=not self._is_shown)
             self._is_shown = True
@@ -115,7 +117,7 @@ class Coverage:
         self._report(Gap(since_ns - GAP_MARGIN, until_ns, reason))
 
     def record_loss(self, since_ns: int, reason: str, *, is_reported: bool) -> None:
-        """Record a gap until now, apart from the open one."""
+        """Record a gap from `since_ns` until now, without changing the open gap."""
         lost = Coverage(self._replica, self._recorder)
         lost.begin(since_ns, reason)
         lost.end(is_reported=is_reported)
@@ -124,12 +126,12 @@ class Coverage:
         self._add(GapRecord(unreported=gap._replace(reason="")))
 
     def report_unreported(self, *, skips: bool) -> None:
-        """Report what the record has kept back, now that the stream is known to get no-ack messages."""
+        """Report the record's unreported gap, now that the stream is known to get no-ack messages."""
         if (gap := self.unreported) is not None:
             self._report(gap, skips=skips)
 
     def show_recorded(self) -> None:
-        """Show the gap that was reported last, because the server that did so may be gone."""
+        """Display the last reported gap on this server too, because the one that reported it may be down."""
         if (gap := self._replica.metadata.gaps.reported) is not None:
             self._show(gap, is_new=False)
 

@@ -8,7 +8,7 @@ Invariants:
 - A leader that may have missed messages has an open gap until it is filled or recorded (`coverage.py`).
 - After an interruption, subscriptions are in a new queue group, unless that is a load-balance group.
 - After anything that could make its buffer wrong, a listener starts over with new subscriptions. It therefore
-  holds no message that was published before then, however late NATS would have delivered it.
+  never holds a message that was published before the restart, even one that NATS delivers late.
 
 Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cluster.py.
 """
@@ -54,15 +54,15 @@ _STANDBY_MODES = {
     IntakeState.MERGING: StandbyMode.STANDBY_HOLD_ALL,
     IntakeState.RECOVERING: StandbyMode.STANDBY_HOLD_ALL,
     IntakeState.BLOCKED: StandbyMode.STANDBY_HOLD_NO_ACK,
-    # Recovered messages may still be on their way to this server.
+    # NATS may still deliver messages that were already recovered from a listener, and they must be dropped.
     IntakeState.STORING: StandbyMode.STANDBY_LEAD,
     IntakeState.TRANSFERRING: StandbyMode.STANDBY_LEAD,
 }
-# A partition's replicas stop listening when it has stored its share of this many messages since the stream's
-# last no-ack one, but not within the given seconds.
+# Followers stop listening once a stream has stored this many messages, divided among its partitions, since
+# its last no-ack message, provided that `MIN_LISTENING_SECONDS` have also passed.
 MAX_MESSAGES_SINCE_NO_ACK = 1_000_000
 MIN_LISTENING_SECONDS = 10.0
-# After a change, this many rounds of the coordinator follow each other quickly, enough for an alignment.
+# After a change, the coordinator runs this many rounds in quick succession, which is enough for an alignment.
 QUICK_ROUNDS = 6
 _CANNOT_WRITE = "its leader could not write"
 _ONLY_FOLLOWER = (
@@ -81,7 +81,7 @@ class IntakeRegistry:
     Attributes:
         is_enabled: whether the configuration and the cluster's feature level allow listening.
         watched: the intakes with a standby or an open gap, which the `StandbyCoordinator` polls.
-        quick_rounds, wakeup: how `poll_soon` reaches it.
+        quick_rounds, wakeup: set by `poll_soon` to make the coordinator poll early.
     """
 
     memory: StandbyMemory
@@ -102,7 +102,8 @@ class NatsIntake:
 
     Attributes:
         standby: exists while the stream gets no-ack messages, and during a merge.
-        is_first: whether this replica is about to be the first leader since the partition took messages.
+        is_first: whether this replica is about to be the first leader of a new, resumed or promoted
+            partition.
         recovery_generation: increases when a recovery has to begin again.
     """
 
@@ -135,7 +136,7 @@ class NatsIntake:
         self.subscriptions: NatsSubscriptions | None = None
         self._sink: PartitionSink | None = None
         self._committer: BatchCommitter | None = None  # of a leader
-        self._rules: tuple[object, ...] = ()  # under which it began to listen
+        self._rules: tuple[object, ...] = ()  # the `listening_rules` when it began to listen
         self._refused_at_hold = 0
         self._last_no_ack = 0, 0.0  # the end of the log and the time, for `may_need_listeners`
 
@@ -158,7 +159,7 @@ class NatsIntake:
 
     @property
     def has_listeners(self) -> bool:
-        """Whether the replicas of the partition listen. One that has just become the only one goes on."""
+        """Whether the partition's replicas listen. A listener that becomes the only replica continues."""
         metadata = self.replica.metadata
         is_replicated = len(metadata.replicas) > 1 or self.state is IntakeState.LISTENING
         is_excluded = metadata.readonly or metadata.paused or self.replica.stream.group
@@ -168,7 +169,8 @@ class NatsIntake:
     def may_listen(self) -> bool:
         """Whether the replicas listen, and this one leads or could be elected.
 
-        Until the metadata can tell a listener that its leader has given up on it, it has to be in sync.
+        Below the feature level that records gaps, a listener cannot learn that its leader has stopped waiting
+        for it. Only in-sync replicas may listen then.
         """
         metadata = self.replica.metadata
         own = self.replica.services.replicator.broker
@@ -188,14 +190,14 @@ class NatsIntake:
 
     @property
     def complete_standby(self) -> Standby | None:
-        """The standby, if this replica listens and holds all that its log lacks."""
+        """The standby, if this replica is listening and has every no-ack message that its log lacks."""
         is_listening = self.state is IntakeState.LISTENING
         return self.standby if is_listening and self.standby and self.standby.state.is_complete else None
 
     # -- transitions -------------------------------------------------------------------------------------
 
     def _transition(self, *events: IntakeEvent, before_queued: bytes = b"") -> None:
-        """Change the state. Queued messages are then treated like new ones, after `before_queued`."""
+        """Change the state. If that ends queueing, replay `before_queued` and then the queued messages."""
         before = self.state
         sink = self._sink
         stored_until = self._stored_until()
@@ -216,7 +218,8 @@ class NatsIntake:
     def _configure_sink(self, *, bypass: bool = False, as_records: bool = False) -> None:
         """Make the sink treat messages as the state demands.
 
-        For a replay, messages can instead `bypass` the standby, or only enter it `as_records`.
+        Two options serve replays. With `bypass`, messages are stored without passing through the standby.
+        With `as_records`, they are not stored, and only cancel identical messages in the standby.
         """
         sink = self._sink
         standby = self.standby
@@ -235,7 +238,7 @@ class NatsIntake:
     def _subscribe(self, sink: PartitionSink, group: str = "") -> NatsSubscriptions:
         """Deliver messages to `sink`, on the present subscriptions if there are any.
 
-        `group` is the queue group of another server, to join.
+        If `group` is given, the subscriptions join that queue group of another server.
         """
         replica = self.replica
         subscriptions = self.subscriptions
@@ -309,7 +312,7 @@ class NatsIntake:
         if self.state is IntakeState.LISTENING:
             self.unsubscribe()
             return
-        if self.state is not IntakeState.STARTING:  # only that group keeps it from receiving messages twice
+        if self.state is not IntakeState.STARTING:  # otherwise the shared group prevents duplicates
             self.leave_queue_group()
         if self.state in LEADING and self.subscriptions is not None:
             is_shared = was_silent and bool(self.replica.stream.group)
@@ -346,7 +349,7 @@ class NatsIntake:
         return self.standby
 
     def activate(self, *, is_recent: bool = True) -> Standby:
-        """Note that the stream gets no-ack messages. `is_recent` says that one was stored just now."""
+        """Enable the standby for no-ack messages. `is_recent` means that one has just been stored."""
         standby = self.ensure_standby()
         standby.is_for_no_ack = True
         if is_recent:
@@ -356,7 +359,7 @@ class NatsIntake:
         return standby
 
     def announce_no_ack(self) -> None:
-        """Have the stream's replicas told that this leader has stored a no-ack message."""
+        """Ask the coordinator to tell the stream's replicas that this leader has stored a no-ack message."""
         self.activate().must_announce = True
 
     def take_announcement(self) -> bool:
@@ -381,11 +384,11 @@ class NatsIntake:
             self.watch()
 
     def end_gap(self, cause: str = "") -> None:
-        """Record the open gap, and tell the listeners that this leader goes on without its messages."""
+        """Record the open gap, and tell the listeners that this leader skips the missed messages."""
         self.coverage.end(is_reported=self.gets_no_ack, skips=self.has_listeners, cause=cause)
 
     def end_gap_if_covered(self, write_problem: str) -> None:
-        """End the open gap of a leader that receives and stores everything again."""
+        """End the open gap if this leader is receiving and storing all messages again."""
         if self.coverage.open is None or self.state not in (IntakeState.STORING, IntakeState.TRANSFERRING):
             return
         if self.refusal:
@@ -394,13 +397,13 @@ class NatsIntake:
             self.end_gap("" if self.has_listeners else self.coverage.why_unheard())
 
     def _leave_gap(self) -> None:
-        """End the open gap of a former leader, unless its successor can tell from the checkpoints."""
+        """End the open gap of a former leader. With listeners, the next leader detects it instead."""
         if self.has_listeners:
             self.coverage.discard()
         self.end_gap()
 
     def _stored_until(self) -> int:
-        """Return a time until which this leader has stored all that NATS has delivered to it."""
+        """Return a time up to which this leader has stored every message that NATS has delivered to it."""
         services = self.replica.services
         if self.state in HOLDING and self.standby is not None:
             return self.standby.held_since
@@ -410,7 +413,7 @@ class NatsIntake:
     # -- listening ---------------------------------------------------------------------------------------
 
     def listen(self) -> None:
-        """Subscribe as a follower, if that is wanted and possible."""
+        """Subscribe as a follower, if the partition needs listeners and NATS is available."""
         replica = self.replica
         if (
             self.state is IntakeState.IDLE
@@ -428,13 +431,13 @@ class NatsIntake:
             self.standby.state.follow(replica.metadata.leader_epoch)
 
     def _on_listener_refusal(self) -> None:
-        """Start over when NATS refuses a subject or accepts it again. No alignment begins in between."""
+        """Reset the standby when NATS refuses a subject or accepts it again. It is not aligned in between."""
         if self.state is IntakeState.LISTENING and self.standby is not None:
             self.standby.reset()
             self.standby.state.follow(self.replica.metadata.leader_epoch)
 
     def _report_discarded(self) -> None:
-        """Report the messages that are older than those which a working leader has yet to replicate."""
+        """Report the held messages as lost when listening ends, unless replication lag can explain them."""
         standby = self.complete_standby
         period = None if standby is None else standby.buffer.forget_messages(standby.buffer.position)
         if period is not None and period[0] < self.replica.services.clock() - GAP_MARGIN:
@@ -443,7 +446,11 @@ class NatsIntake:
             )
 
     def prepare_removal(self) -> None:
-        """Forget what a purge or an erasure may remove from the log. Call this before the log hides it."""
+        """Drop held messages that a purge or an erasure may affect. Call this before the log hides them.
+
+        A standby that is not fully aligned is cleared, because it cannot tell an erased message from an
+        identical new one.
+        """
         if self.state is IntakeState.LISTENING and (standby := self.standby) is not None:
             standby.forget_duplicates()
             if standby.state.is_aligning or not standby.state.is_complete or standby.buffer.has_doubts:
@@ -466,7 +473,7 @@ class NatsIntake:
     # -- rejecting ---------------------------------------------------------------------------------------
 
     def reject(self, reason: Reason, cause: str) -> None:
-        """Refuse the queued messages and all later ones, if this replica leads or rejects already."""
+        """Refuse the queued messages and all later ones. This has no effect on a follower."""
         if self._sink is not None and self.state is not IntakeState.LISTENING:
             self._sink.readonly = True
             self._sink.refusal = reason, cause
@@ -500,7 +507,7 @@ class NatsIntake:
         self._transition(IntakeEvent.START, IntakeEvent.STARTED)
 
     async def start(self, committer: BatchCommitter, event: IntakeEvent, group: str) -> None:
-        """Subscribe as the leader, and keep messages back until `started`. The role may end meanwhile."""
+        """Subscribe as the leader, and hold back messages until `started`. The role may end meanwhile."""
         if event is IntakeEvent.START_MERGE:
             self.ensure_standby()
         if self.state is IntakeState.LISTENING and event is not IntakeEvent.START_MERGE:
@@ -519,14 +526,14 @@ class NatsIntake:
             self.begin_gap(self._stored_until(), _LOST_NATS)
 
     def started(self, handed_over: bytes, *, is_whole: bool) -> None:
-        """Go on after the messages of the predecessor. `is_whole` says that it has missed none of its own."""
+        """Store the old leader's held messages, and then our own. `is_whole` means that it missed none."""
         if self.state is IntakeState.MERGING and self.standby is not None:
             self._transition(IntakeEvent.STARTED)
             if handed_over:
                 self.standby.prepare_replay()
                 self.cancel_held(handed_over)
                 self.store_recovered(self.standby.take_older(is_whole=is_whole) + handed_over)
-        elif self.has_listeners:  # the messages of two members of a queue group have no order
+        elif self.has_listeners:  # only a listener knows the order across the two leaders
             self._transition(IntakeEvent.STARTED, IntakeEvent.FALL_BEHIND, before_queued=handed_over)
         else:
             self._transition(IntakeEvent.STARTED, before_queued=handed_over)
@@ -558,14 +565,14 @@ class NatsIntake:
             self._transition(event)
 
     def set_write_problem(self, problem: str) -> None:
-        """Let a leader that holds messages refuse the awaited ones for as long as it cannot write."""
+        """While a recovering leader cannot write, refuse the messages whose publishers will retry."""
         if self.state in HOLDING and self._sink is not None:
             if problem and not self._sink.readonly:
                 self._sink.refusal = Reason.UNKNOWN, problem
             self._transition(IntakeEvent.WRITE_FAILED if problem else IntakeEvent.WRITABLE)
 
     def cancel_held(self, messages: bytes) -> None:
-        """Let messages from another server, which are about to be stored, cancel those of the standby."""
+        """Cancel the standby's copies of `messages`, which come from another server and will be stored."""
         assert self.standby is not None, f"{self} recovers nothing"
         self.standby.buffer.noted_offset = self.replica.log.next_offset
         self._configure_sink(as_records=True)
@@ -583,7 +590,7 @@ class NatsIntake:
         self._report_refusals()
 
     def store_held_now(self) -> None:
-        """Store what this leader holds without asking a listener, because it is about to take no more."""
+        """Store the held messages without asking a listener, because this leader is about to stop storing."""
         standby = self.standby
         if standby is None or self.state not in HOLDING:
             return
@@ -597,13 +604,13 @@ class NatsIntake:
             self.recovered()
 
     def shrink_standby(self) -> None:
-        """Free what a leader's standby has kept for recovered messages that were still on their way."""
+        """Free the standby's entries for recognizing late copies of the recovered messages."""
         if self.standby is not None:
             self.standby.buffer.release(0)
             self._configure_sink()
 
     def _replay(self, messages: bytes, *, stop_at_failure: bool = False) -> None:
-        """Give messages in the NATS protocol to a leader's sink, and append them."""
+        """Pass messages, encoded in the NATS protocol, through the leader's sink and append them."""
         committer = self._committer
         generation = self.recovery_generation
         if not messages or committer is None:
@@ -642,7 +649,7 @@ class NatsIntake:
         return self.state in (IntakeState.STORING, IntakeState.TRANSFERRING) and self.is_subscribed
 
     def hand_over(self) -> EndedLeadership:
-        """Give up the subscriptions, whose sink goes on queueing messages for the next leader."""
+        """Detach and return the subscriptions. Their sink keeps queueing messages for the next leader."""
         subscriptions = self.subscriptions
         replica = self.replica
         assert subscriptions is not None, f"{self} receives no messages"
@@ -680,7 +687,7 @@ class NatsIntake:
         if self.state is IntakeState.STARTING:
             self._transition(IntakeEvent.STARTED)
         self.resume()
-        if self.coverage.open is None or not self.has_listeners:  # otherwise the next leader has more
+        if self.coverage.open is None or not self.has_listeners:  # otherwise a listener has more messages
             self.store_held_now()
         self._leave_gap()
         self.unsubscribe()

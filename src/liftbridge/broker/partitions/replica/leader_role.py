@@ -49,7 +49,7 @@ from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import Reason
 
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
-# The task that completes delayed batches stays for this many seconds, because the next batch may need it.
+# The timer task for delayed batches is kept for this many idle seconds, so that the next batch can reuse it.
 IDLE_TIMER_SECONDS = 1.0
 # Health problems from these sources are cleared when the leadership ends.
 _LEADER_PROBLEMS = (
@@ -148,7 +148,7 @@ class LeaderRole(ReplicaRole):
             self._start_replication()  # replicas were added
         if not self.ended:
             self._log.deduplication.purge(metadata.purged)
-            self.committer.complete_batch()  # the commit that it waits for may have become impossible
+            self.committer.complete_batch()  # it may be waiting for a commit that cannot happen
         if not self.ended and self._sink.readonly != metadata.readonly:
             self.committer.append()
             if metadata.readonly:
@@ -188,7 +188,7 @@ class LeaderRole(ReplicaRole):
         self._open_gap_if_deposed()
 
     def _open_gap_if_deposed(self) -> None:
-        """Open a gap for what NATS has given to a deposed leader in its load-balance group."""
+        """Open a gap if NATS may have sent the load-balance group's messages to this deposed leader."""
         replica = self._replica
         is_replaced = replica.metadata.leader not in ("", replica.services.replicator.broker)
         seconds = trio.current_time() - self.followed_at(frozenset())

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import time
 
-# How long a response of the source supports a lag of 0. The source is polled every second.
+# A lag of 0 is reported only for this long after the source's last response. The source is polled every
+# second.
 MAX_CONFIRMATION_AGE_NS = 5 * 10**9
 
 

@@ -78,7 +78,7 @@ class PartitionReplica:
 
     Arguments:
         is_named_leader: whether the metadata names this replica as the leader. The role changes later.
-        is_new: whether the partition was just created or resumed, so that no leader has come before.
+        is_new: whether the partition was just created or resumed, and so has no previous leader.
         replicates_only: whether the partition is paused, and its log is open only for replication.
         serves_as_leader: whether it leads with an open log, even if the partition is paused.
         is_final: whether the log will not grow any more. A mirror is read-only for publishers, but grows.
@@ -94,8 +94,8 @@ class PartitionReplica:
         predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
         intake: the NATS subscriptions, and what happens to their messages.
         was_opened: whether the log has been opened once, and so has been verified after any power loss.
-        cut_off: why clients must use another server, as the rest of a sentence about the partition. Empty
-            while they may stay.
+        cut_off: why clients must use another server, as a phrase that follows the partition's name in an
+            error. Empty if this server can serve them.
         closing, closed: whether `stop` was called, and whether the task has closed the log since.
     """
 
@@ -371,8 +371,10 @@ class PartitionReplica:
         return len(self.metadata.replicas) > 1 and self.metadata.is_candidate(self._broker)
 
     def has_contact_since(self, since: float) -> bool:
-        """Return whether this replica has had contact with all that could lead, at or after the time
-        `since`. It then needs no controller to know the leader."""
+        """Return whether this replica has been in contact with every possible leader since the time `since`.
+
+        If so, it knows the current leader without asking the controller.
+        """
         if (fetcher := self._fetcher) is not None:
             return fetcher.is_served and self.replica_log.rivals <= {fetcher.leader}
         return self.replica_log.followed_at >= since
@@ -442,8 +444,9 @@ class PartitionReplica:
         """Ask the controller to remove this replica from the ISR. `lost` means that it may have lost
         messages, so that it must not stay eligible either.
 
-        Without a loss, this does nothing if no other replica could lead, because the controller would only
-        elect this one again. A loss is always reported: a replica that is out of sync may have the messages.
+        If nothing was lost, this does nothing when no other replica could lead, because the controller would
+        only elect this one again. A loss is always reported: a replica that is out of sync may have the
+        messages.
         """
         if self.is_candidate if lost else (self.successors and self._broker in self.metadata.isr):
             self._services.replicator.withdraw(self.replica_log, lost=lost)
@@ -689,7 +692,7 @@ class PartitionReplica:
             leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 
     def _hands_over(self, broker: str, metadata: PartitionRecord) -> bool:
-        """Return whether the previous leader `broker` is alive and can hand over the messages that it holds.
+        """Return whether the previous leader `broker` is alive and can pass on the messages that it holds.
 
         A leader that has dropped out of the ISR was deposed, and may be unresponsive.
         """

@@ -118,7 +118,7 @@ class ReplicaLog(ReplicaProgress):
         sync_times, commit_times: when offsets were synced here, and committed here as the leader.
         erasures_before: how many erasures were complete on all replicas when this log was last empty.
         clean_before: `DeletionAgreement.clean` when this log was last empty.
-        recorded: the high watermark that the manifest has, or None if the log's entry is due anyway.
+        recorded: the high watermark that the manifest has, or None if the entry must be rewritten regardless.
         on_segment_full: called when an append begins a new segment. The cleaner sets it.
         outdated: whether the log is an old copy that may have erased or deleted messages (`replace_log`).
     """
@@ -256,7 +256,7 @@ class ReplicaLog(ReplicaProgress):
 
     @property
     def verdict(self) -> Verdict:
-        """What follows from the condition of the log. One that is not open counts as unusable."""
+        """What the log's condition permits (`verdict.py`). A log that is not open counts as unusable."""
         log = self._log
         broker = self.services.replicator.broker
         if log is None:
@@ -341,13 +341,13 @@ class ReplicaLog(ReplicaProgress):
 
     @property
     def may_have_missed_deletions(self) -> bool:
-        """Whether the log is an old copy that ends before deletions which the others may have removed."""
+        """Whether the log is so old that it may lack deletions which other replicas have since removed."""
         log = self.log
         end = max(self.high_watermark + 1, log.compacted_end, log.start_offset)
         return may_have_missed(self.metadata.deletions, end, self.clean_before)
 
     def replace_log(self, reason: str) -> None:
-        """Go offline, and copy the leader's log anew as soon as another replica is complete."""
+        """Go offline, and replace the log with the leader's as soon as another replica is complete."""
         self.outdated = True
         self.take_offline(PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False))
 
@@ -486,7 +486,7 @@ class ReplicaLog(ReplicaProgress):
         self.confirm(lambda is_leader: self.services.acks.enqueue(refusals) if is_leader else None)
 
     def confirm(self, callback: Callable[[bool], object]) -> None:
-        """Tell `callback` whether this replica certainly still leads, as soon as that is known."""
+        """Check that this replica still leads, and call `callback` with the result, possibly later."""
         if self.followed_at == math.inf:
             callback(True)
             return

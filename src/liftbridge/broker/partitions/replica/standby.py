@@ -1,4 +1,4 @@
-"""The standby of a replica: the no-ack messages that it has heard on NATS, matched with its log.
+"""The standby of a replica: the no-ack messages that it has received from NATS, matched with its log.
 
 A follower's standby holds what the log lacks, so that it is not lost with the leader. A leader's holds new
 messages while older ones are recovered. `core/replication/standby.py` has the rules, and `intake.py` owns the
@@ -21,9 +21,9 @@ from liftbridge.core.replication.standby import ListenerState
 from liftbridge.log import LogError, ReceivedBatches
 from liftbridge.native._wire import StandbyBuffer, StandbyMemory
 
-# How many of its newest messages a new leader examines for no-ack ones.
+# How many of the newest messages a new leader checks to find out whether the stream gets no-ack messages.
 EXAMINED_MESSAGES = 100
-# No leader gives up on an in-sync listener sooner, in seconds.
+# The minimum time for which a leader waits for an in-sync listener, in seconds.
 MIN_LISTENER_TIMEOUT = 10.0
 
 
@@ -31,14 +31,15 @@ class Standby:
     """The messages that one replica holds.
 
     Attributes:
-        is_for_no_ack: whether the stream gets no-ack messages. Otherwise this only serves a merge.
+        is_for_no_ack: whether the stream gets no-ack messages. If not, the standby exists only to merge the
+            messages of two leaders during a transfer.
         must_announce: whether this leader has stored a no-ack message since it last told the stream's
             replicas.
         alignment_generation: increases when this leader may have stored messages twice, or has skipped some.
         listeners: on a leader, when each replica last asked for a checkpoint.
-        complete_listeners: those of them that hold all that the log lacks.
+        complete_listeners: the listeners whose standbys are complete.
         fetched_at: on a follower, when its leader last fetched messages from it.
-        held_since: on a leader that holds messages, a time before all of them, in ns since the epoch.
+        held_since: on a leader, a time before the arrival of all held messages, in ns since the epoch.
     """
 
     def __init__(self, replica: ReplicaLog, memory: StandbyMemory) -> None:
@@ -65,7 +66,7 @@ class Standby:
         self.mark_incomplete()
 
     def mark_incomplete(self) -> None:
-        """Note that messages were missed, so that the buffer has to be aligned again."""
+        """Require a new alignment of the buffer, because it has missed messages."""
         self.state = ListenerState(self.buffer)
 
     def forget_duplicates(self) -> None:
@@ -74,8 +75,10 @@ class Standby:
     # -- on a follower
 
     def match(self, received: ReceivedBatches, count: int) -> bool:
-        """Match the last `count` of the leader's batches, as far as they were appended. Returns False if held
-        messages may have been removed from them."""
+        """Match the appended records of the leader's last `count` batches with the held messages.
+
+        Returns False if records are missing from the batches, because those may belong to held messages.
+        """
         log = self._replica.log
         numbers = range(received.number - count, received.number)
         has_gaps = any(received[each][1] - received[each][0] > received.records(each) for each in numbers)
@@ -93,13 +96,13 @@ class Standby:
         )
 
     def commit(self) -> tuple[int, int] | None:
-        """Forget what the high watermark has made unnecessary. Returns a period that the leader missed."""
+        """Drop the committed messages. Returns the period of any messages that the leader has missed."""
         missed = self.state.commit(self._replica.high_watermark + 1)
         self._covered_until = self.state.covered_until or self._covered_until
         return missed
 
     def take_covered_until(self) -> int | None:
-        """Return until when the previous leader has proven to store all messages, in ns since the epoch."""
+        """Return and clear the time, in ns, up to which the old leader has provably stored everything."""
         until = self._covered_until
         self._covered_until = None
         if until is None:
@@ -122,17 +125,18 @@ class Standby:
         return self.buffer.evicted > self._evicted_at_hold
 
     def prepare_replay(self) -> None:
-        """Make the unmatched messages exactly those that have to be stored."""
+        """Adjust the buffer so that its unmatched messages are exactly those that have to be stored."""
         self.forget_duplicates()
         if self.buffer.has_doubts:
             self.alignment_generation += 1
             self.buffer.repeat_newest()
 
     def take_older(self, *, is_whole: bool) -> bytes:
-        """Return what has to be stored before the messages of the predecessor, which were just noted.
+        """Remove and return the messages that must be stored before those that the old leader has sent.
 
-        If the predecessor's buffer `is_whole`, anything among them that only this replica has received was in
-        its uncommitted tail, and so goes first too.
+        The caller has just passed the old leader's messages to `NatsIntake.cancel_held`. If the old leader's
+        buffer is complete (`is_whole`), anything among them that only we received was in its uncommitted
+        tail. Replay that first too.
         """
         if not self.state.is_complete:
             return b""
@@ -145,7 +149,7 @@ class Standby:
 
 
 def ends_with_no_ack(replica: ReplicaLog) -> bool:
-    """Return whether the newest messages of a log include a no-ack one, if the page cache can tell."""
+    """Return whether a log's newest messages include a no-ack one. Reads only the page cache."""
     log = replica.log
     if log.start_offset == log.next_offset:
         return False

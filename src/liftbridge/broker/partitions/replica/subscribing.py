@@ -1,4 +1,4 @@
-"""Fits a replica's NATS subscriptions and their sink to its stream, and explains those that NATS refuses.
+"""Keeps a replica's NATS subscriptions and sink in line with its stream, and describes refused subjects.
 
 Tests: tests/system/server/test_server_subjects.py.
 """
@@ -46,7 +46,7 @@ def adjust(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> None:
 
 
 def listening_rules(replica: ReplicaLog) -> tuple[object, ...]:
-    """Return what determines which messages a listener has to hold. It starts over when that changes."""
+    """Return the settings that decide which messages a listener holds. It starts over when they change."""
     stream = replica.stream
     settings = replica.settings
     metadata = replica.metadata
@@ -63,7 +63,7 @@ def listening_rules(replica: ReplicaLog) -> tuple[object, ...]:
 
 
 def describe_refusals(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> tuple[str, str]:
-    """Return why NATS refuses the subject on which gRPC publishers depend, and why it refuses others.
+    """Return two texts: why NATS refuses the subject that gRPC publishers need, and why it refuses others.
 
     Those publishers need the partition's first subject and, with `nats-plain`, its private subject. Without
     that setting, the private subject is unused.
