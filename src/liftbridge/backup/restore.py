@@ -125,7 +125,8 @@ class RestoreDryRun:
         messages = list(map(current_form, messages))
         if stream.plan.stops_being_keyed:
             messages = list(map(without_append, messages))
-        partition, (selected, readable) = stream.partitions[number], stream.selection.of(number, messages)
+        partition = stream.partitions[number]
+        selected, readable = stream.selection.of(number, messages)
         for request in self._requests(stream, number, selected):
             await self._store(stream, number, request)
         partition.messages += len(readable)

@@ -51,7 +51,8 @@ class SocketConnection(NonBlockingSocket):
         Raises ssl.SSLError if it fails, and leaves the alert for the peer in `tls_output`. Raises another
         OSError if the connection breaks, or ends before this side has sent anything.
         """
-        self.tls_input, self.tls_output = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.tls_input = ssl.MemoryBIO()
+        self.tls_output = ssl.MemoryBIO()
         session = context.wrap_bio(self.tls_input, self.tls_output, server_hostname is None, server_hostname)
         begun = False
         while True:

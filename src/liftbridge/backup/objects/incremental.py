@@ -147,7 +147,8 @@ class _PartitionBackupChunker:
             stored.first_offset = first.offset
             stored.first_time = stored.newest_time = first.timestamp
         stored.newest_time = max(stored.newest_time, *[parse(each).timestamp for each in messages])
-        stored.last_offset, stored.last_checksum = offset_of(messages[-1]), zlib.crc32(messages[-1])
+        stored.last_offset = offset_of(messages[-1])
+        stored.last_checksum = zlib.crc32(messages[-1])
         stored.expires = min(filter(None, [stored.expires, *map(expiry_of, messages)]), default=0)
         stored.messages += len(messages)
         stored.checksum = checksum_of(messages, stored.checksum)

@@ -135,7 +135,8 @@ class ObjectStore:
         _check_variables(self._variables, self._provider)
         # If several endpoint variables are set, the last one in `endpoints` wins as the most specific.
         self._endpoint = next(filter(None, map(self._variables.get, self._provider.endpoints[::-1])), "")
-        self._hasty, self._patient = self._open(*_FAIL_FAST_LIMITS), self._open(*_RETRY_LIMITS)
+        self._hasty = self._open(*_FAIL_FAST_LIMITS)
+        self._patient = self._open(*_RETRY_LIMITS)
         self._answered = False
 
     def __str__(self) -> str:

@@ -102,7 +102,8 @@ class ConnectionService(BaseServerService):
             credentials=_credentials(config.nats, nats.urls),
             read_cycle=services.read_cycle,
         )
-        self.streams, self.acks = connect(purpose="streams"), connect(purpose="acks")
+        self.streams = connect(purpose="streams")
+        self.acks = connect(purpose="acks")
         self.publishes = connect(purpose="publishes")
         self._to_nats = (self.streams, self.acks, self.publishes)
         for connection in self._to_nats:

@@ -146,12 +146,10 @@ class RunningQueue:
         core.isolation.partition = fence.name.partition
         self._senders: dict[WorkerCallState, WorkResponseSender] = {}
         self._scope = trio.CancelScope()
-        self._to_read, self._to_write, self._to_poll, self._to_tick = (
-            AutoResetEvent(),
-            AutoResetEvent(),
-            AutoResetEvent(),
-            AutoResetEvent(),
-        )
+        self._to_read = AutoResetEvent()
+        self._to_write = AutoResetEvent()
+        self._to_poll = AutoResetEvent()
+        self._to_tick = AutoResetEvent()
         self._reading = False
         # The next wakeup times of the write and tick tasks. `_tick_at` is wall-clock time.
         self._write_at = self._tick_at = math.inf
@@ -409,7 +407,8 @@ class RunningQueue:
                 self,
                 removed - self._removed,
             )
-            self._removed, self._removed_at = removed, time.monotonic()
+            self._removed = removed
+            self._removed_at = time.monotonic()
 
     def _update_limit(self) -> None:
         core = self.core

@@ -118,7 +118,8 @@ class PartitionReplicator:
         metadata = partition.metadata
         epoch = self.broker_epoch
         if epoch != self._sessions_epoch:
-            self._sessions_epoch, self._sessions = epoch, sessions_of(epoch)
+            self._sessions_epoch = epoch
+            self._sessions = sessions_of(epoch)
         machine = FollowerStateMachine(
             self.broker,
             epoch,

@@ -61,7 +61,8 @@ class Topology:
         members = [each for each in brokers if each.state is not BrokerState.REMOVED]
         machines = {each.id: each.machine or f"broker {each.id}" for each in members}
         zones = {each.id: each.zone or f"machine {machines[each.id]}" for each in members}
-        self.zones, self.machines = FailureDomains(zones), FailureDomains(machines)
+        self.zones = FailureDomains(zones)
+        self.machines = FailureDomains(machines)
         self.unfit = {each.id for each in members if each.unfit}.union(unreachable)
         self._levels = [level for level in (self.zones, self.machines) if level.matters]
 

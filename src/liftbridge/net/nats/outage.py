@@ -45,7 +45,8 @@ class OutageLogger:
         self._waiting.add(connection)
         cause = frozenset(failures)  # connections may try the servers in different orders
         if cause != self._cause and now >= self._silent_until:
-            self._cause, self._silent_until = cause, now + self._backoff.next_delay()
+            self._cause = cause
+            self._silent_until = now + self._backoff.next_delay()
             logger.warning("no NATS yet, trying again: %s", "; ".join(failures))
 
     def over(self, connection: object) -> None:

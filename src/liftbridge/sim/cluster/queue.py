@@ -93,7 +93,8 @@ class SimulatedQueueLeader:
         self._role = self._replica.role
         self._fenced = self._burying = False
         self._connections: dict[WorkerCallState, WorkerConnection] = {}
-        self._to_store, self._from_store = OrderedPipe(queue, self.is_heard), OrderedPipe(queue, self.hears)
+        self._to_store = OrderedPipe(queue, self.is_heard)
+        self._from_store = OrderedPipe(queue, self.hears)
         self._fence = queue_state_pb2.Fence(
             name=queue_state_pb2.Name(stream="s", group="g"),
             stream_id=queue.where[0].bytes,

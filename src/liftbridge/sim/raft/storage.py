@@ -125,7 +125,8 @@ class RaftStorage:
         `died` is called when a write crashes the process, and `synced` with each batch of newly durable
         records.
         """
-        self.view, self.durable = JournalState(), JournalState()
+        self.view = JournalState()
+        self.durable = JournalState()
         self._disk = disk
         self._died = died
         self._synced = synced

@@ -108,14 +108,16 @@ class _PartitionWatchers:
         self._partition = partition
         self._on_empty = on_empty
         self._index = FilterIndex()
-        self._members, self._numbers = 0, count()
+        self._members = 0
+        self._numbers = count()
         self._sleeping: dict[Watcher, trio.lowlevel.Task] = {}
         self._next_offset = self._timestamp = 0  # the shared position
         self._restarts = 0  # counts resets of the position, which invalidate a read in progress
         self._report_queue: dict[Watcher, None] = {}  # the sleeping watchers that want reports
         self._reported_at = trio.current_time()
         self._reports_due = math.inf
-        self._scope, self._timer = trio.CancelScope(), trio.CancelScope()
+        self._scope = trio.CancelScope()
+        self._timer = trio.CancelScope()
         partition.waiters.on_change = self._wake_all
 
     def add(self, watcher: Watcher) -> int:
