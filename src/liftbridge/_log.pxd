@@ -76,7 +76,7 @@ cdef class LogAppender:
 
     cdef int64_t next_offset(self) noexcept
     cpdef int64_t append(self, BatchBuilder builder, uint64_t epoch=*) except -1
-    cpdef int _note_synced(self, int64_t offset, uint64_t written_bytes) except -1
+    cpdef int _advance_synced(self, int64_t offset, uint64_t written_bytes) except -1
 
 
 cdef enum:

@@ -167,13 +167,13 @@ def test_log_on_a_read_only_file_system_can_be_read(tmp_path, monkeypatch):
     log.writer.sync()
     flags = os.statvfs(tmp_path).f_flag
     monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_flag=flags | os.ST_RDONLY))
-    note_failed_write, active = log.writer._note_failed_write, log.segments.active
+    check_failed_write, active = log.writer._check_failed_write, log.segments.active
 
     def as_read_only(_, segment, error):
         error.errno = errno.EROFS
-        note_failed_write(segment, error)
+        check_failed_write(segment, error)
 
-    monkeypatch.setattr(type(log.writer), "_note_failed_write", as_read_only)
+    monkeypatch.setattr(type(log.writer), "_check_failed_write", as_read_only)
     with descriptor_replaced(active.fileno(), active.path, os.O_RDONLY):  # neither a write nor a cut works
         for _ in range(2):
             with pytest.raises(OSError) as caught:

@@ -435,7 +435,7 @@ def test_quotas_are_charged_together_or_not_at_all(owner):
     assert of_streams.available_at("orders", 0) == pytest.approx(700)
     # The call has waited for its turn, in which it may take a slice.
     messages.charge_at("ann", 1, 0)
-    call.meter.note_paid()
+    call.meter.mark_paid()
     assert call.feed(good * 6) == 2 * len(good)
     assert call.feed(good * 4) == 0
     assert (messages.available_at("ann", 0), of_streams.available_at("orders", 0)) == pytest.approx((-3, 500))

@@ -51,12 +51,12 @@ cdef class LatencyHistogram:
 
     def percentile(self, double percent):
         """Return a percentile in ns, rounded up to the end of its bucket, or 0 if the histogram is empty."""
-        cdef int64_t wanted = max(1, <int64_t> (percent * <double> self.total / 100.0 + 0.5))
+        cdef int64_t rank = max(1, <int64_t> (percent * <double> self.total / 100.0 + 0.5))
         cdef int64_t seen = 0
         cdef int i
         for i in range(BUCKETS):
             seen += self.counts[i]
-            if seen >= wanted:
+            if seen >= rank:
                 return min(highest(i), self.max)
         return self.max
 

@@ -270,7 +270,7 @@ class CompactionRun:
             walk = CompactionPass(segment, 0, clean)
             try:
                 while not walk.done:
-                    self.spend(walk.note(keys, clean, known))
+                    self.spend(walk.add_keys(keys, clean, known))
             except CorruptBatchError:
                 # The map may contain keys from the damaged part, so build a new map that ends before it.
                 self.damaged.add(sealed.base_offset)

@@ -70,7 +70,7 @@ def load_deduplication(state: LogState) -> list[DamagedLogRange]:
         return not segment.holes
 
     files: list[SealedSegment | LogSegment] = [*segments.sealed, segments.active]
-    deduplication.note_removed(segments.start, segments.active.created)
+    deduplication.record_removed(segments.start, segments.active.created)
     for sealed, next_segment in zip(segments.sealed, files[1:], strict=True):
         summary = sealed.summary
         is_recent = summary.last_timestamp >= min(ids_since, numbers_since)
@@ -78,15 +78,17 @@ def load_deduplication(state: LogState) -> list[DamagedLogRange]:
         if is_recent and summary.attributes & (ATTRIBUTE_MESSAGE_IDS | ATTRIBUTE_NUMBERS):
             complete = learn(sealed.open, partial(sealed.open, believe_index=False))
         if summary.count < sealed.next_offset - sealed.base_offset:
-            deduplication.note_removed(sealed.next_offset, next_segment.created)
+            deduplication.record_removed(sealed.next_offset, next_segment.created)
         elif summary.count:
-            deduplication.note_stored_by(summary.first_timestamp)
+            deduplication.limit_removal_time(summary.first_timestamp)
         if not complete:
             # The segment is damaged, so its last messages and their timestamps may be lost. Use the latest
             # time at which they can have been stored.
             end = max(segments.stored_until(sealed, state.shared.clock), summary.last_timestamp + 1)
             deduplication.complete_since = max(deduplication.complete_since, end)
-    deduplication.note_stored_by(min(now, segments.active.first_timestamp) if segments.active.count else now)
+    deduplication.limit_removal_time(
+        min(now, segments.active.first_timestamp) if segments.active.count else now
+    )
     if not learn(lambda: segments.active, partial(rescan_active, segments.active)):
         deduplication.complete_since = max(now, newest + 1)
     return damage

@@ -379,7 +379,7 @@ class LogMaintenance:
                 state.failed = error
                 state.promise.is_frozen = True
                 raise
-            state.deduplication.note_removed(offset, fresh.created)
+            state.deduplication.record_removed(offset, fresh.created)
             writer.replace_segments((), fresh)
             state.replacements += 1
 

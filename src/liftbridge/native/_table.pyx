@@ -185,7 +185,9 @@ cdef class ArrowBatchBuilder:
         return slice_t(<const uint8_t*>PyBytes_AS_STRING(data), len(data))
 
     cdef _prepare(self, column* c, str name, column_kind kind, size_t children, bint nullable):
-        c.name, c.kind, c.nullable = <const char*>self._keep(name.encode()).at, kind, nullable
+        c.name = <const char*>self._keep(name.encode()).at
+        c.kind = kind
+        c.nullable = nullable
         c.validity.failed = c.offsets.failed = c.values.failed = &self.table.failed
         c.children = <column*>_zeros(children, sizeof(column))
         c.child_count = children

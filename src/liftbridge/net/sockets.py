@@ -80,11 +80,11 @@ class SocketConnection(NonBlockingSocket):
         if self.session is not None and self.tls_input.pending and not self.at_eof:
             with self.read_cycle:
                 reader()
-        if reader.wanted and not self.at_eof:
+        if reader.wants_more and not self.at_eof:
             await read_ready(self.fd, reader, self.read_cycle)
-        if reader.wanted and self.error is not None:
+        if reader.wants_more and self.error is not None:
             raise self.error
-        return not reader.wanted
+        return not reader.wants_more
 
     async def receive(self) -> bytes:
         """Return the next data of a handshake, or b"" at the end of the stream. Raises OSError."""

@@ -17,15 +17,15 @@ class SyncProgress:
     """The progress of one or more blocking jobs."""
 
     def __init__(self) -> None:
-        self.noted_at = time.perf_counter()
+        self.advanced_at = time.perf_counter()
 
     def record(self) -> None:
-        self.noted_at = time.perf_counter()
+        self.advanced_at = time.perf_counter()
 
     @property
     def seconds(self) -> float:
         """The time since the last progress."""
-        return time.perf_counter() - self.noted_at
+        return time.perf_counter() - self.advanced_at
 
     @contextmanager
     def counting(self) -> Iterator[None]:

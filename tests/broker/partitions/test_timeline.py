@@ -16,7 +16,7 @@ SHARED_ENTRIES = 1 << 20
 def filled(moves):
     line = OffsetTimeline()
     for end in range(1, moves + 1):
-        line.note(end, end)
+        line.record(end, end)
     return line
 
 
@@ -30,7 +30,7 @@ def test_time_is_that_of_the_move_or_unknown(seed):
             times = (times + [UNKNOWN] * 9)[:end]
         else:
             count = chance.randrange(1, 4)
-            line.note(len(times) + count, now)
+            line.record(len(times) + count, now)
             times += [now] * count
             assert line.time_of(len(times) - count) == now
         assert all(line.time_of(offset) in (time, UNKNOWN) for offset, time in enumerate(times))

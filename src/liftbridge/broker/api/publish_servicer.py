@@ -354,7 +354,7 @@ class PublishServicer(api_grpc.APIServicer):
         if call.obstacle is PublishWaitReason.QUOTA_EXCEEDED:
             assert self._quotas.publishing is not None and call.meter is not None
             await self._quotas.publishing.take(context, call.meter.due, message.ByteSize())
-            call.meter.note_paid()
+            call.meter.mark_paid()
         elif call.obstacle is PublishWaitReason.ACK_INBOX_UNCHECKED:
             assert isinstance(message, api_pb2.PublishRequest), "an append names no ack inbox"
             self._inboxes.check(message.ackInbox, context)
@@ -488,7 +488,7 @@ class PublishServicer(api_grpc.APIServicer):
         if call.obstacle is PublishWaitReason.QUOTA_EXCEEDED:
             assert call.meter is not None
             await pace.take(call.meter.due, call.blocked[2])
-            call.meter.note_paid()
+            call.meter.mark_paid()
             return None
         try:
             await self._obstacles.wait(call, request.outlet.connection)

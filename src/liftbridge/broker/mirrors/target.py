@@ -100,7 +100,7 @@ class MirrorWriter:
         if messages and messages[-1].offset >= self.next_offset:
             await self._begin_at(messages[0].offset)
             append_copies(self._leading, self._data.log, messages)
-            self._data.received.note(messages[-1].timestamp)
+            self._data.received.record(messages[-1].timestamp)
             self._uncommitted += size
             self.appended_at = trio.current_time()
 

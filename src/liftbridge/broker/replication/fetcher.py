@@ -157,7 +157,7 @@ class ReplicaFetcher(BatchReceiver):
         self._log_rejection(reason)
         self._spawn(self._begin_later)
 
-    def _note_failed_append(self, error: Exception) -> None:
+    def _report_failed_append(self, error: Exception) -> None:
         if self.partition.log.failed is not None:
             self.partition.fail(f"the log failed: {error}")
         else:

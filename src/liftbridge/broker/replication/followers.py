@@ -287,7 +287,7 @@ class LedPartitionRegistry(SendCycle):
             proposals = []
             async for followers in in_slices(candidates):
                 with isolated(followers.partition):
-                    followers.note_followers()
+                    followers.record_live_links()
                     change = followers.machine.propose(now)
                     if change is not None:
                         proposals.append((followers, change))
@@ -364,7 +364,7 @@ class PartitionFollowerTracker(FollowerSessions):
                 session.partition, LogStartAheadResponse(self.machine.epoch, session.number, start)
             )
 
-    def note_followers(self) -> None:
+    def record_live_links(self) -> None:
         """Record which followers have live links."""
         for follower, session in self._sessions.items():
             self.machine.record_followed(follower.link.broker, session.number, follower.link.followed_at)

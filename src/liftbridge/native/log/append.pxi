@@ -70,7 +70,7 @@ cdef class LogAppendState:
 cdef class LogAppender:
     """The fast path of appending to a log and syncing it.
 
-    The subclass defines `_make_room`, `_appendable`, `_roll_full`, `_note_failed_write` and `_fail`.
+    The subclass defines `_make_room`, `_appendable`, `_roll_full`, `_check_failed_write` and `_fail`.
     """
 
     def __init__(self, LogAppendState state not None):
@@ -117,7 +117,7 @@ cdef class LogAppender:
                 if keys is not None:
                     keys.step_pending(builder, offset, KEYS_UNDO)
                 if isinstance(error, OSError):
-                    self._note_failed_write(active, error)
+                    self._check_failed_write(active, error)
                 raise
             self._written_bytes += builder.length
             return offset
@@ -153,11 +153,11 @@ cdef class LogAppender:
                 try:
                     if received.infos[at].base_offset > active.next_offset:
                         active.append_gap(received.infos[at].base_offset)
-                        known.note_removed(active.next_offset, time.time_ns())
+                        known.record_removed(active.next_offset, time.time_ns())
                     stop = end_of_write(state, received, at)
                     append_whole_batches(active, received, at, stop, self._opener)
                 except OSError as error:
-                    self._note_failed_write(active, error)
+                    self._check_failed_write(active, error)
                     raise
                 finally:
                     self._written_bytes += active.end - before
@@ -194,12 +194,12 @@ cdef class LogAppender:
             if error:
                 self._fail(OSError(error, os.strerror(error)))
             with state.lock:
-                self._note_synced(self.syncing_offset, self.syncing_bytes)
+                self._advance_synced(self.syncing_offset, self.syncing_bytes)
             return self.synced_offset
         finally:
             self.sync_lock.release()
 
-    cpdef int _note_synced(self, int64_t offset, uint64_t written_bytes) except -1:
+    cpdef int _advance_synced(self, int64_t offset, uint64_t written_bytes) except -1:
         self.synced_offset = (<LogAppendState> self._state).active.synced_offset = offset
         self._synced_bytes = written_bytes
         return 0

@@ -15,7 +15,8 @@ cdef class ClockSkewPeriodTable:
         cdef int i
         if len(errors) > CLOCK_ERRORS_MAX:
             raise ValueError(f"too many clock errors: {len(errors)}, the limit is {CLOCK_ERRORS_MAX}")
-        self.known.count, self.known.confirmed = <int>len(errors), INT64_MAX
+        self.known.count = <int>len(errors)
+        self.known.confirmed = INT64_MAX
         for i in range(self.known.count):
             self.known.errors[i].first, self.known.errors[i].last, self.known.errors[i].behind = errors[i]
 

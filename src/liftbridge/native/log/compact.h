@@ -143,7 +143,7 @@ static const char *group_read_for(record_group *group, const key_map *map, const
  * above `limit` or the map is full, *stop is set to the offset at which adding stopped. Returns NULL, or an error
  * message if the batch is invalid.
  */
-static const char *keys_note(key_map *map, const uint8_t *records, const batch_info *info, int64_t first,
+static const char *keys_add_batch(key_map *map, const uint8_t *records, const batch_info *info, int64_t first,
                              int64_t limit, int64_t *stop)
 {
     const char *reason;

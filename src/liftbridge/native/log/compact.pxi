@@ -35,7 +35,7 @@ cdef extern from "native/log/compact.h" nogil:
         uint16_t attributes
 
     uint64_t c_siphash13 "siphash13"(const uint64_t* secret, const uint8_t* data, size_t length)
-    const char* keys_note(
+    const char* keys_add_batch(
         key_map* keys, const uint8_t* records, const batch_info* info, int64_t first, int64_t limit, int64_t* stop)
     const char* survivors_copy(
         const key_map* keys, const compaction_rules* rules, const uint8_t* records, const batch_info* info,
@@ -74,13 +74,13 @@ cdef class CompactionKeyMap:
 
     def __cinit__(self, uint64_t memory_bytes, uint64_t records, const uint8_t[::1] secret not None):
         cdef uint64_t most = memory_bytes // sizeof(key_slot)
-        cdef uint64_t wanted = (records + 1) * 4 // 3 + 2
+        cdef uint64_t slots = (records + 1) * 4 // 3 + 2
         if most < 2:
             raise ValueError(f"{memory_bytes} bytes of memory are too few for compaction's key map")
         if secret.shape[0] != sizeof(self.keys.secret):
             raise ValueError("the hash secret must be 16 bytes long")
         memcpy(self.keys.secret, &secret[0], sizeof(self.keys.secret))
-        self.keys.capacity = <uint32_t>min(most, wanted, <uint64_t>UINT32_MAX)
+        self.keys.capacity = <uint32_t>min(most, slots, <uint64_t>UINT32_MAX)
         self.keys.room = max(self.keys.capacity // 4 * 3, <uint32_t>1)
         self.keys.slots = <key_slot*>calloc(self.keys.capacity, sizeof(key_slot))
         if self.keys.slots == NULL:
@@ -289,7 +289,7 @@ cdef class CompactionPass:
             _raise_for(&self.w, self.segment.path)
         return self.position - start
 
-    def note(self, CompactionKeyMap keys not None, int64_t first, int64_t limit):
+    def add_keys(self, CompactionKeyMap keys not None, int64_t first, int64_t limit):
         """Read the next batches, and add the keys of the records in [`first`, `limit`) to `keys`."""
         cdef uint64_t start = self.position
         cdef batch_info info
@@ -304,15 +304,15 @@ cdef class CompactionPass:
                 records = self._next(&info, &batch)
                 if records == NULL:
                     break
-                reason = keys_note(&keys.keys, records, &info, first, limit, &self.stopped)
+                reason = keys_add_batch(&keys.keys, records, &info, first, limit, &self.stopped)
                 if reason != NULL:
                     window_bad(&self.w, self.position, reason)
                     break
                 if self._pass(&info, start) or self.stopped >= 0:
                     break
-        return self._finish_note(start)
+        return self._end_key_step(start)
 
-    cdef object _finish_note(self, uint64_t start):
+    cdef object _end_key_step(self, uint64_t start):
         cdef uint64_t size = self._end_step(start)
         if self.stopped >= 0:
             self.position = self.w.end

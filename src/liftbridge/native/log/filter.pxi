@@ -39,7 +39,8 @@ cdef class RecordFilter(FilterRules):
         self.offsets = offsets
         self.state.offsets = NULL
         if offsets is not None:
-            self.state.offsets, self.state.offset_count = <int64_t*> &offsets[0], offsets.shape[0]
+            self.state.offsets = <int64_t*> &offsets[0]
+            self.state.offset_count = offsets.shape[0]
 
     @property
     def deleted(self):

@@ -80,7 +80,7 @@ cdef class FlushScheduler:
     cpdef _begin(self, list logs):
         """Start a flush while none is running. Raises RuntimeError if no worker thread can be started."""
         cdef list descriptors = [], rest = []
-        self._flush_began = self.progress.noted_at = time.perf_counter()
+        self._flush_began = self.progress.advanced_at = time.perf_counter()
         self._files_taken = min(len(logs), PARALLEL_SYNCS_COUNT)  # these begin at once
         for log in logs:
             if self._thread is None or (descriptor := log.begin_sync()) is None:

@@ -298,7 +298,9 @@ cdef class _BatchScan:
     cdef const uint8_t* records
 
     def __cinit__(self, LogSegment segment not None, int64_t offset, int64_t limit=INT64_MAX):
-        self.segment, self.first, self.limit = segment, max(offset, segment.base_offset), limit
+        self.segment = segment
+        self.first = max(offset, segment.base_offset)
+        self.limit = limit
         self.bodies = _SegmentReadContext(segment.codec)
         segment._readable_until(segment._readable_until(self.first, INT64_MAX), INT64_MAX)  # raises for any hole
         segment._open_window(&self.w, segment.end, WINDOW_AHEAD, False, self.bodies)

@@ -34,7 +34,7 @@ cdef extern from "native/log/message_ids.h" nogil:
     void ids_purge(known_ids* ids, int64_t offset)
     void ids_expire(known_ids* ids, int64_t now)
     int ids_merge(known_ids* ids, const id_table* other)
-    void ids_note(known_ids* ids, const message_id* message, int64_t offset, int64_t timestamp)
+    void ids_add(known_ids* ids, const message_id* message, int64_t offset, int64_t timestamp)
 
 cdef extern from "native/log/producers.h" nogil:
     ctypedef struct known_producers:
@@ -133,13 +133,13 @@ cdef class DeduplicationState:
     def complete_since(self, int64_t since):
         producers_complete_since(<known_producers*> self.producers, since)
 
-    def note_removed(self, int64_t end, int64_t until):
-        """Note that messages below the offset `end`, stored by the time `until`, were removed before they were seen."""
+    def record_removed(self, int64_t end, int64_t until):
+        """Record that unseen messages below the offset `end`, stored by the time `until`, were removed."""
         (<known_producers*> self.producers).removed_end = end
         (<known_producers*> self.producers).removed_until = until
 
-    def note_stored_by(self, int64_t timestamp):
-        """Note that all removed messages were stored by this time."""
+    def limit_removal_time(self, int64_t timestamp):
+        """Record that all removed messages were stored by this time."""
         producers_stored_by(<known_producers*> self.producers, timestamp)
 
     def next_number(self, uint64_t producer) -> int:
@@ -203,10 +203,10 @@ cdef class DeduplicationState:
         return ids_find(<known_ids*> self.ids, &found, now) if found.length else NO_ID
 
     cdef bint precede(self, const uint8_t* data, size_t length, int64_t offset) noexcept nogil:
-        cdef message_id wanted
-        wanted.data = data
-        wanted.length = length
-        return ids_precede(<known_ids*> self.ids, &wanted, offset)
+        cdef message_id candidate
+        candidate.data = data
+        candidate.length = length
+        return ids_precede(<known_ids*> self.ids, &candidate, offset)
 
     cdef const uint8_t* newest(self, int64_t offset, size_t* length) noexcept nogil:
         cdef message_id found = ids_newest(<known_ids*> self.ids, offset)
@@ -218,7 +218,7 @@ cdef class DeduplicationState:
         int64_t timestamp,
     ) noexcept nogil:
         cdef message_id found = scoped_id(headers, length, key, key_length)
-        ids_note(<known_ids*> self.ids, &found, offset, timestamp)
+        ids_add(<known_ids*> self.ids, &found, offset, timestamp)
 
     cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil:
         return producers_find(<known_producers*> self.producers, producer, number)
@@ -235,10 +235,10 @@ cdef class DeduplicationState:
         producers_pass(<known_producers*> self.producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), now)
 
 
-cdef int note_removals(DeduplicationState known, const batch_info* info) except -1:
-    """Note whether the newest batch of a log lacks records."""
+cdef int record_removals(DeduplicationState known, const batch_info* info) except -1:
+    """Record whether the newest batch of a log lacks records."""
     if info.count < batch_next(info) - info.base_offset:
-        known.note_removed(batch_next(info), time.time_ns())
+        known.record_removed(batch_next(info), time.time_ns())
     elif info.count:
         producers_stored_by(<known_producers*> known.producers, info.base_timestamp)
     return 0

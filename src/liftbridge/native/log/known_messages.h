@@ -28,7 +28,7 @@ static const char *known_learn(known_ids *ids, known_producers *producers, const
         if (ref.flags & RECORD_LINKED && ref.flags & RECORD_HAS_KEY && load_u32(key_header + 8))
             id.scope = load_u64(key_header);
         if (id.length)
-            ids_note(ids, &id, offset, timestamp);
+            ids_add(ids, &id, offset, timestamp);
         if (producers == NULL || !(ref.flags & RECORD_NUMBERED))
             continue;
         uint64_t producer = load_u64(ref.payload - RECORD_NUMBER_HEADER), place = load_u64(ref.payload - 8);

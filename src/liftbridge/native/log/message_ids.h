@@ -190,9 +190,9 @@ static int id_begin(id_table *table)
 static int id_chunk(id_table *table)
 {
     uint32_t number = table->first + table->count, from = table->first >> ID_CHUNK_BITS;
-    uint32_t wanted = (number >> ID_CHUNK_BITS) - from + 1; /* chunk numbers wrap around at 2^22 */
-    wanted &= (1u << (32 - ID_CHUNK_BITS)) - 1;
-    if (wanted > table->chunk_slots) {
+    uint32_t chunks_needed = (number >> ID_CHUNK_BITS) - from + 1; /* chunk numbers wrap around at 2^22 */
+    chunks_needed &= (1u << (32 - ID_CHUNK_BITS)) - 1;
+    if (chunks_needed > table->chunk_slots) {
         uint32_t slots = 2 * table->chunk_slots;
         id_entry **grown = calloc(slots, sizeof *grown);
         if (grown == NULL)
@@ -385,7 +385,7 @@ static int ids_merge(known_ids *ids, const id_table *other)
 }
 
 /* Adds the id of the newest message. If the table is full, the oldest ids are evicted. */
-static void ids_note(known_ids *ids, const message_id *id, int64_t offset, int64_t timestamp)
+static void ids_add(known_ids *ids, const message_id *id, int64_t offset, int64_t timestamp)
 {
     id_table *table = &ids->table;
     uint64_t hash = id_hash(id);

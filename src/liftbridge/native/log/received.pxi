@@ -131,7 +131,7 @@ cdef class ReceivedBatches:
         assert stop <= self.number
         for at in range(first, stop):
             info = &self.infos[at]
-            note_removals(known, info)
+            record_removals(known, info)
             if keys is None and not info.attributes & kinds:
                 continue
             records = self.at(at) + BATCH_HEADER

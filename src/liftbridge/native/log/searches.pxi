@@ -153,7 +153,7 @@ def restore_deduplication(
     cdef uint16_t kinds
     cdef int64_t since = min(ids_since, numbers_since)
     cdef _SegmentReadContext bodies = _SegmentReadContext(segment.codec)
-    cdef bint has_gaps = segment.count != segment.next_offset - segment.base_offset
+    cdef bint has_gaps = <int64_t>segment.count != segment.next_offset - segment.base_offset
     if not segment.attributes & (BATCH_IDS | BATCH_NUMBERS) and not has_gaps:
         return
     segment._open_window(&w, segment.end, WINDOW_AHEAD, False, bodies)
@@ -161,13 +161,14 @@ def restore_deduplication(
         for entry in range(segment.index.count):
             if entry + 1 < segment.index.count and segment.index.entries[entry + 1].before < since:
                 continue
-            position, stop = segment._begin_at(&w, entry), segment._stop_of(entry)
+            position = segment._begin_at(&w, entry)
+            stop = segment._stop_of(entry)
             while position < stop:
                 with nogil:
                     batch = window_batch(&w, position, &info)
                 if batch == NULL or not window_follows(&w, position, &info):
                     _raise_for(&w, segment.path)
-                note_removals(known, &info)
+                record_removals(known, &info)
                 kinds = BATCH_IDS if info.max_timestamp >= ids_since else 0
                 if info.max_timestamp >= numbers_since:
                     kinds |= BATCH_NUMBERS

@@ -131,8 +131,8 @@ static inline int block_is_full(const summary_block *b)
 /* Writes the block to b->bytes, and returns its size. */
 static size_t block_finish(summary_block *b, int64_t next_offset)
 {
-    size_t wanted = b->count * SUMMARY_BITS / 8 + 64, allowed = b->stored / 10;
-    uint32_t size = (uint32_t)(wanted < allowed ? wanted : allowed);
+    size_t ideal = b->count * SUMMARY_BITS / 8 + 64, allowed = b->stored / 10;
+    uint32_t size = (uint32_t)(ideal < allowed ? ideal : allowed);
     size = b->overflows ? 0 : (size < SUMMARY_BLOOM_MAX ? size : SUMMARY_BLOOM_MAX) / 8 * 8;
     uint8_t *bloom = b->bytes + SUMMARY_HEADER;
     store_u64(b->bytes, (uint64_t)next_offset);

@@ -11,6 +11,11 @@ cdef enum:
     MAX_SERVED_BYTES = 65536
 
 
+cpdef bint may_be_read(partition, bint replica) except -1:
+    """Return whether this server may serve a reader of a partition. With `replica`, a follower may too."""
+    return not partition.cut_off and (partition.readable if replica else partition.serves_as_leader)
+
+
 cdef class CommitCallbacks:
     """The base of `CommitWaiters`, which defines `_wake_task`."""
 
@@ -54,9 +59,7 @@ cdef class TailSender:
         partition = self._partition
         replica = partition.replica_log
         # In these cases the subscription ends, and its task has to send the reason.
-        if partition.cut_off or partition.is_final:
-            return False
-        if not (partition.readable if self.may_follow else partition.serves_as_leader):
+        if partition.is_final or not may_be_read(partition, self.may_follow):
             return False
         if (log := replica._log) is None or self.offset < max(log.start_offset, partition.metadata.purged):
             return False  # messages were removed, and the task reports the gap

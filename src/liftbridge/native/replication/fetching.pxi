@@ -5,7 +5,7 @@
 
 
 cdef class BatchReceiver:
-    """The base of `ReplicaFetcher`, which defines `_act`, `_reject` and `_note_failed_append`."""
+    """The base of `ReplicaFetcher`, which defines `_act`, `_reject` and `_report_failed_append`."""
 
     cdef readonly object partition, _log, _listener, _server
     cdef readonly FollowerSteadyState machine
@@ -47,7 +47,7 @@ cdef class BatchReceiver:
         try:
             self._log.writer.append_batches(received, count)
         except (OSError, LogError) as error:
-            (<object> self)._note_failed_append(error)
+            (<object> self)._report_failed_append(error)
             return
         finally:  # after an error, some of the batches may be in the log
             if self._listener.standby is not None and not self._stopped:

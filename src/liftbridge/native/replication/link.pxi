@@ -26,7 +26,8 @@ cdef class FollowerLinkEnd:
     def __init__(self, LinkOutput output not None, int64_t window, int64_t max_payload):
         self.link_output = output
         self.max_payload = max_payload
-        self.codec, self.receipts = FollowerCodec(), FlowCreditReturner(window)
+        self.codec = FollowerCodec()
+        self.receipts = FlowCreditReturner(window)
 
     cpdef send(self, LinkedPartition partition, FetchPosition fetch):
         """Send a partition's fetch position, together with the other reports of this read cycle."""
@@ -93,7 +94,8 @@ cdef class LeaderLinkEnd:
     def __init__(self, LinkOutput output not None, str broker not None, int64_t window, int64_t quantum):
         self.link_output = output
         self.broker = broker
-        self.codec, self.turns = LeaderCodec(broker), CreditScheduler(window, quantum)
+        self.codec = LeaderCodec(broker)
+        self.turns = CreditScheduler(window, quantum)
         self.followed_at = self.sent_clock = -INFINITY
 
     cpdef send(self, LinkedPartition partition, answer):

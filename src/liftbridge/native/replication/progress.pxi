@@ -52,7 +52,7 @@ cdef class FollowerProgress:
             return not self.renewed(fetch)
         return self.verified and fetch.next_offset < self.next_offset
 
-    cdef void note_fetch(self, FetchPosition fetch, double now) noexcept:
+    cdef void record_fetch(self, FetchPosition fetch, double now) noexcept:
         self.broker_epoch = fetch.broker_epoch
         self.session = fetch.session
         self.last_fetch = now
@@ -60,7 +60,7 @@ cdef class FollowerProgress:
 
     cdef void record_divergence(self, FetchPosition fetch, double now) noexcept:
         """Record that the follower's log diverges from the leader's, and mark its position as unverified."""
-        self.note_fetch(fetch, now)
+        self.record_fetch(fetch, now)
         self.verified = False
         self.mark_offset = NO_MARK
 
@@ -70,12 +70,12 @@ cdef class FollowerProgress:
             self.sent_offset = fetch.next_offset
             self.sent_epoch = fetch.last_epoch
             self.mark_offset = NO_MARK
-        self.note_fetch(fetch, now)
+        self.record_fetch(fetch, now)
         self.verified = True
         self.next_offset = fetch.next_offset
         self.synced_offset = min(fetch.synced_offset, fetch.next_offset)
         self.log_start = fetch.log_start
-        self.note_caught_up(end, self.position(durable), now)
+        self.update_caught_up(end, self.position(durable), now)
 
     def followed(self, double since, int64_t end, bint durable) -> None:
         """Record that the replica still followed this leader, whose log ends at `end`, at time `since`."""
@@ -83,7 +83,7 @@ cdef class FollowerProgress:
         if self.position(durable) >= end:
             self.last_caught_up = max(self.last_caught_up, since)
 
-    cdef void note_caught_up(self, int64_t end, int64_t position, double now) noexcept:
+    cdef void update_caught_up(self, int64_t end, int64_t position, double now) noexcept:
         """Update `last_caught_up`.
 
         Under load the leader's log grows constantly, so even a follower that keeps up never reports its current end.

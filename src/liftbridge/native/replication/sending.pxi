@@ -134,7 +134,7 @@ cdef class BatchSender:
 cdef class FollowerSessions:
     """The fetch sessions of one partition in one leader epoch. The base of `PartitionFollowerTracker`.
 
-    The subclass defines `note_followers`.
+    The subclass defines `record_live_links`.
     """
 
     cdef readonly SendCycle _led
@@ -213,7 +213,7 @@ cdef class FollowerSessions:
         if now >= self._led.lease.until:
             # The lease from the controller has expired. Acks are still safe if every replica that could be elected has
             # recently followed this leader, so refresh when each follower was last seen.
-            (<object> self).note_followers()
+            (<object> self).record_live_links()
             if self.partition.role.acks_wait:
                 self._led._awaiting_lease[self] = None
         return self.machine.acks(self._led.lease, now)

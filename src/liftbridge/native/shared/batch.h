@@ -474,8 +474,8 @@ static const char *batch_records(const uint8_t *records, const batch_info *info,
     return NULL;
 }
 
-/* The offset of the first record with a timestamp of at least `wanted`. -1 for none, -2 for an invalid record. */
-static int64_t batch_first_since(const uint8_t *records, const batch_info *info, int64_t wanted)
+/* The offset of the first record with a timestamp of at least `since`. -1 for none, -2 for an invalid record. */
+static int64_t batch_first_since(const uint8_t *records, const batch_info *info, int64_t since)
 {
     const uint8_t *p = records, *end = records + info->raw_length;
     record_ref ref;
@@ -486,7 +486,7 @@ static int64_t batch_first_since(const uint8_t *records, const batch_info *info,
         p = record_check(p, end, &delta, &timestamp, &ref);
         if (p == NULL)
             return -2;
-        if (timestamp >= wanted)
+        if (timestamp >= since)
             return info->base_offset + delta;
     }
     return -1;

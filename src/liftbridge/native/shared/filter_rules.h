@@ -142,10 +142,10 @@ static inline int header_find(const filter_headers *headers, const filter_text *
 static inline int headers_pass(const filter_rules *filter, const filter_headers *headers)
 {
     for (size_t i = 0; i < filter->names.count; i++) {
-        const filter_text *wanted = &filter->values.texts[i];
+        const filter_text *expected = &filter->values.texts[i];
         stored_field value = {0, NULL, 0};
         if (!header_find(headers, &filter->names.texts[i], &value) ||
-            (wanted->data != NULL && !text_is(wanted, value.data, value.length)))
+            (expected->data != NULL && !text_is(expected, value.data, value.length)))
             return 0;
     }
     return 1;

@@ -23,7 +23,9 @@ cdef class PartitionScanCursor:
         self, int64_t first, int64_t last, int64_t since=INT64_MIN, int64_t until=INT64_MAX,
         size_t max_message_bytes=UINT32_MAX,
     ):
-        self.next_offset, self.first_taken, self.last = first, -1, min(last, INT64_MAX - 1)
+        self.next_offset = first
+        self.first_taken = -1
+        self.last = min(last, INT64_MAX - 1)
         self.since = since
         self.until = until
         self.limit = max_message_bytes

@@ -54,10 +54,12 @@ cdef int _fill(stream_state* state, ArrowArray* out) noexcept with gil:
             rows.export(out)
         return 0
     except KeyboardInterrupt:
-        state.status, state.error = EINTR, strdup(b"reading the table was interrupted")
+        state.status = EINTR
+        state.error = strdup(b"reading the table was interrupted")
     except BaseException as error:
         text = f"{type(error).__name__}: {error}".encode(errors="backslashreplace")
-        state.status, state.error = ENOMEM if isinstance(error, MemoryError) else EIO, strdup(text)
+        state.status = ENOMEM if isinstance(error, MemoryError) else EIO
+        state.error = strdup(text)
     _end(state, state.status == EINTR)
     return state.status
 

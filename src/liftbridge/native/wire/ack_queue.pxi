@@ -56,7 +56,9 @@ cdef class AckEncoder:
         cdef const uint8_t* text = NULL
         cdef size_t text_length = 0, commit
         if refusal != NULL:
-            error, text, text_length = refusal.error, <const uint8_t*> refusal.text, refusal.length
+            error = refusal.error
+            text = <const uint8_t*> refusal.text
+            text_length = refusal.length
         commit = 1 + TIMESTAMP_BYTES if error != ACK_TOO_LARGE else 0
         if now < MIN_TIMESTAMP:
             now = MIN_TIMESTAMP

@@ -10,7 +10,8 @@ cdef inline void get_append_field(const ProtoField* field, Append* append) noexc
         append.events += 1
         append.size += varint_size(MESSAGE_EVENTS_FIELD << 3) + varint_size(field.length) + field.length
     elif field.number == MESSAGE_AFTER_FIELD and field.wire == 0:
-        append.conditional, append.after = True, <int64_t> field.value
+        append.conditional = True
+        append.after = <int64_t> field.value
 
 
 cdef const uint8_t* next_event(const Append* append, const uint8_t* p, ProtoField* event) noexcept nogil:
@@ -72,19 +73,19 @@ cdef size_t subject_of_key(const char* subjects, const uint8_t* key, size_t leng
 
 cdef Py_ssize_t length_after_key(const uint8_t* subject, size_t size, const uint8_t* key, size_t length) noexcept nogil:
     """Return how many bytes of a subject follow the tokens that match a key, or -1 if they do not match it."""
-    cdef size_t wanted, given
+    cdef size_t token_size, given
     while True:
-        wanted = tokens_length(subject, size, 1)
+        token_size = tokens_length(subject, size, 1)
         given = tokens_length(key, length, 1)
-        if wanted == 1 and subject[0] == c">":
+        if token_size == 1 and subject[0] == c">":
             return 0
-        if not (wanted == 1 and subject[0] == c"*") and not bytes_equal(subject, wanted, key, given):
+        if not (token_size == 1 and subject[0] == c"*") and not bytes_equal(subject, token_size, key, given):
             return -1
         if given == length:
-            return size - wanted
-        if wanted == size:
+            return size - token_size
+        if token_size == size:
             return -1
-        subject = subject + wanted + 1
-        size = size - wanted - 1
+        subject = subject + token_size + 1
+        size = size - token_size - 1
         key = key + given + 1
         length = length - given - 1

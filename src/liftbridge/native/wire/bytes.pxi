@@ -17,14 +17,14 @@ cdef inline void bytes_free(ByteBuffer* b) noexcept nogil:
 
 
 cdef int bytes_reserve(ByteBuffer* b, size_t more) noexcept nogil:
-    cdef size_t wanted = b.length + more
+    cdef size_t needed = b.length + more
     cdef size_t capacity
     cdef uint8_t* grown
-    if wanted <= b.capacity:
+    if needed <= b.capacity:
         return 0
     capacity = b.capacity * 2 if b.capacity else 1024
-    if capacity < wanted:
-        capacity = wanted
+    if capacity < needed:
+        capacity = needed
     grown = <uint8_t*> realloc(b.data, capacity)
     if grown == NULL:
         return -1

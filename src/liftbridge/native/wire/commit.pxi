@@ -155,16 +155,16 @@ cdef class BatchCommitter:
             self.role.refuse_batch(self.space.problem)
             return 0
         self.read_metadata()
-        replica._received.note(sink.builder.max_timestamp)
+        replica._received.record(sink.builder.max_timestamp)
         try:
             end = self.log.append(sink.builder, self.epoch) + count
         except Exception as error:
-            self.role.note_failed_append(error)
+            self.role.refuse_failed_batch(error)
             return 0
         if self.refused_batches:
-            self.role.note_stored_again()
+            self.role.report_writes_restored()
         sink.appended(end)
-        self.note_appended(count, size)
+        self.count_appended(count, size)
         if sink.count_acks():
             self.ingest.acks_awaited = True
             self.ingest.batch_count += 1
@@ -195,7 +195,7 @@ cdef class BatchCommitter:
             self.blocked_ack_bytes = size
         return self.ingest.blocked_ack_bytes if size else 0
 
-    cpdef int note_appended(self, int64_t count, size) except -1:
+    cpdef int count_appended(self, int64_t count, size) except -1:
         """Count appended messages and bytes in the replica's statistics, and notify the followers."""
         if count:
             self.replica.stored.add(count, size, self.replica.active_at)
@@ -241,7 +241,7 @@ cdef class BatchCommitter:
         cdef bytes released
         cdef size_t publishers = self.sink.count_acks()
         cdef bint timed
-        self.replica.commit_times.note(high_watermark + 1, wall_clock())
+        self.replica.commit_times.record(high_watermark + 1, wall_clock())
         self.replica.advance(high_watermark)
         if self.sink.count_acks():
             released = self.sink.release(leader, committed, self.clock())
@@ -253,15 +253,15 @@ cdef class BatchCommitter:
         if timed:
             self.timed_end = 0
         if self.sink.count_acks() < publishers:
-            self.note_acked(publishers, timed)
+            self.pace_next_batch(publishers, timed)
         if self.batch_waits and not self.has_timer and not self.may_wait_for_commit():
             self.complete_batch()
         return 0
 
-    cdef int note_acked(self, size_t publishers, bint is_timed) except -1:
+    cdef int pace_next_batch(self, size_t publishers, bint is_timed) except -1:
         cdef double delay, now = time.monotonic()
         if is_timed:
-            self.ack_latency.note(now - self.timed_since)
+            self.ack_latency.record(now - self.timed_since)
             self.gatherer.measured(now - self.timed_since)
         self.gatherer.acked(publishers, now)
         if self.has_timer and not self.replica.batch_seconds:

@@ -14,7 +14,7 @@ cdef class ReceiveCounters:
         self.delays = JobDelayTracker()
 
     cdef void delayed(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil:
-        self.delays.note(found, offset, now)
+        self.delays.record(found, offset, now)
         self.has_delays = True
         if self.total is not None:
             self.total.has_delays = True

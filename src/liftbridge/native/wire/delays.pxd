@@ -24,4 +24,4 @@ cdef class JobDelayTracker:
     cdef readonly int64_t until  # when that message is due, but at most a day after it was stored
     cdef readonly int64_t expiring_until  # like `until`, for the last message that expires before it is due
 
-    cdef void note(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil
+    cdef void record(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil

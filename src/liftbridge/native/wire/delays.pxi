@@ -221,7 +221,7 @@ def delay_refusal(bytes message not None, bytes stream not None, int64_t retenti
 cdef class JobDelayTracker:
     """The longest delay that a partition has stored recently, for the health report. Times are in ns."""
 
-    cdef void note(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil:
+    cdef void record(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil:
         cdef int64_t until = now + min(found.delay, 86400 * ONE_SECOND)
         if 0 < found.ttl <= found.delay:
             self.expiring_until = max(self.expiring_until, until)

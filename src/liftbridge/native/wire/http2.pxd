@@ -47,7 +47,7 @@ cdef class Http2FrameReader:
     cdef public object on_whole_call
 
     # Internal to this part:
-    cdef int fill_rest(self, size_t wanted) except -1
+    cdef int fill_rest(self, size_t length) except -1
     cdef inline bint has_header(self) noexcept
     cdef bint take_whole_call(self, const uint8_t* headers, size_t block_length, uint32_t stream_id) except -1
     cdef int put_data(self, InboundHttp2Stream stream, uint8_t flags, const uint8_t* data, size_t length) except -1
@@ -78,7 +78,7 @@ cdef class ConnectionFlowControl:
     cpdef bint hold(self, int64_t change) noexcept
     cpdef int give_back(self, int64_t size) except -1
     cpdef int write(self, bytes frames) except -1
-    cpdef int note_sent(self, int64_t size, bint whole) except -1
+    cpdef int count_sent(self, int64_t size, bint whole) except -1
     cpdef int answer_probe(self) except -1
 
     # Internal to this part:

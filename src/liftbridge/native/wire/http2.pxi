@@ -242,7 +242,10 @@ cdef class Http2FrameReader:
         self.received = memoryview(received)
         view = PyMemoryView_GET_BUFFER(self.received)
         self.progress = False
-        self.p, self.size, self.position, self.taken = <const uint8_t*> view.buf, view.len, 0, 0
+        self.p = <const uint8_t*> view.buf
+        self.size = view.len
+        self.position = 0
+        self.taken = 0
         if self.rest.length:  # copy only enough bytes to complete the previous read's partial frame
             self.fill_rest(FRAME_HEADER)
             if self.rest.length >= FRAME_HEADER and (length := frame_length(self.rest.data)) <= self.max_frame_size:
@@ -251,11 +254,11 @@ cdef class Http2FrameReader:
             self.size = self.rest.length
         return self
 
-    cdef int fill_rest(self, size_t wanted) except -1:
-        """Move received bytes to `rest`, until it has `wanted` bytes or there are no more."""
+    cdef int fill_rest(self, size_t length) except -1:
+        """Move received bytes to `rest`, until it has `length` bytes or there are no more."""
         cdef size_t count
-        if self.rest.length < wanted:
-            count = min(wanted - self.rest.length, self.size - self.taken)
+        if self.rest.length < length:
+            count = min(length - self.rest.length, self.size - self.taken)
             if bytes_reserve(&self.rest, count) < 0:
                 raise MemoryError("no memory to buffer data received from a client")
             put(&self.rest, self.p + self.taken, count)
@@ -271,7 +274,9 @@ cdef class Http2FrameReader:
         if self.rest.length and self.position == self.size:
             view = PyMemoryView_GET_BUFFER(self.received)
             self.rest.length = 0
-            self.p, self.size, self.position = <const uint8_t*> view.buf, view.len, self.taken
+            self.p = <const uint8_t*> view.buf
+            self.size = view.len
+            self.position = self.taken
         return self.size - self.position >= FRAME_HEADER
 
     def __iter__(self):
@@ -448,10 +453,10 @@ cdef class ConnectionFlowControl:
         p = put_frame(p, data, FRAME_DATA, 0, stream_id)
         put_frame(p, trailers, FRAME_HEADERS, FLAG_END_HEADERS | FLAG_END_STREAM, stream_id)
         self.send_window -= len(data)
-        self.note_sent(len(data), True)
+        self.count_sent(len(data), True)
         self.write(frames)
 
-    cpdef int note_sent(self, int64_t size, bint whole) except -1:
+    cpdef int count_sent(self, int64_t size, bint whole) except -1:
         """Count `size` bytes of DATA, and exempt the client's control frames for them from flood detection.
 
         If the write consists of `whole` messages, two updates are allowed however small it is. A small write that was

@@ -191,7 +191,7 @@ cdef class PartitionIntake:
         while self.pending.awaiting_nats:
             part = self.pending.awaiting_nats[0]
             if part.copies_end <= self.copies.total - self.copies.count:
-                self.note_accepted(part)
+                self.record_accepted(part)
             elif not self.may_store_first(&part.header, part.body):
                 self.copies.notify_confirmation(self)
                 return
@@ -202,7 +202,7 @@ cdef class PartitionIntake:
             self.store(part, part.body, time.time_ns(), False)
             part.body = None
 
-    cdef int note_accepted(self, ReceivedPart part) except -1:
+    cdef int record_accepted(self, ReceivedPart part) except -1:
         """Record that NATS has a part's copies, and refuse those for which it has lowered its limit meanwhile."""
         cdef const PartEntry* entry = <const PartEntry*> (<const uint8_t*> part.body + part.header.inbox_length)
         cdef size_t limit = self.copies.upstream.max_message

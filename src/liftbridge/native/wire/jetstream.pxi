@@ -77,8 +77,8 @@ cdef void put_json_text(ByteBuffer* b, const uint8_t* text, size_t length) noexc
                 put_text(b, b"\\ufffd")
         elif text[i] < 32:
             put_text(b, b"\\u00")
-            put_byte(b, 48 + (text[i] >> 4))
-            put_byte(b, (48 if (text[i] & 15) < 10 else 87) + (text[i] & 15))
+            put_byte(b, c'0' + (text[i] >> 4))
+            put_byte(b, (c'0' if (text[i] & 15) < 10 else c'a' - 10) + (text[i] & 15))
         else:
             if text[i] == c'"' or text[i] == c"\\":
                 put_byte(b, c"\\")

@@ -214,7 +214,7 @@ cdef class NatsParser:
     cdef size_t capacity
     cdef size_t start
     cdef size_t end
-    cdef size_t wanted
+    cdef size_t awaited_size
     cdef size_t chunk
     cdef size_t max_payload
     cdef PyObject** sinks
@@ -244,7 +244,7 @@ cdef class NatsParser:
 
     def reset(self) -> None:
         """Remove all buffered bytes, for a new connection. The sinks stay."""
-        self.start = self.end = self.wanted = self.skipping = 0
+        self.start = self.end = self.awaited_size = self.skipping = 0
 
     def attach(self, uint64_t sid, SubscriptionSink sink) -> None:
         """Deliver the messages of subscription `sid` to `sink`."""
@@ -293,8 +293,8 @@ cdef class NatsParser:
             memmove(self.buf, self.buf + self.start, used)
             self.start = 0
             self.end = used
-        needed = self.wanted if self.wanted > used + 4096 else used + 4096
-        if used == 0 and self.capacity > self.chunk and self.wanted <= self.chunk:
+        needed = self.awaited_size if self.awaited_size > used + 4096 else used + 4096
+        if used == 0 and self.capacity > self.chunk and self.awaited_size <= self.chunk:
             needed = self.chunk
         elif needed < self.capacity:
             needed = self.capacity
@@ -311,7 +311,7 @@ cdef class NatsParser:
         PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
         try:
             if self.end + view.len > self.capacity:
-                self.wanted = self.wanted if self.wanted > self.end - self.start + view.len \
+                self.awaited_size = self.awaited_size if self.awaited_size > self.end - self.start + view.len \
                     else self.end - self.start + view.len
                 self.make_room()
             assert self.end + view.len <= self.capacity
@@ -382,14 +382,14 @@ cdef class NatsParser:
                 self.start += total
                 self.skipping -= total
                 if self.skipping:
-                    self.wanted = 0
+                    self.awaited_size = 0
                     return PARSE_MORE
             p = self.buf + self.start
             line_end = <const uint8_t*> memchr(p, 10, self.end - self.start)
             if line_end == NULL:
                 if self.end - self.start > MAX_CONTROL_LINE:
                     return PARSE_BAD
-                self.wanted = 0
+                self.awaited_size = 0
                 return PARSE_MORE
             line_length = line_end - p + 1
             if line_length < 3 or (line_end - 1)[0] != 13:
@@ -415,7 +415,7 @@ cdef class NatsParser:
                 continue
             total = line_length + line.size + 2
             if self.end - self.start < total:
-                self.wanted = total
+                self.awaited_size = total
                 return PARSE_MORE
             p = line_end + 1
             if p[line.size] != 13 or p[line.size + 1] != 10:

@@ -123,7 +123,8 @@ cdef int store_directly(
     message.has_conditions = False
     message.outcome = outcome
     message.is_no_ack = False
-    envelope.key, envelope.key_length = request.key, <Py_ssize_t> request.key_length or -1
+    envelope.key = request.key
+    envelope.key_length = <Py_ssize_t> request.key_length or -1
     envelope.value = request.value
     envelope.value_length = request.value_length
     if not request.value_length:

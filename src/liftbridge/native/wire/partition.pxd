@@ -52,7 +52,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef bint offer_to_standby(self, IncomingMessage* message, const Delivery* delivery) except -1 nogil
     cdef inline bint is_no_ack(self, const IncomingMessage* message) noexcept nogil
     cdef inline bint is_acked_elsewhere(self, const IncomingMessage* message) noexcept nogil
-    cdef inline int note_no_ack(self, size_t start) except -1 nogil
+    cdef inline int mark_as_no_ack(self, size_t start) except -1 nogil
     cdef inline bint route(self, IncomingMessage* message) noexcept nogil
     cdef bint accept(self, IncomingMessage* message) noexcept nogil
     cdef int store(self, IncomingMessage* message) except -1 nogil

@@ -128,7 +128,8 @@ cdef class PartitionSink(SubscriptionSink):
     def refusal(self, tuple refusal):
         reason, cause = self.cause = refusal
         text = with_advice(reason, cause.encode()[:MAX_REASON].decode(errors="ignore"))
-        self.closed_reason, self.closed_text = reason.encode(), text.encode()
+        self.closed_reason = reason.encode()
+        self.closed_text = text.encode()
         self.closed = refusal_for(self.closed_reason, self.closed_text, ACK_UNKNOWN)
 
     @property
@@ -178,7 +179,8 @@ cdef class PartitionSink(SubscriptionSink):
         """
         self.private = prefix
         self.plain_mark = mark
-        self.private_data, self.private_length = <const uint8_t*> PyBytes_AS_STRING(prefix), len(prefix)
+        self.private_data = <const uint8_t*> PyBytes_AS_STRING(prefix)
+        self.private_length = len(prefix)
         self.plain_data = <const uint8_t*> PyBytes_AS_STRING(mark)
 
     @property
@@ -288,7 +290,8 @@ cdef class PartitionSink(SubscriptionSink):
             return self.standby.offer_awaited(delivery, &self.headers, message.timestamp)
         ids.headers = self.headers.data
         ids.length = self.headers.length
-        ids.key, ids.key_length = message.envelope.key, self.id_key_length(message) if ids.length else 0
+        ids.key = message.envelope.key
+        ids.key_length = self.id_key_length(message) if ids.length else 0
         ids.number[0] = numbered.producer
         ids.number[1] = numbered.number
         ids.has_stored_number = (
@@ -399,7 +402,7 @@ cdef class PartitionSink(SubscriptionSink):
             self.push_ack(self.commit_acks, message, message.offset, False, NULL)
         return self.is_full()
 
-    cdef inline int note_no_ack(self, size_t start) except -1 nogil:
+    cdef inline int mark_as_no_ack(self, size_t start) except -1 nogil:
         if self.copies is None or self.copies.marks_no_ack:
             mark_no_ack(self.builder.buf + start)
         self.batch_has_no_ack = True
@@ -528,7 +531,7 @@ cdef class PartitionSink(SubscriptionSink):
         start = self.builder.length
         self.add_record(message, producer, place)
         if message.is_no_ack:
-            self.note_no_ack(start)  # the last event stands for a whole append
+            self.mark_as_no_ack(start)  # the last event stands for a whole append
         self.last_timestamp = now
         if self.headers.length:
             delay = find_delay(self.headers.data, self.headers.data + self.headers.length, MESSAGE_HEADERS_FIELD, now)
@@ -736,7 +739,9 @@ cdef class PartitionSink(SubscriptionSink):
             return 0
         if not envelope.inbox_length:
             return 0
-        entry.offset, entry.policy, entry.reception = offset, <int> envelope.policy, message.timestamp
+        entry.offset = offset
+        entry.policy = <int> envelope.policy
+        entry.reception = message.timestamp
         entry.local = (
             queue.router is not None and not envelope.json and envelope.inbox_length > self.local_length
             and memcmp(envelope.inbox, self.local_data, self.local_length) == 0

@@ -19,7 +19,7 @@
 # Uses: bytes, nats_headers, ttl
 
 cdef extern from "string.h" nogil:
-    void* memmem(const void* data, size_t length, const void* wanted, size_t wanted_length)
+    void* memmem(const void* data, size_t length, const void* needle, size_t needle_length)
 
 cdef enum:
     PLAIN_MARK = 55  # the length of `\r\nLiftbridge-Copy-Of: <UUID>:`

@@ -9,7 +9,7 @@ cdef class OffsetTimeline:
     cdef size_t capacity
     cdef int64_t end  # the end of the last entry
 
-    cpdef int note(self, int64_t end, int64_t now) except -1
+    cpdef int record(self, int64_t end, int64_t now) except -1
 
     # Internal to this part:
     cdef int make_room(self) except -1
@@ -34,7 +34,7 @@ cdef class FirstAndLastEventTime:
     cdef public int64_t first
     cdef public int64_t latest
 
-    cpdef void note(self, int64_t now) noexcept
+    cpdef void record(self, int64_t now) noexcept
 
 
 cdef class DurationHistogram:
@@ -42,7 +42,7 @@ cdef class DurationHistogram:
     cdef readonly list counts
     cdef readonly double seconds  # the sum of all durations
 
-    cpdef int note(self, double seconds) except -1
+    cpdef int record(self, double seconds) except -1
 
 
 cdef class StoredBytesCounter:

@@ -26,7 +26,7 @@ cdef class OffsetTimeline:
             shared_entries_left += self.capacity - INITIAL_ENTRIES
         free(self.moves)
 
-    cpdef int note(self, int64_t end, int64_t now) except -1:
+    cpdef int record(self, int64_t end, int64_t now) except -1:
         """Record that the offset advanced to `end` at `now`, in ns since the epoch."""
         if end > self.end:
             if self.count == self.capacity:
@@ -41,7 +41,7 @@ cdef class OffsetTimeline:
         while self.count and self.moves[self.count - 1].end > end:
             self.count -= 1
         self.end = self.moves[self.count - 1].end if self.count else 0
-        self.note(end, 0)
+        self.record(end, 0)
 
     def time_of(self, int64_t offset) -> int:
         """Return when the tracked offset advanced past `offset`, in ns since the epoch, or 0 if that is unknown."""
@@ -110,7 +110,7 @@ cdef class TrafficMeter:
 cdef class FirstAndLastEventTime:
     """The first and the latest time of an event since the start of the server, in ns. 0 means never."""
 
-    cpdef void note(self, int64_t now) noexcept:
+    cpdef void record(self, int64_t now) noexcept:
         self.first = self.first or now
         self.latest = now
 
@@ -123,7 +123,7 @@ cdef class DurationHistogram:
         self.bounds = bounds
         self.counts = [0] * (len(bounds) + 1)
 
-    cpdef int note(self, double seconds) except -1:
+    cpdef int record(self, double seconds) except -1:
         cdef Py_ssize_t bucket = 0
         while bucket < len(self.bounds) and <double> self.bounds[bucket] < seconds:
             bucket += 1
@@ -152,8 +152,10 @@ cdef class ReplicaProgress:
     def __cinit__(self):
         self.high_watermark = -1
         self._received = FirstAndLastEventTime()
-        self.stored, self.sent = TrafficMeter(), TrafficMeter()
-        self.sync_times, self.commit_times = OffsetTimeline(), OffsetTimeline()
+        self.stored = TrafficMeter()
+        self.sent = TrafficMeter()
+        self.sync_times = OffsetTimeline()
+        self.commit_times = OffsetTimeline()
 
     def __init__(self, flusher, waiters):
         self.flusher = flusher
@@ -201,5 +203,5 @@ cdef class ReplicaProgress:
 
     def _on_synced(self, synced_offset) -> None:
         """Handle the end of a sync. Everything below `synced_offset` is on disk."""
-        self.sync_times.note(synced_offset, wall_clock())
+        self.sync_times.record(synced_offset, wall_clock())
         self.role.synced(synced_offset)

@@ -52,7 +52,7 @@ cdef class QuotaMeter:
     """The quota state of one publish call, which charges each message to the quotas of its client and its stream.
 
     If a quota is exhausted, `due` holds that quota, the owner and the amount. The call's task then queues for the
-    bucket, takes the amount, and calls `note_paid`. The rest of the batch may then use up to `slice` more tokens
+    bucket, takes the amount, and calls `mark_paid`. The rest of the batch may then use up to `slice` more tokens
     without queueing, so that the task is not woken for each message.
     """
 
@@ -62,7 +62,7 @@ cdef class QuotaMeter:
         self.client = client
         self.clock = clock
 
-    def note_paid(self) -> None:
+    def mark_paid(self) -> None:
         """Record that the amount in `due` has been charged."""
         self.paid |= 1 << self.quotas.index(self.due[0])
 

@@ -199,14 +199,14 @@ cdef class SocketReader:
 
     cdef NonBlockingSocket connection
     cdef object on_data
-    cdef readonly bint wanted  # the last result of `on_data`
+    cdef readonly bint wants_more  # the last result of `on_data`
 
     def __init__(self, NonBlockingSocket connection not None, on_data):
         self.connection = connection
         self.on_data = on_data
-        self.wanted = True
+        self.wants_more = True
 
     def __call__(self) -> bool:
         if (data := self.connection.read_once()) is not None:
-            self.wanted = self.on_data(data)
-        return self.wanted and not self.connection.at_eof
+            self.wants_more = self.on_data(data)
+        return self.wants_more and not self.connection.at_eof

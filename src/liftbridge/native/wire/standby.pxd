@@ -25,7 +25,7 @@ cpdef enum StandbyMode:
     STANDBY_FOLLOW  # holds no-ack messages, and drops the others
     STANDBY_HOLD_ALL
     STANDBY_HOLD_NO_ACK  # and the sink refuses the others
-    STANDBY_NOTE  # treats each message as a record at `noted_offset`
+    STANDBY_RECORD  # treats each message as a record at `record_offset`
     STANDBY_LEAD  # drops the messages whose records came first, and leaves the others to the sink
 
 # A heard message, or a record whose message was not heard yet. The subject, the reply subject, the data and the
@@ -72,7 +72,7 @@ cdef class StandbyBuffer:
     cdef bint is_aligned
     cdef bint has_numbers  # whether an entry has had a producer number
     cdef public StandbyMode mode
-    cdef public int64_t noted_offset
+    cdef public int64_t record_offset
     cdef readonly uint64_t position, evicted
     cdef readonly size_t size
 

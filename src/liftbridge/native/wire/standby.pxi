@@ -93,7 +93,8 @@ cdef class StandbyBuffer:
     """
 
     def __cinit__(self, StandbyMemory memory not None):
-        self.memory, self.scratch = memory, BatchBuilder()
+        self.memory = memory
+        self.scratch = BatchBuilder()
         self.resize(MIN_SLOTS)
 
     def __dealloc__(self):
@@ -145,8 +146,8 @@ cdef class StandbyBuffer:
         cdef size_t encoded = 0 if ids == NULL else ids.length + ids.key_length
         cdef bint is_numbered = ids != NULL and ids.number[0] != 0
         cdef ByteBuffer content
-        if self.mode == STANDBY_NOTE:
-            self.add_record(hash, self.noted_offset, ids == NULL)
+        if self.mode == STANDBY_RECORD:
+            self.add_record(hash, self.record_offset, ids == NULL)
             return True
         if slot.oldest != NULL and slot.oldest.is_record:
             entry = self.unindex(slot)
@@ -162,8 +163,10 @@ cdef class StandbyBuffer:
         entry = self.append(&self.messages, hash, content.capacity)
         if entry == NULL:
             return True
-        entry.subject_length, entry.reply_length = <uint32_t> delivery.subject_length, <uint32_t> delivery.reply_length
-        entry.header_size, entry.size = <uint32_t> delivery.header_size, <uint32_t> delivery.size
+        entry.subject_length = <uint32_t> delivery.subject_length
+        entry.reply_length = <uint32_t> delivery.reply_length
+        entry.header_size = <uint32_t> delivery.header_size
+        entry.size = <uint32_t> delivery.size
         entry.timestamp = now
         entry.is_awaited = ids == NULL
         entry.is_doubtful = ids != NULL and not self.is_aligned
@@ -172,7 +175,8 @@ cdef class StandbyBuffer:
         put(&content, delivery.reply, delivery.reply_length)
         put(&content, delivery.data, delivery.size)
         if encoded:
-            entry.encoded_length, entry.key_length = <uint32_t> ids.length, <uint32_t> ids.key_length
+            entry.encoded_length = <uint32_t> ids.length
+            entry.key_length = <uint32_t> ids.key_length
             put(&content, ids.headers, ids.length)
             put(&content, ids.key, ids.key_length)
         if is_numbered:

@@ -228,7 +228,7 @@ cdef class GrpcCallStream(InboundHttp2Stream):
         if not self.responding:
             writer.write(self.response_headers())
         self.put_frames(data, size)
-        self.flow.note_sent(size, True)
+        self.flow.count_sent(size, True)
         self.flow.answered = True
         return True
 

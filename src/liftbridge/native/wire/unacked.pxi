@@ -48,7 +48,8 @@ cdef class UnackedMessages:
         message.part = part
         message.batch = NULL
         if batch is not None:
-            message.batch, message.index = <void*> batch, batch.submitted
+            message.batch = <void*> batch
+            message.index = batch.submitted
         put(&self.correlations, request.correlation, request.correlation_length)
         self.count += 1
         self.waiting += 1

@@ -212,7 +212,7 @@ class Http2MessageStream(GrpcCallStream):
             if not self.responding:
                 flow.write(self.response_headers())
             self.write_data(data[:count])
-        flow.note_sent(count, is_whole)
+        flow.count_sent(count, is_whole)
         self.connection.pass_room_on()
         return count
 

@@ -171,7 +171,7 @@ class Http2ServerStream(Http2MessageStream):
             self._end(b"")
         else:
             flow.send_window -= size
-            flow.note_sent(size, True)
+            flow.count_sent(size, True)
             frames = data_frames(self.id, data, flow.frame_size)
             self._end(self.response_headers() + frames + self._headers_frame(trailers, last=True))
         return True

@@ -13,6 +13,7 @@ import trio
 from liftbridge.broker.forwarding.errors import CutOffError, not_leader
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, LogClosedError
+from liftbridge.native._replication import may_be_read
 from liftbridge.net.rpc import (
     RpcFailedError,
     rpc_error,
@@ -86,10 +87,6 @@ async def wait_committed(partition: PartitionReplica, offset: int, *, replica: b
             return
         await (wait_established(partition) if withholds(partition, offset) else partition.waiters.wait())
     raise unavailable_error(partition)
-
-
-def may_be_read(partition: PartitionReplica, *, replica: bool) -> bool:
-    return not partition.cut_off and (partition.readable if replica else partition.serves_as_leader)
 
 
 def unavailable_error(partition: PartitionReplica) -> RpcFailedError:

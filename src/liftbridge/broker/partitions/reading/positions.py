@@ -9,7 +9,6 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.partitions.reading.availability import (
-    may_be_read,
     unavailable_error,
     unreadable_error,
     wait_committed,
@@ -18,6 +17,7 @@ from liftbridge.broker.partitions.reading.scans import scan_of
 from liftbridge.broker.partitions.reading.subscriptions import SubscriptionRange
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, LogError
+from liftbridge.native._replication import may_be_read
 from liftbridge.net.rpc import (
     rpc_error,
 )

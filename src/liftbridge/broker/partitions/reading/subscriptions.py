@@ -33,7 +33,6 @@ import trio
 
 from liftbridge.broker.partitions.reading.availability import (
     interruption_error,
-    may_be_read,
     unreadable_error,
     wait_established,
     withholds,
@@ -47,7 +46,7 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.deletions import may_have_missed
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.log.reader import Framing
-from liftbridge.native._replication import TailSender
+from liftbridge.native._replication import TailSender, may_be_read
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     NonblockingResponseSender,

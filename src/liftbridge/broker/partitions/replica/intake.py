@@ -230,7 +230,7 @@ class NatsIntake:
         if standby is None or mode is None or bypass:
             sink.standby = None
         else:
-            standby.buffer.mode = StandbyMode.STANDBY_NOTE if as_records else mode
+            standby.buffer.mode = StandbyMode.STANDBY_RECORD if as_records else mode
             sink.standby = standby.buffer if standby.buffer.size or mode != StandbyMode.STANDBY_LEAD else None
         needs_callback = self.state in LEADING and not (standby is not None and standby.must_announce)
         sink.on_no_ack = self.announce_no_ack if needs_callback else None
@@ -574,7 +574,7 @@ class NatsIntake:
     def cancel_held(self, messages: bytes) -> None:
         """Cancel the standby's copies of `messages`, which come from another server and will be stored."""
         assert self.standby is not None, f"{self} recovers nothing"
-        self.standby.buffer.noted_offset = self.replica.log.next_offset
+        self.standby.buffer.record_offset = self.replica.log.next_offset
         self._configure_sink(as_records=True)
         self._replay(messages)
         self._configure_sink()

@@ -134,7 +134,7 @@ class LeaderRole(ReplicaRole):
     def followed_at(self, rivals: Set[str]) -> float:
         if self.followers is None:
             return super().followed_at(rivals)
-        self.followers.note_followers()
+        self.followers.record_live_links()
         machine = self.followers.machine
         return min(machine.followed_at(rivals | machine.isr.successors), default=math.inf)
 
@@ -297,7 +297,7 @@ class LeaderRole(ReplicaRole):
         if self.acks_wait:  # the rest of a part may have been waiting only for this batch
             self.commit_stored()
 
-    def note_failed_append(self, error: Exception) -> None:
+    def refuse_failed_batch(self, error: Exception) -> None:
         """Refuse the batch that could not be written, and report why."""
         replica = self._replica
         replica.report_if_unexpected("append", error)
@@ -316,7 +316,7 @@ class LeaderRole(ReplicaRole):
         self.committer.refused_batches += 1
         replica.problems.set(PartitionProblemCategory.WRITES, problem)
 
-    def note_stored_again(self) -> None:
+    def report_writes_restored(self) -> None:
         """Report that writes work again."""
         refused = self.committer.refused_batches
         self.committer.refused_batches = 0
@@ -330,7 +330,7 @@ class LeaderRole(ReplicaRole):
         except OSError:
             return
         if self.committer.refused_batches:
-            self.note_stored_again()
+            self.report_writes_restored()
 
     def bound_waiting_acks(self, enough_in_sync: bool) -> None:
         """Bound the number of pending acks.
@@ -408,7 +408,7 @@ class LeaderRole(ReplicaRole):
             log.writer.append_copies(builder, replica.metadata.leader_epoch)
             builder.reset()
         replica.services.replicator.other_appends += 1
-        self.committer.note_appended(count, size)
+        self.committer.count_appended(count, size)
         self._commit_appended()
 
     def _commit_appended(self) -> None:
