@@ -41,8 +41,9 @@ from liftbridge.client._streams.stream_subjects import (
     subjects_of,
 )
 from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
+from liftbridge.client._subscribe.default_partition import DefaultPartitionSubscription
 from liftbridge.client._subscribe.latest import LatestMessageSearch
-from liftbridge.client._subscribe.partition_watch import DefaultPartitionSubscription, PartitionWatcher
+from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec, leader_info
 from liftbridge.client._tables.methods import ClientTableMixin
 from liftbridge.client._tracing.traced_publishing import TracedPublisher

@@ -1,4 +1,4 @@
-"""There are no import cycles. Imports for type checkers do not count."""
+"""There are no import cycles, even through imports in functions or for type checkers."""
 
 import ast
 import re
@@ -10,13 +10,13 @@ MODULES = {
     ".".join(path.relative_to(SOURCES).with_suffix("").parts).removesuffix(".__init__"): path
     for path in (SOURCES / "liftbridge").rglob("*.py")
 }
-# The import statements at the top level. Parsing whole modules would take seconds.
-IMPORT = re.compile(r"(?m)^(?:import [\w.]+(?: as \w+)?(?= *(?:#|$))|from [\w.]+ import (?:\([^)]*\)|.+))")
+# The import statements, without their indentation. Parsing whole modules would take seconds.
+IMPORT = re.compile(r"(?m)^ *(import [\w.]+(?: as \w+)?(?= *(?:#|$))|from [\w.]+ import (?:\([^)]*\)|.+))")
 DYNAMIC_IMPORT = re.compile(r'import_module\("([\w.]+)"\)')
 
 
 def imported(name):
-    """Yield the modules that a module imports at its top level, or by name with `import_module`."""
+    """Yield the modules that a module imports anywhere, also by name with `import_module`."""
     path = MODULES[name]
     package = name if path.name == "__init__.py" else name.rpartition(".")[0]
     text = path.read_text(encoding="utf-8")

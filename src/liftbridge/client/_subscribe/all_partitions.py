@@ -19,13 +19,13 @@ from collections import deque
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING
 
 import anyio
 import anyio.abc
 import anyio.lowlevel
 
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._subscribe.responses import Response
 from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec
 from liftbridge.client._util.background import ScopedTask, protected
@@ -33,9 +33,6 @@ from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError, PartitionReadonlyError
 from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, Progress, StreamInfo
-
-if TYPE_CHECKING:
-    from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 
 
 class AllPartitionsSubscription(Subscription):
