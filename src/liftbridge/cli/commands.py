@@ -12,7 +12,7 @@ COMMANDS = {
     "dev": ("servers.dev", "start a local server with NATS, for development"),
     "console": ("monitoring.console", "serve the web console for a cluster"),
     "stream": ("streams.stream", "create, list, inspect, edit, pause and delete streams"),
-    "publish": ("messages.publish", "publish a message, or the lines of a file"),
+    "publish": ("messages.publish.command", "publish a message, or the lines of a file"),
     "append": ("messages.append", "store messages of one key atomically, optionally on a condition"),
     "subscribe": ("messages.subscribe", "print the messages of a stream"),
     "get": ("messages.get", "print the newest message of a key or subject"),

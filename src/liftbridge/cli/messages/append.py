@@ -10,7 +10,7 @@ from liftbridge.admin.values import after_offset, check_text, header, raw_bytes
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import CommandParser, argument
 from liftbridge.cli.common.session import add_client_action, completes
-from liftbridge.cli.messages.publish import print_ack
+from liftbridge.cli.messages.publish.results import print_ack
 
 
 def parser() -> argparse.ArgumentParser:
@@ -57,4 +57,4 @@ async def _append(options: argparse.Namespace, client: lc.Client, output: Comman
         )
     except ValueError as error:
         raise CommandError(str(error), ExitStatus.USAGE) from error
-    print_ack(output, ack, options.stream, wanted=True)
+    print_ack(output, ack, options.stream, verbose=True)

@@ -1,0 +1,1 @@
+"""`liftbridge publish`: its flags, its input, a module for each kind of destination, and its results."""
