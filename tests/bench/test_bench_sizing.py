@@ -244,6 +244,15 @@ def test_contradictory_options_fail_before_the_run(arguments, text, capsys):
 def test_new_flags_make_no_abbreviation_ambiguous():
     options = main.parser().parse_args(["mixed", "--rep", "2", "--c", "-"])
     assert (options.repeat, options.csv) == (2, "-")
+    assert main.parser().parse_args(["mixed", "--rep=3"]).repeat == 3
+
+
+@pytest.mark.parametrize("flag", ["--payl", "--s"], ids=["later flag", "ambiguous"])
+def test_other_abbreviations_are_refused(flag, capsys):
+    with pytest.raises(SystemExit) as ended:
+        main.parser().parse_args(["mixed", flag, "1"])
+    assert ended.value.code == 2
+    assert flag in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])

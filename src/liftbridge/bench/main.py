@@ -12,7 +12,6 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from types import FrameType
-from typing import Any
 
 import trio
 
@@ -32,6 +31,7 @@ from liftbridge.bench import (
     subscribe,
 )
 from liftbridge.bench.errors import BenchError
+from liftbridge.util.abbreviations import FrozenAbbreviationsParser
 from liftbridge.util.exception_groups import leaves
 
 if sys.version_info < (3, 11):
@@ -46,9 +46,12 @@ _ABBREVIATED = (
 )
 
 
-class _Parser(argparse.ArgumentParser):
-    def _get_option_tuples(self, option_string: str) -> list[Any]:
-        return [each for each in super()._get_option_tuples(option_string) if each[1] in _ABBREVIATED.split()]
+class _Parser(FrozenAbbreviationsParser):
+    def parse_known_args(  # type: ignore[override]
+        self, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
+    ) -> tuple[argparse.Namespace, list[str]]:
+        given = sys.argv[1:] if args is None else args
+        return super().parse_known_args([self.expand_abbreviation(word) for word in given], namespace)
 
 
 def parser() -> argparse.ArgumentParser:
@@ -56,6 +59,7 @@ def parser() -> argparse.ArgumentParser:
         prog="liftbridge-bench",
         description="Benchmark a Liftbridge server. By default, a temporary server is started for the run.",
     )
+    top.freeze_abbreviations()
     commands = top.add_subparsers(dest="command", required=True)
     for name, module, text in (
         ("publish", publish, "messages with acks, synchronous or pipelined, over NATS or gRPC"),
@@ -73,6 +77,7 @@ def parser() -> argparse.ArgumentParser:
             formatter_class=argparse.RawDescriptionHelpFormatter,
         )
         module.add_arguments(command)
+        command.freeze_abbreviations(_ABBREVIATED.split())
         command.set_defaults(workload=module.run)
     return top
 

@@ -81,6 +81,15 @@ def test_unambiguous_abbreviation_of_a_flag_is_accepted(capsys):
     assert "ambiguous" in capsys.readouterr().err
 
 
+def test_later_flags_neither_break_abbreviations_nor_count_as_one():
+    parser = CommandParser(allow_abbrev=True)
+    parser.add_argument("--offset")
+    parser.freeze_abbreviations()
+    parser.add_argument("--owner")
+    parser.add_argument("--off")
+    assert vars(parser.parse_args(["--o", "1", "--off", "2"])) == {"offset": "1", "owner": None, "off": "2"}
+
+
 def test_actions_have_hidden_short_names():
     parser = CommandParser(prog="test")
     actions = parser.add_subparsers(metavar="ACTION")

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import Any, NoReturn, TypeVar
 
+from liftbridge.util.abbreviations import FrozenAbbreviationsParser
 from liftbridge.util.printable import printable
 
 USAGE = 2
@@ -30,7 +31,7 @@ _NEGATIVE = re.compile(r"-[0-9]+")
 _T = TypeVar("_T")
 
 
-class CommandParser(argparse.ArgumentParser):
+class CommandParser(FrozenAbbreviationsParser):
     """An ArgumentParser for a command or an action."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -38,12 +39,6 @@ class CommandParser(argparse.ArgumentParser):
         formatter = options.get("formatter_class", argparse.HelpFormatter)
         options["formatter_class"] = partial(formatter, width=_help_width())
         super().__init__(*args, **options)
-        self._abbreviated: list[str] = []
-
-    def freeze_abbreviations(self) -> None:
-        """Accept abbreviations only of the flags added so far, so that later flags make none ambiguous."""
-        self._abbreviated = list(self._option_string_actions)
-        self.allow_abbrev = False
 
     def add_subparsers(self, **options: Any) -> Any:
         """Add subcommands, with the aliases in `SHORT_ACTIONS`."""
@@ -69,7 +64,7 @@ class CommandParser(argparse.ArgumentParser):
         flags: list[str] = []
         others: list[str] = []
         words = iter(given)
-        for word in map(self._expanded, words):
+        for word in map(self.expand_abbreviation, words):
             if word == "--":
                 others += words
             elif not self._is_flag(word):
@@ -83,11 +78,6 @@ class CommandParser(argparse.ArgumentParser):
                 else:
                     flags += [word] if value is None else [word, value]
         return [*flags, "--", *others] if others else flags
-
-    def _expanded(self, token: str) -> str:
-        name = token.partition("=")[0]
-        matches = [flag for flag in self._abbreviated if name.startswith("--") and flag.startswith(name)]
-        return token.replace(name, matches[0], 1) if len(matches) == 1 else token
 
     def _is_flag(self, token: str) -> bool:
         """Return whether `token` is a known flag. Exits with a usage error if it is an unknown flag."""
