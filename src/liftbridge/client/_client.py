@@ -9,7 +9,7 @@ from __future__ import annotations
 import ssl
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, overload
@@ -23,6 +23,7 @@ from liftbridge.client._connections.connection import NO_METADATA
 from liftbridge.client._connections.credentials import AuthTokenProvider, Token
 from liftbridge.client._connections.routing import RpcRouter, open_router
 from liftbridge.client._groups.consumer import Consumer
+from liftbridge.client._groups.ends import StreamEnds, fetch_ends
 from liftbridge.client._groups.inbox import PartitionCallback
 from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
 from liftbridge.client._publish.partitioners import Partitioner
@@ -786,13 +787,11 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             AlreadyMemberError: An older server rejects a `consumer_id` that is in use. Current servers
                 replace the old member.
         """
-        import secrets  # imported late, because only group members need it
-
         consumer = Consumer(
             self._router,
             self._options,
             group=group,
-            consumer=consumer_id or secrets.token_urlsafe(16),
+            consumer=consumer_id or _random_consumer_id(),
             streams=streams,
             start=start,
             checkpoint_interval=checkpoint_interval,
@@ -806,6 +805,36 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             on_revoke=on_revoke,
             handover_timeout=handover_timeout,
         )
+        async with self._joined(consumer):
+            yield consumer
+
+    async def _stream_ends(self, stream: str) -> StreamEnds:
+        """Fetch the current end of each partition, for `_consumer_until`."""
+        return await fetch_ends(self._router, stream, self._options.timeout)
+
+    def _consumer_until(
+        self, ends: StreamEnds, group: str, *, start: StartPosition, only: SubscriptionFilter
+    ) -> AbstractAsyncContextManager[Consumer]:
+        """Like `consumer`, but iteration ends when the member has read its partitions up to `ends`."""
+        consumer = Consumer(
+            self._router,
+            self._options,
+            group=group,
+            consumer=_random_consumer_id(),
+            streams=[ends.stream],
+            start=start,
+            checkpoint_interval=5.0,
+            handover=0.5,
+            fetch_cursor=self.fetch_cursor,
+            set_cursor=self._set_position,
+            only=only,
+            ends=ends,
+        )
+        return self._joined(consumer)
+
+    @asynccontextmanager
+    async def _joined(self, consumer: Consumer) -> AsyncIterator[Consumer]:
+        """Keep a consumer in its group during the block."""
         await consumer.join()
         try:
             async with ScopedTask(self._router.tasks, consumer.run):
@@ -909,6 +938,12 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
 
     async def _call(self, method: str, request: Any, timeout: float | None) -> bytes:
         return await self._router.call(method, request.SerializeToString(), timeout or self._options.timeout)
+
+
+def _random_consumer_id() -> str:
+    import secrets  # imported late, because only group members need it
+
+    return secrets.token_urlsafe(16)
 
 
 @asynccontextmanager

@@ -23,7 +23,7 @@ def test_group_subscriptions_read_each_message_once(shared, stubs):
 
 def test_group_excludes_position_and_partition_flags(shared, stubs):
     name = create(stubs)
-    for flags in (["--partition", "1"], ["--until-end"], ["--reverse"], ["--last", "3"]):
+    for flags in (["--partition", "1"], ["--to", "3"], ["--reverse"], ["--last", "3"]):
         assert "--group" in cli(shared, "subscribe", name, "--group", "g", *flags, status=2).err
     assert "no stream" in cli(shared, "subscribe", fresh(), "--group", "g", status=3).err
 

@@ -12,6 +12,7 @@ from liftbridge.cli.common.parsing import argument
 
 if TYPE_CHECKING:
     from liftbridge.client import Message
+    from liftbridge.protocol.filters import SubscriptionFilter
 
 
 def add_header_filter(parser: argparse._ActionsContainer) -> None:
@@ -40,12 +41,12 @@ def headers_of(options: argparse.Namespace) -> dict[str, bytes | None] | None:
 
 def check_filter(
     subjects: list[str] | None, keys: list[bytes] | None, headers: dict[str, bytes | None] | None
-) -> None:
-    """Raise CommandError if the client would refuse a filter."""
+) -> SubscriptionFilter:
+    """Return the filter that the client would build. Raises CommandError if it would refuse it."""
     from liftbridge.protocol.filters import SubscriptionFilter
 
     try:
-        SubscriptionFilter.of(subjects, keys, headers)
+        return SubscriptionFilter.of(subjects, keys, headers)
     except ValueError as error:
         raise CommandError(str(error), ExitStatus.USAGE) from error
 
@@ -53,14 +54,15 @@ def check_filter(
 class SubscribeCommandFilter:
     """The filters of `liftbridge subscribe`. The constructor raises CommandError if one is invalid.
 
-    `subjects`, `keys` and `headers` are passed to the client and applied by the server.
+    `subjects`, `keys` and `headers` are passed to the client and applied by the server. `in_server` combines
+    them.
     """
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.subjects: list[str] | None = options.subject
         self.keys = None if options.key is None else [raw_bytes(key) for key in options.key]
         self.headers = headers_of(options)
-        check_filter(self.subjects, self.keys, self.headers)
+        self.in_server = check_filter(self.subjects, self.keys, self.headers)
         try:
             self._pattern = None if options.key_match is None else re.compile(raw_bytes(options.key_match))
         except re.error as error:

@@ -5,12 +5,15 @@ Invariants:
   marks it as handled. Messages that the filters skip count as handled with their batch.
 - A failed batch is retried only while the member has all its partitions. Otherwise the member leaves without
   committing it and joins again, so that each partition continues from the group's position.
+- With `--until-end`, the ends of all partitions are fetched once, before the member joins. They also apply to
+  partitions that it gets in a rebalance, and it waits for those that another member has yet to hand over.
 """
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -32,7 +35,7 @@ _DEFAULT_BATCH_SIZE = 1000
 _FIRST_BACKOFF = 0.5  # seconds
 _MAX_BACKOFF = 30.0
 # Options that conflict with --group, because the consumer group decides what each member reads.
-_NOT_WITH_GROUP = ("partition", "all_partitions", "stop", "reverse", "resume", "read_replica", "follow")
+_NOT_WITH_GROUP = ("partition", "all_partitions", "reverse", "resume", "read_replica", "follow")
 
 
 def add_group_flags(parser: argparse.ArgumentParser) -> None:
@@ -42,7 +45,8 @@ def add_group_flags(parser: argparse.ArgumentParser) -> None:
         "-g",
         type=argument(check_text),
         metavar="ID",
-        help="read as a member of this consumer group, continuing from the group's position; output that "
+        help="read as a member of this consumer group, continuing from the group's position; with "
+        "--until-end, leave once the member's partitions are handled up to their current ends; output that "
         "is left unread in a pipe counts as handled",
     )
     flags.add_argument(
@@ -83,21 +87,33 @@ async def subscribe_as_member(options: argparse.Namespace, client: lc.Client, ou
     filters = SubscribeCommandFilter(options)
     handler = _BatchHandler(options, filters, output)
     await client.stream(options.stream)  # fail if the stream is missing, since the group would wait for it
+    ends = None if options.stop is None else await client._stream_ends(options.stream)
     if options.exec is None and output.is_pipe():
         output.note(
             "messages count as handled once they are in the pipe, even if they are never read; "
             "--exec PROGRAM commits them only after the program has succeeded"
         )
-    while handler.remaining != 0:
-        async with client.consumer(
-            options.group,
-            streams=[options.stream],
-            start=start,
-            subjects=filters.subjects,
-            keys=filters.keys,
-            headers=filters.headers,
-        ) as consumer:
+    membership: AbstractAsyncContextManager[lc.Consumer]
+    while not handler.is_done:
+        if ends is None:
+            membership = client.consumer(
+                options.group,
+                streams=[options.stream],
+                start=start,
+                subjects=filters.subjects,
+                keys=filters.keys,
+                headers=filters.headers,
+            )
+        else:
+            membership = client._consumer_until(ends, options.group, start=start, only=filters.in_server)
+        async with membership as consumer:
             await handler.consume(consumer)
+            assigned = consumer.assignments.get(options.stream, ())
+        if ends is not None and handler.is_at_end and (others := ends.by_partition.keys() - assigned):
+            output.note(
+                f"other members of the group have {len(others)} of the {len(ends.by_partition)} partitions, "
+                "which may have unhandled messages; `liftbridge group describe` shows them"
+            )
 
 
 class _BatchHandler:
@@ -106,7 +122,8 @@ class _BatchHandler:
     def __init__(
         self, options: argparse.Namespace, filters: SubscribeCommandFilter, output: CommandOutput
     ) -> None:
-        self.remaining: int | None = options.count
+        self.is_at_end = False  # the member has handled its partitions as far as --until-end asks
+        self._remaining: int | None = options.count
         self._filters = filters
         self._output = output
         self._format = formatter_of(options, several=True)
@@ -116,12 +133,17 @@ class _BatchHandler:
         self._batch_wait: float = options.batch_wait or 0.0
         self._backoff = ExponentialBackoff(_FIRST_BACKOFF, _MAX_BACKOFF)
 
+    @property
+    def is_done(self) -> bool:
+        return self.is_at_end or self._remaining == 0
+
     async def consume(self, consumer: lc.Consumer) -> None:
-        """Handle batches until `--count` is reached, or the member has to join again."""
-        while self.remaining != 0:
+        """Handle batches until `--count` or `--until-end` is reached, or the member has to join again."""
+        while not self.is_done:
             # A batch is committed as a whole, so it must not extend beyond --count.
-            size = min(self._batch_size, self.remaining or self._batch_size)
+            size = min(self._batch_size, self._remaining or self._batch_size)
             batch = await consumer.batch(max_messages=size, max_wait=self._batch_wait)
+            self.is_at_end = not batch
             matching = [message for message in batch if self._filters.wanted(message)]
             if not matching:
                 continue
@@ -129,8 +151,8 @@ class _BatchHandler:
                 await self._output.stream(b"".join(map(self._format, matching)))
             elif not await self._run_with_retries(self._program, consumer, matching):
                 return
-            if self.remaining is not None:
-                self.remaining -= len(matching)
+            if self._remaining is not None:
+                self._remaining -= len(matching)
         await self._commit(consumer)
 
     async def _run_with_retries(
@@ -162,16 +184,19 @@ class _BatchHandler:
             await consumer.checkpoint()
         except lc.RpcError as error:
             outage = isinstance(error, (lc.UnavailableError, lc.DeadlineExceededError))
-            if not (error.code is lc.StatusCode.ABORTED or (outage and self.remaining != 0)):
+            if not (error.code is lc.StatusCode.ABORTED or (outage and not self.is_done)):
                 raise
             self._output.note(f"the last batch may be delivered again, as its commit failed: {error.message}")
 
 
 def _start_of_group(options: argparse.Namespace) -> StartPosition:
     """Return the start position for partitions in which the group has no position. Raises CommandError."""
+    if options.stop not in (None, "latest"):
+        text = "--to with an offset or a time cannot be used with --group; --until-end and --count can"
+        raise CommandError(text, ExitStatus.USAGE)
     for name in _NOT_WITH_GROUP:
-        if options.stop is not None if name == "stop" else getattr(options, name):
-            flag = {"stop": "--to"}.get(name, f"--{name.replace('_', '-')}")
+        if getattr(options, name):
+            flag = "--" + name.replace("_", "-")
             text = f"{flag} cannot be used with --group: the group decides what this member reads"
             raise CommandError(text, ExitStatus.USAGE)
     if isinstance(options.start, LastNStartPosition):

@@ -18,6 +18,7 @@ import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._groups.assignments import encode_assignments
+from liftbridge.client._groups.ends import StreamEnds
 from liftbridge.client._groups.heartbeats import HeartbeatThread
 from liftbridge.client._groups.inbox import Inbox, Notice, PartitionCallback
 from liftbridge.client._groups.member import Member
@@ -67,6 +68,7 @@ class Consumer:
         on_assign: PartitionCallback | None = None,
         on_revoke: PartitionCallback | None = None,
         handover_timeout: float = 60.0,
+        ends: StreamEnds | None = None,
     ) -> None:
         if not streams:
             raise ValueError("a consumer needs the names of streams: pass streams=[...]")
@@ -90,6 +92,7 @@ class Consumer:
             handover_timeout=handover_timeout,
             fetch_cursor=fetch_cursor,
             set_cursor=set_cursor,
+            ends=ends,
         )
         self._inbox = Inbox(
             automatic=auto_checkpoint, on_assign=on_assign, on_revoke=on_revoke, on_gap=on_gap
@@ -195,7 +198,7 @@ class Consumer:
         return found
 
     async def _next(self, most: int, max_wait: float) -> list[Message] | Notice:
-        """Return a callback that is due, or messages. The list is empty if the member's task has ended."""
+        """Return a callback that is due, or messages. The list is empty if no more will come."""
         if self._closed:
             raise ClientClosedError("a consumer must be read inside its `async with` block")
         inbox = self._inbox
@@ -213,13 +216,13 @@ class Consumer:
                 if member.failure is not None and (self._ended or not inbox.count):
                     self._running.cancel()  # so that it expires even if the program stays in the block
                     raise member.failure
-                if self._ended:
+                if self._ended or member.has_finished:
                     return []
                 await inbox.changed.wait()
                 self._time_slice.begin()
                 continue
             deadline = min(deadline, now() + max_wait)
-            if inbox.is_full or member.failure is not None or now() >= deadline:
+            if inbox.is_full or member.failure is not None or now() >= deadline or member.has_finished:
                 return inbox.take(most)
             with anyio.CancelScope(deadline=deadline):
                 await inbox.changed.wait()

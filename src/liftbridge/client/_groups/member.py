@@ -85,6 +85,18 @@ class Member:
     def has_lease(self) -> bool:
         return self._now() < self._lease_end
 
+    @property
+    def has_finished(self) -> bool:
+        """Whether it has delivered its whole share of partitions up to `MemberSettings.ends`."""
+        membership = self.membership
+        # After a failed heartbeat, the assignment may be the empty one of a member that is joining again.
+        if self._settings.ends is None or not self.has_lease or membership.failed_heartbeats:
+            return False
+        return not membership.assignment.incomplete and all(
+            (owned := self.owned.get(key)) is not None and owned.is_finished and not owned.revoked
+            for key in membership.assignment.granted
+        )
+
     async def join(self) -> None:
         """Join the group. Raises RpcError."""
         try:

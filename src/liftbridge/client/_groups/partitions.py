@@ -9,6 +9,7 @@ from typing import Protocol
 import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._groups.ends import StreamEnds
 from liftbridge.client._subscribe.responses import Response
 from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, StartPosition
@@ -49,6 +50,8 @@ class MemberSettings:
     handover: float = 0.5
     fetch_cursor: CursorFetcher
     set_cursor: CursorSetter
+    ends: StreamEnds | None = None
+    """Where a member of a single stream stops reading. With None, it waits for new messages."""
 
 
 @dataclass(eq=False)
@@ -92,6 +95,8 @@ class OwnedPartition:
     """Whether the assignment has ended, so that no more of its messages may be delivered."""
     at_end: bool = False
     """Whether the partition is read-only and was read to its end."""
+    is_finished: bool = False
+    """Whether everything up to `MemberSettings.ends` was delivered."""
     has_own_start: bool = False
     """Whether the program has supplied the start position."""
     lost: bool = False
@@ -124,4 +129,4 @@ class MemberHandler(Protocol):
     def on_gap(self, gap: Gap) -> None: ...
 
     def on_change(self) -> None:
-        """Note that the member's lease was renewed, or that the member has failed."""
+        """Note that the member's lease was renewed, or that it has finished a partition or failed."""

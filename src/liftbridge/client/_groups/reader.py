@@ -6,7 +6,8 @@ creation time is therefore sent with each position, and reading starts over if t
 A member that is not cooperative stores its position only when the next owner's subscription has ended its
 own. If the group has such members, a reader subscribes, waits for `handover`, and fetches the cursor again.
 
-A read-only partition stays assigned, and is read again once it is writable.
+A read-only partition stays assigned, and is read again once it is writable. A partition that was read to
+`MemberSettings.ends` also stays assigned, and delivers nothing more.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from liftbridge.client.errors import (
     RpcError,
     StreamDeletedError,
 )
-from liftbridge.client.values import StartPosition
+from liftbridge.client.values import StartPosition, StopPosition
 from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
 
 logger = logging.getLogger("liftbridge.client")
@@ -113,20 +114,32 @@ class PartitionReader:
             last = position.handled = _cursor_before(start)
             owned.has_own_start = True
             self._unread.discard(owned.key)
-        while True:
-            last = await self._read_after(owned, last)
+        stop = None if self._settings.ends is None else self._settings.ends.of(owned.partition, created)
+        while not (owned.is_finished or self._starts_beyond(last, stop)):
+            last = await self._read_after(owned, last, stop)
+        owned.is_finished = True
+        self._handler.on_change()
+        await anyio.sleep_forever()
+
+    def _starts_beyond(self, last: int, stop: StopPosition) -> bool:
+        """Return whether it is certain that no message lies after the offset `last` and up to `stop`."""
+        start = self._start_after(last)
+        return isinstance(stop, int) and stop < (start if isinstance(start, int) else 0)
 
     async def _fetch(self, owned: OwnedPartition) -> int:
         async with self._opening:
             return await self._settings.fetch_cursor(self._cursor_id, *owned.key)
 
-    async def _subscribe(self, stack: AsyncExitStack, owned: OwnedPartition, last: int) -> Subscription:
+    async def _subscribe(
+        self, stack: AsyncExitStack, owned: OwnedPartition, last: int, stop: StopPosition = None
+    ) -> Subscription:
         settings = self._settings
         member = GroupMember(settings.group, settings.consumer, self._membership.epoch)
         start = self._start_after(last)
         wanted = SubscriptionSpec(
             *owned.key,
             start=start,
+            stop=stop,
             resume=True,
             member=member,
             filter=settings.filter,
@@ -149,19 +162,17 @@ class PartitionReader:
             await self.store(owned)
         return last
 
-    async def _read_after(self, owned: OwnedPartition, last: int) -> int:
-        """Read a partition after the offset `last`. Return the next `last` if it needs a new subscription."""
+    async def _read_after(self, owned: OwnedPartition, last: int, stop: StopPosition) -> int:
+        """Read a partition after the offset `last` until its subscription ends. Return the next `last`."""
         try:
             async with AsyncExitStack() as stack:
-                subscription = await self._subscribe(stack, owned, last)
+                subscription = await self._subscribe(stack, owned, last, stop)
                 self.deletions_removed |= subscription.deletions_removed
                 last = await self._store_start(owned, last, subscription)
                 if owned.key in self._unread:
                     self._warn_of_skipped(owned, last)
                 faults = subscription.faults
-                while True:
-                    responses = await subscription._next_responses()
-                    assert responses is not None, "an endless subscription ends only with an error"
+                while (responses := await subscription._next_responses()) is not None:
                     if subscription.faults != faults:  # the stream may have been recreated meanwhile
                         faults = subscription.faults
                         await self._check_not_recreated(owned)
@@ -176,12 +187,19 @@ class PartitionReader:
                     await self._handler.deliver(owned, responses, end)
                     del responses  # an idle partition must not keep its last batch in memory
                     last = end
+                await self._finish(owned, last, stop)
         except LogTruncatedError as error:
             return await self._rewind(owned, error.found)
         except PartitionReadonlyError:
             if not await self._wait_until_writable(owned):
                 raise
         return last
+
+    async def _finish(self, owned: OwnedPartition, last: int, stop: StopPosition) -> None:
+        """Advance the position to `stop`, past messages at the end that were compacted, erased or expired."""
+        if isinstance(stop, int) and stop > last:
+            await self._handler.deliver(owned, [], stop)
+        owned.is_finished = True
 
     async def _rewind(self, owned: OwnedPartition, next_offset: int) -> int:
         """Rewind the group's cursor to the offset at which a truncated log continues.

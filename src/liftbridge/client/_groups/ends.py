@@ -1,0 +1,39 @@
+"""The offsets at which a group member stops reading, for `liftbridge subscribe --group --until-end`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._subscribe.subscription import leader_info
+
+PartitionEnd = int | Literal["latest"]
+"""The last offset to read, or -1 if there is none. "latest" leaves it to the subscription to find out."""
+
+
+@dataclass(frozen=True)
+class StreamEnds:
+    """Where the partitions of a stream ended at some moment."""
+
+    stream: str
+    created: int
+    by_partition: Mapping[int, PartitionEnd]
+
+    def of(self, partition: int, created: int) -> PartitionEnd:
+        """Return the end of a partition. One that was added since, or of a recreated stream, was empty."""
+        return self.by_partition.get(partition, -1) if created == self.created else -1
+
+
+async def fetch_ends(router: RpcRouter, stream: str, timeout: float) -> StreamEnds:
+    """Ask the leaders for the current end of each partition. Raises RpcError."""
+    router.forget(stream)
+    info = await router.stream(stream)
+    ends: dict[int, PartitionEnd] = {}
+    for number, partition in info.partitions.items():
+        if partition.paused:
+            ends[number] = "latest"  # it has no leader to ask, but does not grow until it is resumed
+        else:
+            ends[number] = (await leader_info(router, stream, number, timeout)).newest_offset
+    return StreamEnds(stream, info.creation_timestamp, ends)
