@@ -155,8 +155,9 @@ def test_invalid_subjects_are_refused(subject):
 @pytest.mark.parametrize("subject", [">", "a.>"])
 def test_subject_that_matches_everything_allows_one_partition(subject):
     assert check(subject=subject, partitions=0) == 1
-    with pytest.raises(MetadataError, match="ends in '>'"):
+    with pytest.raises(MetadataError, match=r"ends in '>'.*--key-from-subject"):
         check(subject=subject, partitions=2)
+    assert check(subject=subject, partitions=2, settings=StreamSettings(key_from_subject=2)) == 2
 
 
 def test_partition_count_outside_the_limits_is_refused():

@@ -330,7 +330,8 @@ def resolve_partitions(requested: int, subject: str) -> int:
     if requested > 1 and (subject == ">" or subject.endswith(".>")):
         raise invalid(
             f"subject {shown(subject)} ends in '>', so nothing can be appended to it for further partitions; "
-            "use one partition or another subject"
+            "use one partition or another subject, or create the stream with keyFromSubject "
+            "(--key-from-subject N), which chooses the partition by the first N tokens of the subject"
         )
     return requested or 1
 
