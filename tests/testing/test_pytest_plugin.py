@@ -60,6 +60,15 @@ TESTS = """
         assert [each.value for each in liftbridge.wait_for("orders", 2)] == [b"a", b"b"]
         assert [each.value for each in liftbridge.wait_for("orders", where=lambda each: each.key)] == [b"b"]
 
+    def test_stream_is_keyed_if_its_first_messages_have_keys(liftbridge):
+        liftbridge.publish("keyed", b"no key", Outgoing(b"paid", key=b"order"))
+        assert not liftbridge.client.create_stream("keyed", keyed=True, exist_ok=True)
+        assert not liftbridge.client.create_stream("keyed", exist_ok=True)
+        assert [each.value for each in liftbridge.client.history("keyed", b"order")] == [b"paid"]
+        liftbridge.publish("keyless", b"a", Outgoing(b"b"))
+        liftbridge.publish("long", Outgoing(b"a", key=b"k"), Outgoing(b"b", key=b"k" * 2000))
+        assert not liftbridge.client.stream("keyless").keyed and not liftbridge.client.stream("long").keyed
+
     def test_too_few_messages(liftbridge):
         with pytest.raises(AssertionError, match="there is no stream 'orders'"):
             liftbridge.wait_for("orders", timeout=0.1)
@@ -168,7 +177,7 @@ def report(tmp_path_factory):
 @pytest.mark.slow
 def test_each_test_gets_an_empty_server(report):
     """`anyio` runs an async test once on Trio and once on asyncio."""
-    assert report.count("PASSED test_helpers.py") == 6, report
+    assert report.count("PASSED test_helpers.py") == 7, report
 
 
 @pytest.mark.slow
@@ -179,7 +188,7 @@ def test_worker_on_three_replicas_is_stopped_cleanly(report):
 @pytest.mark.slow
 def test_fixture_works_with_xdist(report):
     assert set(re.findall(r"\[(gw\d)\].* PASSED", report)) == {"gw0", "gw1"}, report
-    assert " 13 passed in " in report, report
+    assert " 14 passed in " in report, report
 
 
 def test_failed_server_start_is_reported_with_its_reason(tmp_path):

@@ -13,8 +13,9 @@ import anyio
 import anyio.to_thread
 
 from liftbridge.client import Client as AsyncClient
+from liftbridge.client._streams.keyed import is_valid_key
 from liftbridge.client._sync.client import run_with
-from liftbridge.client.errors import NotFoundError, StreamExistsError
+from liftbridge.client.errors import NotFoundError, StreamExistsError, UnsupportedError
 from liftbridge.client.sync import Ack, Client, Message, Outgoing
 from liftbridge.testing.server import Server
 from liftbridge.testing.workers import running
@@ -50,7 +51,11 @@ class Liftbridge:
         self.aio = AsyncHelpers(self)
 
     def publish(self, stream: str, *messages: bytes | Outgoing) -> list[Ack]:
-        """Publish messages in order and return their acks, creating the stream if it does not exist."""
+        """Publish messages in order and return their acks.
+
+        A stream that does not exist is created with one partition. It is keyed if any of the messages has a
+        key, so that a program can then ask for it with `keyed=True`. For anything else, create it first.
+        """
         return run_with(self.client, _publish, stream, messages)
 
     def wait_for(
@@ -130,10 +135,20 @@ async def _delete_streams(client: AsyncClient, kept: frozenset[str]) -> None:
 async def _publish(client: AsyncClient, stream: str, messages: Collection[bytes | Outgoing]) -> list[Ack]:
     if stream not in (await client.metadata([stream])).streams:
         with suppress(StreamExistsError):  # the program under test created it first
-            await client.create_stream(stream)
+            await _create_for(client, stream, messages)
     async with client.publisher(stream) as publisher:
         futures = await publisher.send_batch(messages)
         return [ack for future in futures if (ack := await future) is not None]
+
+
+async def _create_for(client: AsyncClient, stream: str, messages: Collection[bytes | Outgoing]) -> None:
+    """Create a stream that is keyed if the messages have keys, and a keyed stream would accept those."""
+    keys = [message.key for message in messages if isinstance(message, Outgoing) and message.key]
+    if keys and all(map(is_valid_key, keys)):
+        with suppress(UnsupportedError):  # the server may be an older program in another environment
+            await client.create_stream(stream, keyed=True)
+            return
+    await client.create_stream(stream)
 
 
 async def _wait_for(
