@@ -99,7 +99,7 @@ podAnnotations: {}
 # not wait.
 waitForReplicasSeconds: 90
 
-# Let `helm upgrade` stop a healthy server while another is down.
+# Let `helm upgrade` stop a healthy server while another is down or terminating.
 upgradeWhileDown: false
 
 # For the Prometheus operator.

@@ -192,18 +192,39 @@ def test_an_upgrade_leaves_volumes_as_they_are():
     ],
 )
 def test_an_upgrade_stops_no_healthy_server_while_another_is_down(pods, values, refused):
-    """Each pod is ready (+), not ready (-) or missing."""
+    done = upgrade(pods, values)
+    assert bool(done.returncode) == ("would stop logs-liftbridge-2" in done.stderr) == refused, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("pods", "values", "refused"),
+    [
+        ("t++", "replicas=3", True),
+        ("++t", "replicas=3", True),
+        ("t++", "upgradeWhileDown=true", False),
+        ("+++t", "replicas=3", False),  # a pod that the upgrade removes anyway
+    ],
+)
+def test_an_upgrade_waits_for_a_terminating_pod(pods, values, refused):
+    done = upgrade(pods, values)
+    text = f"logs-liftbridge-{pods.index('t')} is terminating"
+    assert bool(done.returncode) == (text in done.stderr) == refused, done.stderr
+
+
+def upgrade(pods, values):
+    """Render the chart while each pod is ready (+), terminating but ready (t), not ready (-) or missing."""
     found = stateful_set(replicas=len(pods), volumeClaimTemplates=[{}])
-    objects = [found | {"status": {"readyReplicas": pods.count("+")}}]
+    objects = [found | {"status": {"readyReplicas": pods.count("+") + pods.count("t")}}]
     for number, state in enumerate(pods):
         meta = {"name": f"logs-liftbridge-{number}", "namespace": "data"}
-        status = {"conditions": [{"type": "Ready", "status": str(state == "+")}]}
+        status = {"conditions": [{"type": "Ready", "status": str(state in "+t")}]}
+        if state == "t":
+            meta["deletionTimestamp"] = "2026-03-01T12:00:00Z"
         if state != " ":
             objects.append({"apiVersion": "v1", "kind": "Pod", "metadata": meta, "status": status})
     with kubernetes_api(*objects) as url:
         command = [program("helm"), *TEMPLATE, "--dry-run=server", "--kube-apiserver", url, "--set", values]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert bool(done.returncode) == ("would stop logs-liftbridge-2" in done.stderr) == refused, done.stderr
+        return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
 def test_an_upgrade_keeps_the_secret_of_the_cluster():

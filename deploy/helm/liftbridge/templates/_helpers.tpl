@@ -25,18 +25,23 @@
 {{/*
 A rollout replaces pods from the highest number down. It ignores the disruption budget, and may ignore that a pod with a
 lower number is down. Without a majority there is nothing left to protect, and the upgrade may be the repair.
+A terminating pod stays ready, and counts in readyReplicas, until its probe fails, so each pod has to be looked up.
 */}}
 {{- define "liftbridge.checkRollout" -}}
 {{- $name := include "liftbridge.name" . }}
 {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- if and (lt (int ($set.status).readyReplicas) (int ($set.spec).replicas)) (not .Values.upgradeWhileDown) }}
+{{- if and ($set.spec).replicas (not .Values.upgradeWhileDown) }}
 {{- $down := list }}
 {{- $ready := 0 }}
 {{- $endangered := "" }}
 {{- range until (int (min $set.spec.replicas .Values.replicas)) }}
 {{- $pod := printf "%s-%d" $name . }}
+{{- $found := lookup "v1" "Pod" $.Release.Namespace $pod }}
+{{- if ($found.metadata).deletionTimestamp }}
+{{- fail (printf "%s is terminating, and a rollout could stop another server before it is back. Wait until the pod is ready again, or accept an outage with --set upgradeWhileDown=true" $pod) }}
+{{- end }}
 {{- $isReady := false }}
-{{- range ((lookup "v1" "Pod" $.Release.Namespace $pod).status).conditions }}
+{{- range ($found.status).conditions }}
 {{- if and (eq .type "Ready") (eq .status "True") }}{{ $isReady = true }}{{ end }}
 {{- end }}
 {{- if $isReady }}
