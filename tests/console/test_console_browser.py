@@ -87,6 +87,12 @@ def test_each_page_shows_its_data_without_an_error(tab, name):
             assert page.evaluate("document.documentElement.scrollWidth") <= size[0], "it scrolls sideways"
 
 
+@pytest.mark.parametrize(("name", "label"), [("overview", "On disk"), ("stream?name=shop-orders", "Size")])
+def test_sizes_say_that_they_count_one_replica(tab, name, label):
+    with tab.at(name, NARROW) as page:
+        page.get_by_text(f"{label} (one replica)").wait_for()
+
+
 def test_dead_jobs_of_a_queue_are_retried(tab, shared):
     with sync.connect(shared.address) as client:
         name = with_jobs_in_each_state(client, group=HOSTILE)

@@ -55,6 +55,8 @@ def test_info_shows_settings_with_their_source(shared, stubs):
     assert 0 < filled_one["oldest_time"] <= filled_one["newest_time"]
     status, shown = on_terminal(shared, "stream", "info", name, NO_COLOR="1")
     assert status == 0
+    assert "B (one replica)\n" in shown
+    assert "one replica" not in text, "scripts read the size in a pipe"
     row = next(line for line in shown.splitlines() if line.lstrip().startswith("1 "))
     assert "-1" not in row, "people see no numbers where there are no messages"
 

@@ -54,7 +54,8 @@ async def show(options: argparse.Namespace, client: lc.Client, output: CommandOu
         output.line(line)
     output.line(f"created  {time_as_text(info.creation_timestamp)}\n")
     output.table(*partition_table(partitions, terminal=output.terminal))
-    output.line(f"\nsize     {'unknown' if size is None else size_text(size)}\n")
+    remark = " (one replica)" if output.terminal and size is not None else ""
+    output.line(f"\nsize     {'unknown' if size is None else size_text(size)}{remark}\n")
     if settings is None:
         output.line("settings unknown: no leader has reported them")
     else:
@@ -65,6 +66,6 @@ async def show(options: argparse.Namespace, client: lc.Client, output: CommandOu
 
 
 def _size_of(partitions: Sequence[PartitionSummary]) -> int | None:
-    """Return the total size of the partitions in bytes, or None if one size is unknown."""
+    """Return the size of one replica of all partitions in bytes, or None if one size is unknown."""
     sizes = [None if each.contents is None else each.contents.size_bytes for each in partitions]
     return None if None in sizes else sum(filter(None, sizes))

@@ -111,7 +111,7 @@ export function Overview() {
       <${Tile} name="Messages in" value=${rate(data.totals.in)} unit="/ s" />
       <${Tile} name="Messages out" value=${rate(data.totals.out)} unit="/ s" />
       <${Tile} name="Stored" value=${short(data.totals.messages)} unit="messages" />
-      <${Tile} name="On disk" value=${bytes(data.totals.size)} />
+      <${Tile} name="On disk (one replica)" value=${bytes(data.totals.size)} />
     </dl>
     <${Traffic} data=${data.traffic} />
     <div class="columns">

@@ -20,7 +20,7 @@ function Fact({ name, children }) {
 function Facts({ row }) {
   return html`<dl class="facts">
     <${Fact} name="Messages">${short(row.messages)}</${Fact}>
-    <${Fact} name="Size">${bytes(row.size)}</${Fact}>
+    <${Fact} name="Size (one replica)">${bytes(row.size)}</${Fact}>
     <${Fact} name="In / s">${rate(row.in)}</${Fact}>
     <${Fact} name="Out / s">${rate(row.out)}</${Fact}>
     <${Fact} name="Oldest"><${Ago} at=${row.oldest} /></${Fact}>

@@ -68,7 +68,7 @@ export function Streams({ at, session }) {
                 <${Sort} name="in" class="number" ...${sort}>In / s</${Sort}>
                 <${Sort} name="out" class="number medium" ...${sort}>Out / s</${Sort}>
                 <${Sort} name="messages" class="number wide" ...${sort}>Messages</${Sort}>
-                <${Sort} name="size" class="number" ...${sort}>Size</${Sort}>
+                <${Sort} name="size" class="number" title="Size of one replica" ...${sort}>Size</${Sort}>
                 <th class="number medium">Oldest</th>
                 <${Sort} name="newest" class="number wide" ...${sort}>Newest</${Sort}>
                 <th class="large">Keeps</th>

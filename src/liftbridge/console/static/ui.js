@@ -136,9 +136,9 @@ export function Pager({ first, count, found, onPage }) {
 }
 
 // A column heading that selects the sort order.
-export function Sort({ name, order, down, onSort, children, class: kind = "" }) {
+export function Sort({ name, order, down, onSort, children, title, class: kind = "" }) {
   const chosen = order === name;
-  return html`<th class=${kind} aria-sort=${chosen ? (down ? "descending" : "ascending") : "none"}>
+  return html`<th class=${kind} title=${title} aria-sort=${chosen ? (down ? "descending" : "ascending") : "none"}>
     <button type="button" onClick=${() => onSort(name, chosen ? !down : name !== "name")}>
       ${children}${chosen && html`<i aria-hidden="true">${down ? "↓" : "↑"}</i>`}
     </button>
