@@ -5,7 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-from liftbridge.client.sync import connect
+from liftbridge.client.sync import AckPolicy, connect
 
 
 def record(order):
@@ -19,7 +19,10 @@ def sell():
         if order >= recorded:
             time.sleep(0.03)
             record(order)
-        client.publish("orders", b"%d" % order, partition=order % 2, headers={"Nats-Msg-Id": b"%d" % order})
+        headers = {"Nats-Msg-Id": b"%d" % order}
+        client.publish(
+            "orders", b"%d" % order, partition=order % 2, headers=headers, ack_policy=AckPolicy.ALL
+        )
 
 
 def bill():

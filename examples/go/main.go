@@ -97,6 +97,7 @@ func record(ctx context.Context, client lb.APIClient, history string, customer [
 
 func create(ctx context.Context, client lb.APIClient, request *lb.CreateStreamRequest) {
 	request.Subject, request.Partitions, request.ReplicationFactor = request.Name, partitions, -1
+	request.MinIsr = &lb.NullableInt32{Value: 2}
 	if _, err := lb.Call(ctx, client.CreateStream, request); !lb.HasReason(err, "ALREADY_EXISTS") {
 		check(err)
 	}

@@ -48,7 +48,7 @@ async function read(partition: number, count: number) {
 
 async function main() {
   await call(client, client.createStream, api.CreateStreamRequest.create({
-    name: stream, subject: stream, partitions: PARTITIONS, replicationFactor: -1,
+    name: stream, subject: stream, partitions: PARTITIONS, replicationFactor: -1, minIsr: { value: 2 },
   }));
   for (const [partition, count] of (await publish()).entries()) await read(partition, count);
 }

@@ -71,7 +71,7 @@ async function bill(batch: api.ConsumeResponse) {
 
 async function create(name: string, settings: api.DeepPartial<api.CreateStreamRequest> = {}) {
   const request = api.CreateStreamRequest.create({
-    name, subject: name, partitions: PARTITIONS, replicationFactor: -1, ...settings,
+    name, subject: name, partitions: PARTITIONS, replicationFactor: -1, minIsr: { value: 2 }, ...settings,
   });
   await call(client, client.createStream, request).catch((error) => {
     if (!hasReason(error, "ALREADY_EXISTS")) throw error;

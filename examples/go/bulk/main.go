@@ -76,6 +76,7 @@ func main() {
 	conn := must(grpc.NewClient(os.Args[1], grpc.WithTransportCredentials(insecure.NewCredentials())))
 	ctx, client, stream := context.Background(), lb.NewAPIClient(conn), os.Args[2]
 	request := &lb.CreateStreamRequest{Name: stream, Subject: stream, Partitions: partitions, ReplicationFactor: -1}
+	request.MinIsr = &lb.NullableInt32{Value: 2}
 	must(client.CreateStream(ctx, request))
 	for partition, count := range must(publish(ctx, client, stream)) {
 		read(ctx, client, stream, int32(partition), count)

@@ -174,6 +174,7 @@ def _welcome_cluster(options: argparse.Namespace, members: Sequence[ServerProces
     _start_console(options, [f"127.0.0.1:{member.port}" for member in members])
     liftbridge = _program()
     server = "" if members[0].port == 9292 else f" --server 127.0.0.1:{members[0].port}"
+    replicas = f"--replication-factor {len(members)} --min-isr 2"
     pids = [member.process.pid for member in members if member.process is not None]
     served = "\n".join(
         f"    {member.name}  127.0.0.1:{member.port}  process {pid}"
@@ -187,8 +188,8 @@ liftbridge is up, {len(members)} servers of one cluster
     data     {options.data_dir}
 
 Try, in another terminal:
-    {liftbridge} stream create greetings --subject hello.world --replication-factor {len(members)}{server}
-    {liftbridge} publish hello.world 'Good morning'{server}
+    {liftbridge} stream create greetings --subject hello.world {replicas}{server}
+    {liftbridge} publish hello.world 'Good morning' --ack all{server}
     {liftbridge} subscribe greetings{server}
     {liftbridge} cluster status{server}
 
