@@ -32,7 +32,7 @@ def replicas_report(cause):
     [
         ({}, "", False),
         ({"controller": ""}, "there is no controller", True),
-        (servers(state=BrokerState.FENCED), "b and c take no part", True),
+        (servers(state=BrokerState.FENCED), "b and c are down", True),
         (servers(state=BrokerState.DRAINING), "", False),
         (servers(state=BrokerState.REMOVING), "", True),
         (servers(problems=(Problem("disk_slow", "why"),)), "b and c report problems", True),

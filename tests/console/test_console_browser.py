@@ -178,7 +178,7 @@ def test_a_chosen_theme_replaces_that_of_the_browser(tab):
 def test_a_problem_fits_a_narrow_screen(tab):
     words = "The server does not answer the others. " * 5
     command = CommandLine("cluster remove", ("a-server-with-a-long-name.example.org",))
-    problem = finding_document(HealthFinding("away", "warn", "It is away", words, words, command), ())
+    problem = finding_document(HealthFinding("away", "warn", "It is down", words, words, command), ())
 
     def add_problem(route):
         found = route.fetch()

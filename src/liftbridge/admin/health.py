@@ -83,7 +83,7 @@ def findings_of(status: ClusterStatus) -> Iterator[HealthFinding]:
             pending=1,
         )
     reports = [(partition, problem) for partition in status.troubled for problem in partition.problems]
-    yield from _away_servers(status)
+    yield from _down_servers(status)
     yield from _server_problems(status)
     if status.offline:
         yield _without_leader(status)
@@ -106,30 +106,30 @@ def problems_of(status: ClusterStatus, *, past: bool = True) -> list[str]:
 # -- servers -------------------------------------------------------------------------------------------
 
 
-def _away(status: ClusterStatus) -> list[str]:
+def _down_ids(status: ClusterStatus) -> list[str]:
     return [broker.id for broker in status.brokers if broker.state is lc.BrokerState.FENCED]
 
 
-def _only_away_servers_lag(status: ClusterStatus) -> bool:
-    away = set(_away(status))
-    return bool(away) and all(_out_of_sync(each) <= away for each in status.troubled)
+def _only_down_servers_lag(status: ClusterStatus) -> bool:
+    down = set(_down_ids(status))
+    return bool(down) and all(_out_of_sync(each) <= down for each in status.troubled)
 
 
-def _away_servers(status: ClusterStatus) -> Iterator[HealthFinding]:
-    away = _away(status)
+def _down_servers(status: ClusterStatus) -> Iterator[HealthFinding]:
+    down = _down_ids(status)
     detail = "The other servers cannot reach it, or it has not caught up yet."
-    if status.under_replicated and _only_away_servers_lag(status):
+    if status.under_replicated and _only_down_servers_lag(status):
         detail += f" {_phrase(status.under_replicated, 'lacks', 'lack')} an in-sync replica until it is back."
-    for server in sorted(away):
+    for server in sorted(down):
         yield HealthFinding(
-            f"away:{server}",
+            f"away:{server}",  # programs read this key in the JSON of the console
             "bad" if status.offline or status.under_min_isr else "warn",
-            f"{server} is away",
+            f"{server} is down",
             detail,
             "Restart it, or check its log. If it is gone for good, remove it:",
             CommandLine("cluster remove", (server,)),
             server=server,
-            summary=f"{listed(away)} {'takes' if len(away) == 1 else 'take'} no part",
+            summary=f"{listed(down)} {'is' if len(down) == 1 else 'are'} down",
             pending=1,
         )
 
@@ -275,7 +275,7 @@ def _replicas_out_of_sync(status: ClusterStatus) -> Iterator[HealthFinding]:
             partitions=_named(filter(_out_of_sync, status.troubled)),
             summary=_phrase(count, "lacks", "lack", "a replica in sync"),
             pending=count,
-            is_consequence=_only_away_servers_lag(status),
+            is_consequence=_only_down_servers_lag(status),
         )
 
 

@@ -1,4 +1,4 @@
-"""`liftbridge-bench ingest`: plain NATS messages into one partition, at full speed or at a given rate.
+"""`liftbridge-bench ingest`: plain messages into one partition, at full speed or at a given rate.
 
 The time counts from the first message until the server reports the last one as committed, which means on disk
 with the sync policy `always`. The publishers request no acks, so only NATS slows them down. A server that is

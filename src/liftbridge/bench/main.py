@@ -63,7 +63,7 @@ def parser() -> argparse.ArgumentParser:
     commands = top.add_subparsers(dest="command", required=True)
     for name, module, text in (
         ("publish", publish, "messages with acks, synchronous or pipelined, over NATS or gRPC"),
-        ("ingest", ingest, "plain NATS messages into one partition"),
+        ("ingest", ingest, "plain messages into one partition"),
         ("subscribe", subscribe, "replay or tailing of a stream by clients that count the messages"),
         ("e2e", e2e, "latency from publish to delivery, at a rate"),
         ("mixed", mixed, "publishers and subscribers at once"),

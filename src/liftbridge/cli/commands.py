@@ -25,7 +25,7 @@ COMMANDS = {
     "backup": ("transfer.backup", "back up streams and consumer positions to a file or object storage"),
     "restore": ("transfer.restore", "restore streams from a backup, with the same offsets"),
     "mirror": ("transfer.mirror", "mirror a stream from another cluster, and promote the mirror"),
-    "cluster": ("clusters.cluster", "check a cluster's health, drain and remove servers, move partitions"),
+    "cluster": ("clusters.cluster", "check a cluster's health, drain and remove servers, move replicas"),
     "top": ("monitoring.top", "show streams and their message rates"),
     "events": ("monitoring.events", "print stream and consumer group events"),
     "context": ("access.context", "save and select named connections"),

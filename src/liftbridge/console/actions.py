@@ -350,7 +350,9 @@ async def _drain(client: lc.Client, given: ActionArguments) -> Document:
     server = given.text("server")
     end = given.switch("end")
     await client.cluster.drain(server, end=end)
-    return {"done": f"{server} may lead again" if end else f"{server} hands its leaderships to others"}
+    return {
+        "done": f"{server} may lead again" if end else f"{server} transfers its leaderships to other servers"
+    }
 
 
 async def _remove(client: lc.Client, given: ActionArguments) -> Document:

@@ -20,8 +20,8 @@ from liftbridge.console.wording import counted
 MAX_CHANGES = 1000
 
 _STATES = {
-    BrokerState.FENCED: ("server-lost", "is away", "bad"),
-    BrokerState.ACTIVE: ("server-active", "takes part again", "good"),
+    BrokerState.FENCED: ("server-lost", "is down", "bad"),
+    BrokerState.ACTIVE: ("server-active", "is up again", "good"),
     BrokerState.DRAINING: ("server-draining", "is drained", "note"),
     BrokerState.REMOVING: ("server-removing", "is being removed", "note"),
 }
@@ -98,12 +98,12 @@ def _of_addresses(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[Clu
     for name in new - old:
         yield ClusterChangeEvent("server-joined", f"{name} is there", "good", name)
     for name in old - new:
-        yield ClusterChangeEvent("server-lost", f"{name} is away", "bad", name)
+        yield ClusterChangeEvent("server-lost", f"{name} is down", "bad", name)
 
 
 def _of_leaders(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[ClusterChangeEvent]:
     """Yield leader changes, one for each pair of old and new leader."""
-    moved: Counter[tuple[str, str]] = Counter()
+    changed: Counter[tuple[str, str]] = Counter()
     example: dict[tuple[str, str], tuple[str, int]] = {}
     for name, info in now.metadata.streams.items():
         then = before.metadata.streams.get(name)
@@ -113,9 +113,9 @@ def _of_leaders(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[Clust
             old = then.partitions.get(number)
             if old is not None and old.leader != partition.leader and not (old.paused or partition.paused):
                 pair = old.leader, partition.leader
-                moved[pair] += 1
+                changed[pair] += 1
                 example[pair] = name, number
-    for (old_leader, leader), count in moved.items():
+    for (old_leader, leader), count in changed.items():
         stream, number = example[old_leader, leader]
         what = f"Partition {number} of {stream}" if count == 1 else counted(count, "partition")
         verb = "is" if count == 1 else "are"

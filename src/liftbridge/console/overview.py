@@ -104,7 +104,7 @@ def servers_of(snapshot: ClusterSnapshot) -> list[dict[str, object]]:
 
 
 def _is_silent(broker: BrokerStatus) -> bool:
-    """Return whether a server has stopped responding but has not been fenced yet."""
+    """Return whether a server has stopped responding but has not been marked as down yet."""
     return broker.state is BrokerState.ACTIVE and any(each.cause == SILENT_CAUSE for each in broker.problems)
 
 

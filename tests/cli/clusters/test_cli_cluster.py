@@ -89,7 +89,7 @@ def test_drained_server_leads_again_after_the_drain(three):
     (offline,) = (each for each in found["troubled"] if each["leader"] is None)
     assert (offline["stream"], offline["partition"], offline["replicas"]) == (alone, kept, ["s1"])
     text = cli(three[0], "cluster", "status", status=10).out
-    assert text.startswith("Not all is well: s1 takes no part; 1 partition has no leader; ")
+    assert text.startswith("Not all is well: s1 is down; 1 partition has no leader; ")
     assert f"\n{alone}\t{kept}\tno leader until s1 is back\t-\ts1\t" in text
 
     with started(three[0], "cluster", "status", "--wait") as waiting:

@@ -167,7 +167,7 @@ async def _forward_log(name: str, stream: trio.abc.ReceiveStream, log: Callable[
 
 
 async def _stop(members: Sequence[ServerProcess]) -> None:
-    """Stop the servers one at a time in reverse order, so that each can hand over its leaderships."""
+    """Stop the servers one at a time in reverse order, so that each can transfer its leaderships."""
     for member in reversed(members):
         if member.process is not None and member.process.poll() is None:
             member.process.terminate()

@@ -1,4 +1,4 @@
-"""Sends plain NATS messages without acks, for `liftbridge publish --nats`.
+"""Sends plain messages to NATS without acks, for `liftbridge publish --nats`.
 
 nats-py uses asyncio, so its event loop runs in a worker thread. It is given one batch at a time, so a slow
 NATS server slows down the reading of the input. The flush after each batch confirms that the server has

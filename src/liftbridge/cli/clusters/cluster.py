@@ -56,7 +56,7 @@ def parser() -> argparse.ArgumentParser:
     add_connection(status)
     add_client_action(actions.add_parser("brokers", help="list the servers"), brokers)
 
-    drain = actions.add_parser("drain", help="move partition leadership off a server before stopping it")
+    drain = actions.add_parser("drain", help="transfer a server's leaderships to others before stopping it")
     _add_broker(drain)
     drain.add_argument(
         "--end", action="store_true", help="end the drain, so that the server may lead partitions again"
@@ -85,7 +85,9 @@ def parser() -> argparse.ArgumentParser:
     )
     add_client_action(rebalance, cluster_moves.rebalance)
 
-    elect = actions.add_parser("elect", help="move leadership to the preferred leaders or to a given server")
+    elect = actions.add_parser(
+        "elect", help="transfer leadership to the preferred leaders or to a given server"
+    )
     _add_elect(elect)
     _add_placement_actions(actions)
     add_upgrade(actions)
@@ -224,7 +226,7 @@ async def _wait_until_drained(client: lc.Client, broker: str) -> list[tuple[str,
 async def _broker_in_state(client: lc.Client, broker: str, state: BrokerState) -> BrokerStatus | None:
     """Return a server's status, or None once it is removed.
 
-    Raises CommandError if the server is neither in `state` nor fenced: the operation was then cancelled.
+    Raises CommandError if the server is neither in `state` nor down: the operation was then cancelled.
     """
     found = (await client.cluster.status()).broker(broker)
     if found is not None and found.state not in (state, lc.BrokerState.FENCED):

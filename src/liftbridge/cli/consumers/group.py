@@ -31,7 +31,7 @@ def parser() -> argparse.ArgumentParser:
     describe = actions.add_parser("describe", help="show the members, positions and lag of groups")
     describe.add_argument("group", nargs="+", type=argument(check_text), help="id of a group")
     add_client_action(describe, _describe)
-    reset = actions.add_parser("reset", help="move the positions of a group that has no members")
+    reset = actions.add_parser("reset", help="set the positions of a group that has no members")
     reset.add_argument("group", type=argument(check_text), help="id of the group")
     reset.add_argument(
         "--to",

@@ -84,7 +84,7 @@ def parser() -> argparse.ArgumentParser:
     add_client_action(drop, _with_queue_error(_drop))
     add_client_action(add("pause", "stop delivering jobs to the workers"), _with_queue_error(_pause))
     add_client_action(add("resume", "resume delivering jobs"), _with_queue_error(_resume))
-    _add_seek(add("seek", "move the queue to another position and run the jobs from there again"))
+    _add_seek(add("seek", "set the position of the queue and run the jobs from there again"))
     _add_purge(add("purge", "drop the jobs that are waiting, delayed or in progress"))
     return top
 
@@ -315,9 +315,9 @@ async def _resume(options: argparse.Namespace, client: lc.Client, output: Comman
 
 def _seek_command(options: argparse.Namespace) -> int:
     question = (
-        f"Move the queue of {_queue_name(options)}? Earlier jobs are dropped, and later ones run again."
+        f"Reset the queue of {_queue_name(options)}? Earlier jobs are dropped, and later ones run again."
     )
-    return run_confirmed(options, _with_queue_error(_seek), None if options.dry_run else question, "moved")
+    return run_confirmed(options, _with_queue_error(_seek), None if options.dry_run else question, "changed")
 
 
 async def _seek(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:

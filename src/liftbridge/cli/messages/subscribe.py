@@ -369,15 +369,15 @@ async def reporting_outages(subscriptions: Sequence[lc.Subscription]) -> AsyncIt
 
 
 async def _report_outages(subscriptions: Sequence[lc.Subscription]) -> None:
-    away = False
+    is_disconnected = False
     while True:
         await trio.sleep(_LIVENESS_POLL_INTERVAL)
         waiting = [subscription for subscription in subscriptions if not subscription.live]
-        if bool(waiting) != away:
-            away = bool(waiting)
+        if bool(waiting) != is_disconnected:
+            is_disconnected = bool(waiting)
             note(
                 "the subscription lost its server; reconnecting"
-                if away
+                if is_disconnected
                 else "the subscription has reconnected"
             )
 

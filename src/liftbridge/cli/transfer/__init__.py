@@ -1,1 +1,1 @@
-"""The commands that move streams in and out of a cluster: `backup`, `restore`, `mirror` and `import`."""
+"""The commands that copy streams into and out of a cluster: `backup`, `restore`, `mirror` and `import`."""

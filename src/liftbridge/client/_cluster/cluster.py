@@ -238,7 +238,7 @@ class Cluster(
         return _status_of(await self._call("Status", cluster_pb2.StatusRequest(), timeout))
 
     async def drain(self, broker: str, *, end: bool = False, timeout: float | None = None) -> None:
-        """Move all leaderships away from a server and assign it no new partitions, even after a restart.
+        """Transfer all leaderships of a server and assign it no new partitions, even after a restart.
 
         Args:
             broker: The id of the server.

@@ -106,7 +106,7 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
         dry_run: bool = False,
         timeout: float | None = None,
     ) -> tuple[ResetPosition, ...]:
-        """Move the positions of a consumer group that has no members.
+        """Set the positions of a consumer group that has no members.
 
         Args:
             to: The message that the group reads next.
@@ -177,7 +177,7 @@ def _optional(message: Any, name: str) -> int | None:
 
 
 def set_target(request: Any, to: ResetTarget) -> None:
-    """Set the position in a request that moves a group or a queue."""
+    """Set the position in a request that resets a group or a queue."""
     if to == "earliest":
         request.earliest = True
     elif to == "latest":

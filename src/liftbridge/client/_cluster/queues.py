@@ -1,4 +1,4 @@
-"""The work queue methods of `client.cluster`, which inspect, pause and move queues and retry or drop jobs.
+"""The work queue methods of `client.cluster`, which inspect, pause and seek queues and retry or drop jobs.
 
 A queue is identified by a stream and a group. It exists from its first worker until it is deleted.
 """
@@ -273,13 +273,13 @@ class ClusterQueueAdminMixin(ClusterMixinBase):
         dry_run: bool = False,
         timeout: float | None = None,
     ) -> tuple[QueuePosition, ...]:
-        """Move a queue to a position. Every message from there on becomes a new job, even a finished one.
+        """Set the position of a queue. Every message from there on becomes a new job, even a finished one.
 
         Open jobs before the new position are dropped, and workers lose the jobs that they hold.
 
         Args:
             to: The next job: "earliest", "latest", an offset or a time.
-            partitions: The partitions to move. Defaults to all.
+            partitions: The partitions to change. Defaults to all.
             dry_run: Only return what would change.
 
         Raises:

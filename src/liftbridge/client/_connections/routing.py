@@ -368,7 +368,7 @@ class RpcRouter:
         timeout: float,
         metadata: Mapping[str, str] = NO_METADATA,
     ) -> bytes:
-        """Send a call to a partition's leader, and retry if leadership has moved.
+        """Send a call to a partition's leader, and retry if the leader has changed.
 
         Without `stream`, any server will do. Raises NotFoundError for an unknown partition, and otherwise
         the RpcError of the last attempt.

@@ -283,7 +283,7 @@ class PartitionReader:
         logger.warning(
             "group %r is new to stream %r and skips the messages that it has already (in partition %d, those "
             'up to offset %d). Pass start="earliest" to read them with a new group, or start="new" to '
-            "silence this warning; `liftbridge group reset` moves this group back",
+            "silence this warning; `liftbridge group reset` rewinds this group",
             self._settings.group,
             owned.stream,
             owned.partition,

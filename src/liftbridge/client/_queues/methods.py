@@ -147,7 +147,7 @@ class ClientWorkQueueMixin:
 
         Args:
             group: The workers of a group share the jobs. Every group receives all messages of the stream.
-            max_deliver: The number of deliveries after which a job moves to the stream `<stream>.dead`. The
+            max_deliver: The number of deliveries after which a job goes to the stream `<stream>.dead`. The
                 default for a new queue is 5.
             retry_delay: Seconds until a job is redelivered after its first failure. The delay doubles with
                 each further failure. The default for a new queue is 1.

@@ -13,7 +13,7 @@ function question(asked) {
     case "drain":
       return {
         title: `Drain ${server}?`, action: "drain", given: { server }, button: "Drain",
-        text: "Other servers take over the partitions that it leads. It then can be stopped or upgraded without a pause for clients.",
+        text: "It transfers the leadership of its partitions to other servers. It can then be stopped or upgraded without a pause for clients.",
       };
     case "undrain":
       return { title: `Let ${server} lead again?`, action: "drain", given: { server, end: true }, button: "Let it lead",
@@ -31,8 +31,8 @@ function question(asked) {
     case "stop":
       return { title: "Stop rebalancing?", action: "rebalance", given: { end: true }, button: "Stop", text: "Moves that are in progress continue." };
     default:
-      return { title: "Give leadership to the preferred leaders?", action: "elect", given: {}, button: "Elect",
-        text: "After failures, leaders may be unevenly spread. This moves them back to the first replica of each partition." };
+      return { title: "Transfer leadership to the preferred leaders?", action: "elect", given: {}, button: "Elect",
+        text: "After failures, leaders may be unevenly spread. This transfers leadership back to the first replica of each partition." };
   }
 }
 

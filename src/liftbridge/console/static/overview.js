@@ -54,7 +54,7 @@ export function Tile({ name, value, unit }) {
 }
 
 const STATES = { active: "good", fenced: "bad", silent: "bad", draining: "note", removing: "note" };
-const STATE_WORDS = { active: "up", fenced: "away", draining: "drained", removing: "leaving", silent: "no answer", unknown: "not known" };
+const STATE_WORDS = { active: "up", fenced: "down", draining: "drained", removing: "leaving", silent: "no answer", unknown: "not known" };
 
 export function ServerState({ server }) {
   const level = server.state === "active" && server.problems?.length ? "warn" : STATES[server.state] || "";

@@ -2,8 +2,8 @@
 
 By default the name is a NATS subject, and every stream that records the subject gets the message. With
 `--stream` it is a stream name, which allows choosing partitions and keeping many messages in flight; a
-message without an ack is then resent and stored only once. With `--nats` the command sends plain NATS
-messages and bypasses the Liftbridge server.
+message without an ack is then resent and stored only once. With `--nats` the command sends plain
+messages to NATS and bypasses the Liftbridge server.
 
 The first failure stops the command, once the acks of earlier messages have arrived. The error names the
 failed message and counts the messages that were stored, were refused, or have an unknown outcome.
@@ -138,7 +138,7 @@ def parser() -> argparse.ArgumentParser:
         "--verbose", "-v", action="store_true", help="print the offset of each stored message, even in a pipe"
     )
     plain_nats = top.add_argument_group("without a Liftbridge server")
-    plain_nats.add_argument("--nats", metavar="URL", help="send plain NATS messages to this NATS server")
+    plain_nats.add_argument("--nats", metavar="URL", help="send plain messages to this NATS server")
     login = "NATS credentials file, or a file with a line USER:PASSWORD"
     completes(plain_nats.add_argument("--nats-creds", metavar="FILE", help=login), "file")
     add_connection(top)
@@ -194,7 +194,7 @@ def _check(options: argparse.Namespace) -> None:
     elif options.key_separator is not None and (not options.key_separator or options.key is not None):
         wrong = "--key-separator must not be empty, and cannot be combined with --key"
     elif options.nats is not None and (options.stream or options.key is not None or options.header):
-        wrong = "--nats sends plain NATS messages, and cannot be combined with --stream, --key or --header"
+        wrong = "--nats sends plain messages, and cannot be combined with --stream, --key or --header"
     elif options.nats is not None and options.delay:
         wrong = "a job delay is stored in a header, and --nats sends no headers: leave --nats out"
     elif options.nats is not None and "@" in options.nats:
