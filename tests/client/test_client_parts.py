@@ -51,10 +51,10 @@ async def test_token_file_is_polled_and_its_last_token_outlives_it(tmp_path, mon
     assert await provider.current() == ("first", True)
     path.write_text("the-second")
     assert await provider.current() == ("first", False)
-    provider.note_refusal("first")
+    provider.invalidate_token("first")
     assert await provider.current() == ("the-second", True)
     path.unlink()
-    provider.note_refusal("the-second")
+    provider.invalidate_token("the-second")
     assert await provider.current() == ("the-second", True)
     assert "No such file or directory; the token that was read before stays in use" in caplog.text
 

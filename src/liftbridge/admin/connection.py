@@ -173,9 +173,9 @@ def resolve_target(
         raise CommandError(f"context {name!r}: {error}; save the context again", ExitStatus.USAGE) from None
     files = tuple(_expand_path(file) for file in (chosen.ca, chosen.certificate, chosen.key))
     ca, certificate, key = files
-    wanted = any(files) if chosen.tls is None else chosen.tls
+    uses_tls = any(files) if chosen.tls is None else chosen.tls
     try:
-        tls = lc.tls_context(ca=ca, certificate=certificate, key=key) if wanted else None
+        tls = lc.tls_context(ca=ca, certificate=certificate, key=key) if uses_tls else None
     except ValueError as error:
         raise CommandError(f"--tls-key: {error}", ExitStatus.USAGE) from error
     except ssl.SSLError as error:

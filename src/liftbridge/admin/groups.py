@@ -124,7 +124,7 @@ async def _positions(
     warnings: list[str],
 ) -> list[ConsumerPosition]:
     """Return a group's position in each partition that it subscribes to or has a cursor for."""
-    wanted = {stream for each in (members or {}).values() for stream in each}
+    subscribed = {stream for each in (members or {}).values() for stream in each}
     found: list[ConsumerPosition] = []
     limit = anyio.CapacityLimiter(MAX_CONCURRENT_REQUESTS)
 
@@ -133,13 +133,13 @@ async def _positions(
             handled = await client.fetch_cursor(GROUP_CURSORS + group, stream, number)
         if handled >= 0:
             found.append(lc.ConsumerPosition(stream, number, handled, end, max(0, end - handled)))
-        elif stream in wanted:
+        elif stream in subscribed:
             found.append(lc.ConsumerPosition(stream, number, end=end))
 
     try:
         async with anyio.create_task_group() as tasks:
             for name, info in streams.items():
-                if name not in RESERVED_NAMES and (name in wanted or members is None):
+                if name not in RESERVED_NAMES and (name in subscribed or members is None):
                     for number, partition in info.partitions.items():
                         tasks.start_soon(ask, info.name, number, partition.high_watermark)
     except BaseException as error:

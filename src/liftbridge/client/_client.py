@@ -633,7 +633,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         if on_caught_up is not None and start != "latest_per_key":
             raise ValueError('on_caught_up needs start="latest_per_key"')
         only = SubscriptionFilter.of(subjects, keys, headers)
-        wanted = SubscriptionSpec(
+        spec = SubscriptionSpec(
             stream,
             partition or 0,
             start,
@@ -647,15 +647,13 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         )
         found: Subscription
         if all_partitions:
-            found = AllPartitionsSubscription(
-                self._router, wanted, self._options, on_gap, self.partition_watch
-            )
+            found = AllPartitionsSubscription(self._router, spec, self._options, on_gap, self.partition_watch)
         elif partition is None:
             found = DefaultPartitionSubscription(
-                self._router, wanted, self._options, on_gap, self.partition_watch
+                self._router, spec, self._options, on_gap, self.partition_watch
             )
         else:
-            found = Subscription(self._router, wanted, self._options, on_gap)
+            found = Subscription(self._router, spec, self._options, on_gap)
         found._spans = reading_of(self._options)
         found._on_caught_up = on_caught_up
         return found
@@ -701,8 +699,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         only = SubscriptionFilter.of(
             None if subject is None else [subject], None if key is None else [key], headers
         )
-        wanted = SubscriptionSpec(stream, resume=resume, filter=only)
-        return await LatestMessageSearch(self._router, self._options, wanted).run(partition, timeout)
+        spec = SubscriptionSpec(stream, resume=resume, filter=only)
+        return await LatestMessageSearch(self._router, self._options, spec).run(partition, timeout)
 
     async def history(
         self,

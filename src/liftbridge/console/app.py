@@ -271,11 +271,11 @@ class ApiHandlers:
         name = text_param(request, "format")
         if name not in FORMATS:
             raise ApiError(400, f"there is no format {name[:40]!r}; there are {', '.join(FORMATS)}")
-        wanted = await self._search_of(request, MAX_MESSAGES, MAX_MESSAGES)
-        wanted.check_partitions()
+        search = await self._search_of(request, MAX_MESSAGES, MAX_MESSAGES)
+        search.check_partitions()
         return cast(
             "Response",
-            ExportResponse(self._poller.client, wanted, FORMATS[name](), request.scope["still_allowed"]),
+            ExportResponse(self._poller.client, search, FORMATS[name](), request.scope["still_allowed"]),
         )
 
     async def _search_of(self, request: Request, count: int, maximum: int) -> MessageQuery:

@@ -36,13 +36,13 @@ _CHUNK_CHARACTERS = 256_000  # a chunk of the file is sent to the browser once i
 
 
 class ExportResponse:
-    """The ASGI response that streams an export. `wanted.count` limits the number of messages."""
+    """The ASGI response that streams an export. `query.count` limits the number of messages."""
 
     def __init__(
-        self, client: lc.Client, wanted: MessageQuery, form: ExportFormat, still_allowed: Callable[[], bool]
+        self, client: lc.Client, query: MessageQuery, form: ExportFormat, still_allowed: Callable[[], bool]
     ) -> None:
         self._client = client
-        self._wanted = wanted
+        self._query = query
         self._form = form
         self._still_allowed = still_allowed
         self._piece = [form.head()]
@@ -70,18 +70,18 @@ class ExportResponse:
     async def _write(self, send: Send) -> None:
         async with AsyncExitStack() as stack:
             sources = {}
-            for number in self._wanted.partitions:
-                subscription = self._wanted.subscription(self._client, number, self._wanted.start)
+            for number in self._query.partitions:
+                subscription = self._query.subscription(self._client, number, self._query.start)
                 try:
                     await stack.enter_async_context(subscription)
                 except lc.LiftbridgeError as error:
-                    self._note(number, error)
+                    self._add_problem(number, error)
                 else:
                     sources[number] = await stack.enter_async_context(
                         aclosing(self._found(number, subscription))
                     )
             merged = await stack.enter_async_context(
-                aclosing(in_time_order(sources, reverse=self._wanted.backward))
+                aclosing(in_time_order(sources, reverse=self._query.backward))
             )
             limited = await self._add_all(merged, send)
         await self._send(
@@ -92,7 +92,7 @@ class ExportResponse:
         """Add messages to the file, and return whether a limit cut the export short."""
         async for batch in merged:
             for message in batch:
-                if self._count == self._wanted.count or self._size >= MAX_CHARACTERS:
+                if self._count == self._query.count or self._size >= MAX_CHARACTERS:
                     return True
                 self._piece.append(row := self._form.row(message))
                 self._count += 1
@@ -102,23 +102,23 @@ class ExportResponse:
         return False
 
     async def _found(self, number: int, subscription: lc.Subscription) -> Batches:
-        wanted = self._wanted
+        query = self._query
         try:
             while progress := await subscription.progress():
                 self._scanned += len(progress.messages) + progress.skipped
                 found = [
                     each
                     for each in progress.messages
-                    if wanted.filter.matches(each)
-                    and wanted.is_in_range(MessagePosition(each.timestamp, number, each.offset))
+                    if query.filter.matches(each)
+                    and query.is_in_range(MessagePosition(each.timestamp, number, each.offset))
                 ]
                 if found:
                     yield found
         except lc.LiftbridgeError as error:
-            self._note(number, error)
+            self._add_problem(number, error)
         if subscription.missing:
             text = f"{subscription.missing:,} messages were removed before they were read"
             self._problems.append({"partition": number, "text": text})
 
-    def _note(self, number: int, error: lc.LiftbridgeError) -> None:
+    def _add_problem(self, number: int, error: lc.LiftbridgeError) -> None:
         self._problems.append({"partition": number, "text": str(to_api_error(error))})

@@ -77,8 +77,8 @@ class ConsumerGroupCache:
 
 def streams_of(group: ConsumerGroup) -> list[str]:
     """Return the streams that the members subscribe to or in which the group has positions."""
-    wanted = {stream for member in group.members for stream in member.streams}
-    return sorted(wanted | {position.stream for position in group.positions})
+    subscribed = {stream for member in group.members for stream in member.streams}
+    return sorted(subscribed | {position.stream for position in group.positions})
 
 
 def _row(group: ConsumerGroup) -> dict[str, object]:

@@ -105,76 +105,76 @@ class _PartitionScanState:
     problem: str = ""
 
 
-async def browse(client: lc.Client, wanted: MessageQuery) -> dict[str, object]:
+async def browse(client: lc.Client, query: MessageQuery) -> dict[str, object]:
     """Read a page of messages. Raises ApiError for too many partitions or an unreadable single partition."""
-    wanted.check_partitions()
-    parts = {number: _PartitionScanState() for number in wanted.partitions}
+    query.check_partitions()
+    parts = {number: _PartitionScanState() for number in query.partitions}
     limit = anyio.CapacityLimiter(MAX_CONCURRENT_READS)
     async with anyio.create_task_group() as tasks:
         deadline = anyio.current_time() + READ_TIMEOUT
         for number, part in parts.items():
-            tasks.start_soon(_read, client, wanted, number, part, limit, deadline)
-    return _merged(wanted, parts)
+            tasks.start_soon(_read, client, query, number, part, limit, deadline)
+    return _merged(query, parts)
 
 
 async def _read(
     client: lc.Client,
-    wanted: MessageQuery,
+    query: MessageQuery,
     number: int,
     part: _PartitionScanState,
     limit: anyio.CapacityLimiter,
     deadline: float,
 ) -> None:
-    start = wanted.start_in(number)
+    start = query.start_in(number)
     if start is None:
         part.complete = True
         return
-    subscription = wanted.subscription(client, number, start)
+    subscription = query.subscription(client, number, start)
     with anyio.CancelScope(deadline=deadline):
         async with limit:
             try:
                 async with subscription:
                     while progress := await subscription.progress():
-                        if _take(wanted, part, progress):
+                        if _take(query, part, progress):
                             return
             except lc.LiftbridgeError as error:
                 part.problem = str(to_api_error(error))
             part.complete = True
 
 
-def _take(wanted: MessageQuery, part: _PartitionScanState, progress: Progress) -> bool:
+def _take(query: MessageQuery, part: _PartitionScanState, progress: Progress) -> bool:
     """Collect the matching messages, and return whether the partition has filled a page."""
     for message in progress.messages:
         part.scanned += 1
-        place = _advance(wanted, part, MessagePosition(message.timestamp, message.partition, message.offset))
-        if wanted.is_in_range(place) and wanted.filter.matches(message):
+        place = _advance(query, part, MessagePosition(message.timestamp, message.partition, message.offset))
+        if query.is_in_range(place) and query.filter.matches(message):
             part.found.append((place, message_document(message, PREVIEW_BYTES)))
-            if len(part.found) >= wanted.count:
+            if len(part.found) >= query.count:
                 return True
     if progress.skipped:
         part.scanned += progress.skipped
         if progress.timestamp:
-            _advance(wanted, part, MessagePosition(progress.timestamp, progress.partition, progress.offset))
+            _advance(query, part, MessagePosition(progress.timestamp, progress.partition, progress.offset))
     return False
 
 
-def _advance(wanted: MessageQuery, part: _PartitionScanState, place: MessagePosition) -> MessagePosition:
+def _advance(query: MessageQuery, part: _PartitionScanState, place: MessagePosition) -> MessagePosition:
     """Record that a partition was read up to `place`, and return the position to sort the message by."""
     # Clamp the time so that a partition stays in offset order even if a server's clock went backwards.
     if part.last is not None:
-        time = (min if wanted.backward else max)(place.time, part.last.time)
+        time = (min if query.backward else max)(place.time, part.last.time)
         place = MessagePosition(time, place.partition, place.offset)
     part.last = place
     return place
 
 
-def _merged(wanted: MessageQuery, parts: dict[int, _PartitionScanState]) -> dict[str, object]:
+def _merged(query: MessageQuery, parts: dict[int, _PartitionScanState]) -> dict[str, object]:
     problems = {number: part.problem for number, part in parts.items() if part.problem}
     if problems and len(problems) == len(parts) == 1:
         raise ApiError(409, *problems.values())
     open_ends = [part.last for part in parts.values() if not part.complete]
     found = (each for part in parts.values() for each in part.found)
-    every = sorted(found, key=itemgetter(0), reverse=wanted.backward)
+    every = sorted(found, key=itemgetter(0), reverse=query.backward)
     document: dict[str, object] = {
         "scanned": sum(part.scanned for part in parts.values()),
         "problems": [{"partition": number, "text": text} for number, text in sorted(problems.items())],
@@ -186,18 +186,18 @@ def _merged(wanted: MessageQuery, parts: dict[int, _PartitionScanState]) -> dict
             504, f"{late} of {len(parts)} partitions did not answer in time", "Choose one partition."
         )
     known = [each for each in open_ends if each is not None]
-    horizon = (max(known) if wanted.backward else min(known)) if known else None
-    if wanted.start == "latest_per_key" and horizon is not None and not wanted.is_in_range(horizon):
+    horizon = (max(known) if query.backward else min(known)) if known else None
+    if query.start == "latest_per_key" and horizon is not None and not query.is_in_range(horizon):
         text = "the stream has too many keys to search further"
         raise ApiError(504, text, "Filter by key or subject, choose one partition, or export the matches.")
     if horizon is not None:
-        every = [each for each in every if (each[0] >= horizon if wanted.backward else each[0] <= horizon)]
-    shown = every[: wanted.count]
+        every = [each for each in every if (each[0] >= horizon if query.backward else each[0] <= horizon)]
+    shown = every[: query.count]
     after = shown[-1][0] if len(every) > len(shown) else horizon
     return document | {
         "messages": [each for _, each in shown],
         "behind": None if after is None else str(after),
-        "searched": after is not None and len(shown) < wanted.count,
+        "searched": after is not None and len(shown) < query.count,
     }
 
 

@@ -138,10 +138,10 @@ class ClusterPoller:
 
     async def refresh(self, seconds: float = 5.0) -> None:
         """Wait for a poll that starts after this call, and therefore reflects any change made before it."""
-        wanted = self._begun + 1
+        next_poll = self._begun + 1
         self._poll_requested.set()
         with anyio.move_on_after(seconds):
-            while self._ended < wanted:
+            while self._ended < next_poll:
                 await self._updated.wait()
 
     # -- the task --------------------------------------------------------------------------------------

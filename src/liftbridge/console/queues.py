@@ -35,23 +35,24 @@ class WorkQueueCache:
         self._queues = CachedValue(self._fetch)
         self._history = KeyedTimeSeries(_STATES)
         self._notes: list[HealthFinding] = []
-        self._poll_wanted = anyio.Event()
+        self._poll_requested = anyio.Event()
         self._polled = anyio.Event()
 
     async def run(self) -> None:
         """Fetch the queue warnings in the background, so that a failed server cannot delay the overview."""
         while True:
-            await self._poll_wanted.wait()
+            await self._poll_requested.wait()
             try:
                 self._notes = list(_notes_on((await self._queues.get()).values()))
             except (LiftbridgeError, ApiError):  # the queues page shows the error
                 self._notes = []
             self._polled.set()
-            self._poll_wanted, self._polled = anyio.Event(), anyio.Event()
+            self._poll_requested = anyio.Event()
+            self._polled = anyio.Event()
 
     async def notes(self) -> list[HealthFinding]:
         """Return the overview page's warnings about dead jobs, queues without workers and paused queues."""
-        self._poll_wanted.set()
+        self._poll_requested.set()
         with anyio.move_on_after(_OVERVIEW_TIMEOUT):
             await self._polled.wait()
         return self._notes
@@ -131,7 +132,7 @@ def _notes_on(queues: Collection[QueueDescription]) -> Iterator[HealthFinding]:
     if dead := sorted((each for each in queues if each.dead), key=lambda each: -each.dead):
         title = f"{counted(sum(each.dead for each in dead), 'dead job')} in {counted(len(dead), 'queue')}"
         advice = "Open a queue to see why they failed, and to retry or drop them."
-        yield _note("dead-jobs", title, advice, dead, "queue dead")
+        yield _queue_finding("dead-jobs", title, advice, dead, "queue dead")
     unserved = [
         each
         for each in queues
@@ -141,15 +142,17 @@ def _notes_on(queues: Collection[QueueDescription]) -> Iterator[HealthFinding]:
         unserved.sort(key=lambda each: -each.waiting)
         waiting = counted(sum(each.waiting for each in unserved), "waiting job")
         title = f"{counted(len(unserved), 'queue')} without workers, with {waiting}"
-        yield _note(
+        yield _queue_finding(
             "no-workers", title, "Start a worker, or delete a queue that is no longer used.", unserved
         )
     if paused := [each for each in queues if each.paused]:
         advice = "The workers get no jobs until the queue is resumed:"
-        yield _note("paused-queues", counted(len(paused), "paused queue"), advice, paused, "queue resume")
+        yield _queue_finding(
+            "paused-queues", counted(len(paused), "paused queue"), advice, paused, "queue resume"
+        )
 
 
-def _note(
+def _queue_finding(
     key: str, title: str, advice: str, queues: list[QueueDescription], action: str = ""
 ) -> HealthFinding:
     command = CommandLine(action, (queues[0].stream,), flag("--group", queues[0].group)) if action else None

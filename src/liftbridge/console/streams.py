@@ -110,16 +110,16 @@ class OldestMessageTimeCache:
             for name in (str(row["name"]) for row in rows)
             if (found := snapshot.described.get(name)) is not None
         }
-        wanted: list[str] = []
+        stale: list[str] = []
         partitions = 0
         for name, state in now.items():
             if self._times.get(name, (None,))[0] != state:
                 partitions += len(snapshot.described[name].partitions)
-                if wanted and partitions > MAX_PARTITIONS_PER_REQUEST:
+                if stale and partitions > MAX_PARTITIONS_PER_REQUEST:
                     break
-                wanted.append(name)
-        if wanted and self._poller.fault is None:
-            await self._ask(wanted)
+                stale.append(name)
+        if stale and self._poller.fault is None:
+            await self._ask(stale)
         for row in rows:
             row["oldest"] = milliseconds(self._times.get(str(row["name"]), (0, None))[1])
 

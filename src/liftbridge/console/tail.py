@@ -48,7 +48,7 @@ class LiveMessageFeed:
     filter: MessageFilter
     _messages: deque[dict[str, object]] = field(default_factory=lambda: deque(maxlen=BATCH_MESSAGES))
     _problems: list[dict[str, object]] = field(default_factory=list)
-    _wanted: int = 0
+    _match_count: int = 0
     _updated: anyio.Event = field(default_factory=anyio.Event)
     _opened: set[int] = field(default_factory=set)
     _all_opened: anyio.Event = field(default_factory=anyio.Event)
@@ -63,22 +63,22 @@ class LiveMessageFeed:
         try:
             only = self.filter.in_server()
             async with self.client.subscribe(self.stream, partition, start="new", **only) as subscription:
-                self._note_opened(partition)
+                self._mark_opened(partition)
                 while batch := await subscription.batch():
-                    wanted = [message for message in batch if self.filter.matches(message)]
-                    self._wanted += len(wanted)
+                    matching = [message for message in batch if self.filter.matches(message)]
+                    self._match_count += len(matching)
                     self._messages += [
-                        message_document(message, PREVIEW_BYTES) for message in wanted[-BATCH_MESSAGES:]
+                        message_document(message, PREVIEW_BYTES) for message in matching[-BATCH_MESSAGES:]
                     ]
-                    if wanted:
+                    if matching:
                         self._updated.set()
         except lc.LiftbridgeError as error:
             self._problems.append({"partition": partition, "text": str(to_api_error(error))})
             self._updated.set()
         finally:
-            self._note_opened(partition)  # also if the subscription failed to open
+            self._mark_opened(partition)  # also if the subscription failed to open
 
-    def _note_opened(self, partition: int) -> None:
+    def _mark_opened(self, partition: int) -> None:
         self._opened.add(partition)
         if len(self._opened) == len(self.partitions):
             self._all_opened.set()
@@ -93,11 +93,11 @@ class LiveMessageFeed:
 
     def take(self) -> dict[str, object]:
         """Return and clear the messages and problems that have arrived since the previous call."""
-        left_out = self._wanted - len(self._messages)
+        left_out = self._match_count - len(self._messages)
         taken = {"messages": list(self._messages), "left_out": left_out, "problems": self._problems}
         self._messages.clear()
         self._problems = []
-        self._wanted = 0
+        self._match_count = 0
         self._updated = anyio.Event()
         return taken
 

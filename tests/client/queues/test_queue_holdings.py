@@ -21,7 +21,7 @@ def deliver(holdings, *offsets, now=0.0, **fields):
 def credit_of(partitions, duration):
     credit = CreditAllocator(1000)
     credit.partitions.extend(opened(number) for number in range(partitions))
-    credit.note_duration(duration)
+    credit.update_duration(duration)
     return credit, list(credit.partitions)
 
 
@@ -120,7 +120,7 @@ def test_empty_partition_keeps_its_offer_and_does_not_count():
 def test_one_slow_job_among_many_does_not_cost_the_reserve():
     credit, (only,) = credit_of(1, 1e-5)
     deliver(only, *range(1000))
-    credit.note_duration(0.02)
+    credit.update_duration(0.02)
     credit.started_at = 0.02
     credit.share(0, 0.02)
     assert len(only.reserve) == 1000

@@ -13,13 +13,13 @@
 
 {{/* The volumes that a StatefulSet asks for. Kubernetes refuses to change that, so an upgrade leaves it as it is. */}}
 {{- define "liftbridge.volume" -}}
-{{- $wanted := dict "storageClassName" .Values.persistence.storageClass "size" .Values.persistence.size }}
+{{- $volume := dict "storageClassName" .Values.persistence.storageClass "size" .Values.persistence.size }}
 {{- with (lookup "apps/v1" "StatefulSet" .Release.Namespace (include "liftbridge.name" .)).spec }}
 {{- with (first .volumeClaimTemplates).spec }}
-{{- $wanted = dict "storageClassName" .storageClassName "size" .resources.requests.storage }}
+{{- $volume = dict "storageClassName" .storageClassName "size" .resources.requests.storage }}
 {{- end }}
 {{- end }}
-{{- toYaml $wanted }}
+{{- toYaml $volume }}
 {{- end }}
 
 {{/*

@@ -71,11 +71,13 @@ async def compare_partition(
     found = LogComparisonResult()
     damaged = OffsetRanges()
 
-    def note_damage(finding: InspectionFinding) -> None:
+    def add_damaged_range(finding: InspectionFinding) -> None:
         if finding.first_offset is not None and finding.next_offset is not None:
             damaged.add(finding.first_offset, finding.next_offset - 1)
 
-    records = read_records(LogInspector(directory, promised=promise_of(directory), live=True), note_damage)
+    records = read_records(
+        LogInspector(directory, promised=promise_of(directory), live=True), add_damaged_range
+    )
     record = next(records, None)
     start = contents.first_offset if record is None else record.offset
     async for message in _messages(

@@ -82,7 +82,7 @@ class LogRestorer:
             sources.append((dead, letters, 0))
             blocks.append(Block(stream=_description_of(dead, letters)))
         consumers = StoredConsumerState(self._data_dir, metadata, self._reporter.note)
-        self._read = consumers.read_offsets(self._note_incomplete(stream))
+        self._read = consumers.read_offsets(self._report_incomplete(stream))
         for source, _, _ in sources:
             blocks += state_blocks(source.name, await _state_of(source, consumers))
 
@@ -151,7 +151,7 @@ class LogRestorer:
         )
         return ClusterState(), None
 
-    def _note_incomplete(self, stream: StreamRecord) -> list[PartitionKey]:
+    def _report_incomplete(self, stream: StreamRecord) -> list[PartitionKey]:
         """Report and return the partitions in which the server of these files was not in sync."""
         server = server_id_in(self._data_dir)
         given = (each for each in stream.partitions if each.id in self._logs and each.epoch)

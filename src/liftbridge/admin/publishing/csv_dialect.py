@@ -39,8 +39,8 @@ def dialect_of(sample: str, separator: str | None) -> Dialect:
     bare = _QUOTED_CELL.sub(lambda cell: cell[1] + ("x" if cell[2] else "\0"), sample)
     lines = [each for each in re.split(r"[\r\n]", bare) if each.strip(_SEPARATORS + " ")]
     if lines and lines[0].startswith("sep="):  # Excel's note of the separator
-        noted = lines.pop(0)[4:5]
-        separator = separator or noted
+        declared = lines.pop(0)[4:5]
+        separator = separator or declared
     header, *rows = lines or [bare]
     rows = [row for row in rows if not row.endswith("\0")]
     best, *others = [separator] if separator else _fitting_separators(header, rows)

@@ -39,7 +39,9 @@ class CsvReader:
         csv.field_size_limit(max_bytes)
         self._key_column = key_column
         self._pending = bytearray()
-        self._wanted = 0  # an incomplete row is parsed again when it has doubled, to keep parsing linear
+        self._reparse_size = (
+            0  # an incomplete row is parsed again when it has doubled, to keep parsing linear
+        )
         self._line = 1
         self._warn = warn
         self._separator = separator
@@ -51,7 +53,7 @@ class CsvReader:
     def feed(self, chunk: bytes, *, last: bool) -> list[tuple[int, Any]]:
         """Return the messages that `chunk` completes, with their lines. The last item may be a ValueError."""
         self._pending += chunk
-        if len(self._pending) < self._wanted and not last:
+        if len(self._pending) < self._reparse_size and not last:
             return []
         lines = self._pending.splitlines(keepends=True)
         if lines and not last and not lines[-1].endswith(b"\n"):
@@ -83,7 +85,7 @@ class CsvReader:
             found.append((self._line + used, error))
         self._line += used
         del self._pending[: sum(map(len, lines[:used]))]
-        self._wanted = 2 * len(self._pending) if len(self._pending) > len(chunk) > 4096 else 0
+        self._reparse_size = 2 * len(self._pending) if len(self._pending) > len(chunk) > 4096 else 0
         return found
 
     def _take(self, row: list[str]) -> dict[str, Any] | None:
@@ -126,14 +128,14 @@ class CsvReader:
             raise ValueError(
                 f"several columns are named {repeated[0]!r}; the first row must name each column once"
             )
-        wanted = self._key_column or "key"
+        column = self._key_column or "key"
         key = (
-            wanted
-            if wanted in names
-            else next((name for name in names if name.lower() == wanted.lower()), None)
+            column
+            if column in names
+            else next((name for name in names if name.lower() == column.lower()), None)
         )
         if self._key_column and key is None:
-            raise ValueError(f"there is no column {wanted!r} for --key-column; the first row has {names}")
+            raise ValueError(f"there is no column {column!r} for --key-column; the first row has {names}")
         self._names = names
         self._key_column = key
         self._is_table = set(names) >= _EXPORT_MARKS and "value_bytes" not in names

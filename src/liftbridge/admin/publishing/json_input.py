@@ -48,7 +48,7 @@ class JsonReader:
         self._decode = json.JSONDecoder().raw_decode
         self._parts: list[str] = []
         self._size = 0
-        self._wanted = 0
+        self._reparse_size = 0
         self._line = 1
         self._begun = False
         self._in_array = False
@@ -66,7 +66,7 @@ class JsonReader:
             wrong = error
         self._parts.append(text)
         self._size += len(text)
-        if self._size < self._wanted and not last and wrong is None:
+        if self._size < self._reparse_size and not last and wrong is None:
             return []
         return self._values("".join(self._parts), last=last, wrong=wrong)
 
@@ -103,7 +103,7 @@ class JsonReader:
         rest = text[position:]
         self._parts = [rest]
         self._size = len(rest)
-        self._wanted = 2 * len(rest) if len(rest) > _LARGE_VALUE_SIZE else 0
+        self._reparse_size = 2 * len(rest) if len(rest) > _LARGE_VALUE_SIZE else 0
         return found
 
     def _skip(self, text: str, position: int) -> int:

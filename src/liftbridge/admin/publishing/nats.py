@@ -61,7 +61,7 @@ async def _in_loop(loop: asyncio.AbstractEventLoop, url: str, work: Any) -> Any:
 async def _connect(url: str, credentials: str | None, errors: list[Exception]) -> Any:
     """Connect to NATS. Errors that the server reports later are appended to `errors`."""
 
-    async def note(error: Exception) -> None:
+    async def collect_error(error: Exception) -> None:
         """Record an error, because nats-py raises no exception for a refused message."""
         errors.append(error)
 
@@ -72,7 +72,7 @@ async def _connect(url: str, credentials: str | None, errors: list[Exception]) -
             allow_reconnect=False,
             max_reconnect_attempts=1,
             connect_timeout=CONNECT_TIMEOUT,
-            error_cb=note,
+            error_cb=collect_error,
             **more,
         )
     except nats.errors.NoServersError:

@@ -15,9 +15,9 @@ Batches: TypeAlias = "AsyncGenerator[list[Message], None]"
 
 
 async def start_of_newest(
-    sources: Mapping[int, Batches], count: int, wanted: Callable[[Message], bool]
+    sources: Mapping[int, Batches], count: int, matches: Callable[[Message], bool]
 ) -> dict[int, int]:
-    """Find the newest `count` messages across all partitions that satisfy `wanted`.
+    """Find the newest `count` messages across all partitions that satisfy `matches`.
 
     Returns the lowest offset of those messages in each partition that has any.
 
@@ -26,7 +26,7 @@ async def start_of_newest(
     begins: dict[int, int] = {}
     async with aclosing(in_time_order(sources, reverse=True)) as newest:
         async for batch in newest:
-            for message in filter(wanted, batch):
+            for message in filter(matches, batch):
                 begins[message.partition] = message.offset
                 count -= 1
                 if not count:

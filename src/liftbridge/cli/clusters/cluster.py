@@ -246,7 +246,7 @@ async def _remove(options: argparse.Namespace, client: lc.Client, output: Comman
             f"partition {each.partition} of stream {each.stream} continues on {each.leader} without the "
             "messages that no running server had; their offsets will be used again"
         )
-    await _note_groups_ahead(client, given_up)
+    await _warn_of_groups_ahead(client, given_up)
     if options.end:
         output.result(f"{name} stays", {"broker": broker, "state": "active"})
         return
@@ -270,7 +270,7 @@ async def _remove(options: argparse.Namespace, client: lc.Client, output: Comman
     output.result(f"{name} is removed and can be stopped", {"broker": broker, "state": "removed"})
 
 
-async def _note_groups_ahead(client: lc.Client, elected: Sequence[ElectedLeader]) -> None:
+async def _warn_of_groups_ahead(client: lc.Client, elected: Sequence[ElectedLeader]) -> None:
     """Warn about groups whose positions are beyond the end of partitions that have lost messages."""
     shortened = {(each.stream, each.partition) for each in elected if each.leader}
     if not shortened:
@@ -363,7 +363,7 @@ async def _elect(options: argparse.Namespace, client: lc.Client, output: Command
     nothing = "Every partition already has the requested leader."
     output.table(("STREAM", "PARTITION", "LEADER", "RESULT"), rows, nothing)
     if options.unclean:
-        await _note_groups_ahead(client, found)
+        await _warn_of_groups_ahead(client, found)
     if refused := sum(bool(each.refusal) for each in found):
         raise CommandError(f"{counted(refused, 'partition')} did not get the requested leader")
 

@@ -31,13 +31,13 @@ async def rebalance(options: argparse.Namespace, client: lc.Client, output: Comm
     if options.end:
         output.result("No further moves will start; moves in progress continue.", {"rebalancing": False})
         return
-    down = await _note_servers_down(client, "partitions with a replica there do not move")
+    down = await _warn_of_down_servers(client, "partitions with a replica there do not move")
     _show_moves(
         output, moves, "Nothing can move." if down else "Nothing has to move.", planned=options.dry_run
     )
 
 
-async def _note_servers_down(client: lc.Client, effect: str) -> bool:
+async def _warn_of_down_servers(client: lc.Client, effect: str) -> bool:
     """Warn about servers that are down but still hold replicas, and return whether there are any."""
     try:
         status = await client.cluster.status()
@@ -66,11 +66,11 @@ def reassign_command(options: argparse.Namespace) -> int:
     async def reassign(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
         if options.file is None:
             known = (await client.stream(options.stream)).partitions
-            wanted = options.partition or sorted(known)
-            moves.extend(lc.Move(options.stream, number, options.to) for number in wanted)
+            numbers = options.partition or sorted(known)
+            moves.extend(lc.Move(options.stream, number, options.to) for number in numbers)
         with hint_at_brokers():
             begun = await client.cluster.reassign(moves)
-        await _note_servers_down(client, _STILL_COUNT)
+        await _warn_of_down_servers(client, _STILL_COUNT)
         _show_moves(output, begun, "All replicas are there already.")
 
     return run(options, reassign, short=True)
@@ -78,7 +78,7 @@ def reassign_command(options: argparse.Namespace) -> int:
 
 async def replicas(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     moves = await client.cluster.set_replication_factor(options.stream, options.count)
-    await _note_servers_down(client, _STILL_COUNT)
+    await _warn_of_down_servers(client, _STILL_COUNT)
     _show_moves(output, moves, f"Every partition has {options.count} already.")
 
 

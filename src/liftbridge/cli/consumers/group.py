@@ -83,8 +83,8 @@ async def _list(options: argparse.Namespace, client: lc.Client, output: CommandO
 
 def _streams(group: ConsumerGroup) -> list[str]:
     """Return the streams that the members subscribe to, or else those in which the group has positions."""
-    wanted = {stream for member in group.members for stream in member.streams}
-    return sorted(wanted or {position.stream for position in group.positions})
+    subscribed = {stream for member in group.members for stream in member.streams}
+    return sorted(subscribed or {position.stream for position in group.positions})
 
 
 def _document(group: ConsumerGroup, found: ConsumerGroupListing) -> dict[str, object]:

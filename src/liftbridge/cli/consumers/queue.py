@@ -158,7 +158,7 @@ async def _list(options: argparse.Namespace, client: lc.Client, output: CommandO
         rows = [(*row, "yes" if queue.ordered else "no") for row, queue in zip(rows, queues, strict=True)]
     output.table(headings, rows, "There are no queues. The first worker creates one.")
     for queue in queues:
-        _note_problems(output, queue)
+        _warn_of_problems(output, queue)
 
 
 async def _describe(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
@@ -179,7 +179,7 @@ async def _describe(options: argparse.Namespace, client: lc.Client, output: Comm
         if output.terminal and jobs:
             output.line("\nOpen jobs with the most deliveries:")
             output.table(("PARTITION", "OFFSET", "DELIVERIES", "WORKER", "COMES AGAIN"), jobs)
-        _note_problems(output, queue)
+        _warn_of_problems(output, queue)
 
 
 def _summary(queue: QueueDescription) -> str:
@@ -215,7 +215,7 @@ def _document(queue: QueueDescription) -> dict[str, object]:
     return names | asdict(queue) | {"deliveries_per_job": queue.deliveries_per_job}
 
 
-def _note_problems(output: CommandOutput, queue: QueueDescription) -> None:
+def _warn_of_problems(output: CommandOutput, queue: QueueDescription) -> None:
     name = f"the queue of group {queue.group!r} on stream {queue.stream!r}"
     if queue.paused:
         output.note(f"{name} is paused; `liftbridge queue resume` resumes it")

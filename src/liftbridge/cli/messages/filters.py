@@ -68,6 +68,6 @@ class SubscribeCommandFilter:
         except re.error as error:
             raise CommandError(f"--key-match {options.key_match!r}: {error}", ExitStatus.USAGE) from error
 
-    def wanted(self, message: Message) -> bool:
+    def matches(self, message: Message) -> bool:
         """Return whether a message also matches the filters that the server does not apply."""
         return self.headers is not None and (self._pattern is None or bool(self._pattern.search(message.key)))

@@ -77,7 +77,7 @@ def _missing(options: argparse.Namespace) -> str:
         ("subject", options.subject),
         *(("header", text) for text in options.header),
     ]
-    wanted = " and ".join(f"the {kind} {text!r}" for kind, text in named if text is not None)
-    if not wanted:
+    criteria = " and ".join(f"the {kind} {text!r}" for kind, text in named if text is not None)
+    if not criteria:
         return f"{where} has no messages; `liftbridge publish` adds one"
-    return f"{where} has no message with {wanted}; `liftbridge subscribe --verbose` shows what it has"
+    return f"{where} has no message with {criteria}; `liftbridge subscribe --verbose` shows what it has"

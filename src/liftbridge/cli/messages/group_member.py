@@ -144,7 +144,7 @@ class _BatchHandler:
             size = min(self._batch_size, self._remaining or self._batch_size)
             batch = await consumer.batch(max_messages=size, max_wait=self._batch_wait)
             self.is_at_end = not batch
-            matching = [message for message in batch if self._filters.wanted(message)]
+            matching = [message for message in batch if self._filters.matches(message)]
             if not matching:
                 continue
             if self._program is None:

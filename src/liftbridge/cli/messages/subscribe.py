@@ -119,7 +119,7 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Com
         ends = await newest_offsets(client, info, partitions)
         check_offsets(start, stop, ends, (lambda text: None) if options.reverse else output.note)
     starts = await reading.starts(start, partitions, ends)
-    printer = _MessagePrinter(output, formatter_of(options, several=several), filters.wanted, count)
+    printer = _MessagePrinter(output, formatter_of(options, several=several), filters.matches, count)
     if start == "latest_per_key" and stop is None:
         reading.behind = set(partitions)
     with reading.progress(output):
@@ -212,7 +212,7 @@ class _PartitionReader:
             for number in partitions:
                 newest = self._messages(number, "latest", None, reverse=True)
                 sources[number] = await stack.enter_async_context(aclosing(newest))
-            begins = await start_of_newest(sources, start.count, self._filters.wanted)
+            begins = await start_of_newest(sources, start.count, self._filters.matches)
         found = {number: begins.get(number, ends[number] + 1) for number in partitions}
         if isinstance(self._stop, int):
             return {number: begin for number, begin in found.items() if begin <= self._stop}
@@ -320,7 +320,7 @@ class _PartitionReader:
             subjects=self._filters.subjects,
             keys=self._filters.keys,
             headers=self._filters.headers,
-            on_caught_up=partial(self._note_caught_up, number) if number in self.behind else None,
+            on_caught_up=partial(self._mark_caught_up, number) if number in self.behind else None,
         )
         async with aclosing(progress_steps(subscription, self.subscriptions)) as steps:
             async for step in steps:
@@ -335,7 +335,7 @@ class _PartitionReader:
                 if len(kept) < len(batch) or (floor is not None and 0 < step.timestamp < floor):
                     return
 
-    def _note_caught_up(self, number: int) -> None:
+    def _mark_caught_up(self, number: int) -> None:
         self.behind.remove(number)
         if not self.behind:
             CommandOutput(as_json=self._options.json).note("these were the current values; changes follow")
@@ -389,19 +389,19 @@ class _MessagePrinter:
         self,
         output: CommandOutput,
         form: Callable[[Message], bytes],
-        wanted: Callable[[Message], bool],
+        matches: Callable[[Message], bool],
         count: int | None,
     ) -> None:
         self._output = output
         self.form = form
-        self._wanted = wanted
+        self._matches = matches
         self._left = count
         self._lock = trio.Lock()
         self.on_limit: Callable[[], None] = lambda: None
 
     async def add(self, batch: Sequence[Message]) -> None:
         async with self._lock:
-            chosen = [message for message in batch if self._wanted(message)]
+            chosen = [message for message in batch if self._matches(message)]
             if self._left is not None:
                 chosen = chosen[: self._left]
                 self._left -= len(chosen)

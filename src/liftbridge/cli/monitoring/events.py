@@ -52,7 +52,7 @@ async def _print(options: argparse.Namespace, client: lc.Client, output: Command
     live: list[lc.Subscription] = []
     async with reporting_outages(live):
         async for found in events(client, start, stop, live):
-            lines = [_line(event, output) for event in found if _wanted(event, options)]
+            lines = [_line(event, output) for event in found if _is_selected(event, options)]
             if lines:
                 await output.stream(b"".join(lines))
     if stop is None:
@@ -62,20 +62,20 @@ async def _print(options: argparse.Namespace, client: lc.Client, output: Command
 async def _start_of_newest(client: lc.Client, count: int, options: argparse.Namespace) -> StartPosition:
     """Return the position of the oldest of the last `count` events that match the filters."""
 
-    def wanted(message: lc.Message) -> bool:
+    def has_selected_event(message: lc.Message) -> bool:
         event = decode_event(message)
-        return event is not None and _wanted(event, options)
+        return event is not None and _is_selected(event, options)
 
     newest = client.subscribe(ACTIVITY_STREAM, start="latest", reverse=True)
     try:
         async with aclosing(batches(newest, [])) as messages:
-            begins = await start_of_newest({0: messages}, count, wanted)
+            begins = await start_of_newest({0: messages}, count, has_selected_event)
     except lc.NotFoundError as error:
         raise CommandError(ACTIVITY_DISABLED, ExitStatus.NOT_FOUND) from error
     return begins.get(0, "earliest")
 
 
-def _wanted(event: ActivityEvent, options: argparse.Namespace) -> bool:
+def _is_selected(event: ActivityEvent, options: argparse.Namespace) -> bool:
     if options.op is not None and event.op not in options.op:
         return False
     detail = event.detail

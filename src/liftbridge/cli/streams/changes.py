@@ -57,7 +57,7 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: CommandOu
         options.name, **changes, reset=reset, add_subjects=added, remove_subjects=removed
     )
     if "retention_max_age" in {*changes, *reset} and settings.retention_max_age:
-        await _note_delayed_jobs(client, output, options.name, settings.retention_max_age)
+        await _warn_of_delayed_jobs(client, output, options.name, settings.retention_max_age)
     if options.name.endswith(DEAD_LETTER_SUFFIX) and any(
         changes[name] for name in changes if name.startswith("retention_")
     ):
@@ -78,7 +78,7 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: CommandOu
             output.line(f"    {flag} {value}{' (as the server has it)' if whose == 'server' else ''}")
 
 
-async def _note_delayed_jobs(
+async def _warn_of_delayed_jobs(
     client: lc.Client, output: CommandOutput, name: str, retention: timedelta
 ) -> None:
     """Warn if the new retention removes delayed jobs before they are due."""

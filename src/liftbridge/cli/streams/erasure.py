@@ -69,7 +69,7 @@ async def _erase(options: argparse.Namespace, client: lc.Client, output: Command
             )
         if done.empty:
             output.line(f"{_offsets_text(done.empty)} had no message any more")
-        _note_remaining_copies(output, options.name, letters)
+        _warn_of_remaining_copies(output, options.name, letters)
     if not done.complete:
         left = "; ".join(f"{each.broker} ({each.reason})" for each in done.pending)
         raise CommandError(
@@ -111,12 +111,12 @@ async def _erase_key(options: argparse.Namespace, client: lc.Client, output: Com
         for note in report.notes:
             output.note(note)
         output.note("subscribers are not told, and keep what they have read")
-        _note_remaining_copies(output, options.name, ())
+        _warn_of_remaining_copies(output, options.name, ())
     if not report.complete:
         raise CommandError(report.summary, ExitStatus.UNHEALTHY)
 
 
-def _note_remaining_copies(output: CommandOutput, name: str, letters: Sequence[int] | None) -> None:
+def _warn_of_remaining_copies(output: CommandOutput, name: str, letters: Sequence[int] | None) -> None:
     dead = plain(name + DEAD_LETTER_SUFFIX)
     if letters is None:
         output.note(f"stream {dead} may have dead letters that are copies, and could not be searched")

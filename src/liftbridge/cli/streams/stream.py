@@ -236,12 +236,12 @@ async def _pause(options: argparse.Namespace, client: lc.Client, output: Command
 
 async def _resume(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     info = await client.stream(options.name)
-    wanted = options.partition or sorted(info.partitions)
-    for number in wanted:
+    selected = options.partition or sorted(info.partitions)
+    for number in selected:
         if number not in info.partitions:
             text = f"stream {options.name!r} has no partition {number}; see `liftbridge stream info`"
             raise CommandError(text, ExitStatus.NOT_FOUND)
-    paused = [number for number in wanted if info.partitions[number].paused]
+    paused = [number for number in selected if info.partitions[number].paused]
     for number in paused:
         async with client.subscribe(options.name, number, start="new", resume=True):
             pass
@@ -250,7 +250,7 @@ async def _resume(options: argparse.Namespace, client: lc.Client, output: Comman
         if paused
         else f"nothing of stream {plain(options.name)} was paused"
     )
-    output.result(text, {"stream": options.name, "partitions": wanted, "resumed": paused})
+    output.result(text, {"stream": options.name, "partitions": selected, "resumed": paused})
 
 
 async def _readonly(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:

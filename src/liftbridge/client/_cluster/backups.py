@@ -166,14 +166,16 @@ class ClusterBackupMixin(ClusterMixinBase):
         request = cluster_pb2.BeginRestoreRequest(definition=definition, restore_id=restore_id)
         response = await self._call("BeginRestore", request, timeout)
         log_warnings(response)
-        wanted = api_pb2.CreateStreamRequest.FromString(definition)
-        if wanted.keyed.value or wanted.keyFromSubject.value:
-            created = (await self._router.metadata([wanted.name], timeout=timeout)).streams.get(wanted.name)
+        creation = api_pb2.CreateStreamRequest.FromString(definition)
+        if creation.keyed.value or creation.keyFromSubject.value:
+            created = (await self._router.metadata([creation.name], timeout=timeout)).streams.get(
+                creation.name
+            )
             if created is not None and not created.keyed:
                 logging.getLogger("liftbridge.client").warning(
                     "stream %r becomes an ordinary stream, without appends and with the server's retention "
                     "unless it has its own: %s",
-                    wanted.name,
+                    creation.name,
                     NO_KEYED_STREAMS,
                 )
         return int(response.replication_factor)

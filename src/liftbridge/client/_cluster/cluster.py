@@ -337,11 +337,11 @@ class Cluster(
         """
         if not moves:
             raise ValueError("no moves were given")
-        wanted = [
+        encoded_moves = [
             cluster_pb2.Move(stream=move.stream, partition=move.partition, replicas=move.replicas)
             for move in moves
         ]
-        request = cluster_pb2.ReassignPartitionsRequest(moves=wanted)
+        request = cluster_pb2.ReassignPartitionsRequest(moves=encoded_moves)
         return _moves_of(await self._call("ReassignPartitions", request, timeout))
 
     async def set_replication_factor(

@@ -125,11 +125,11 @@ class ClusterMessageHistoryMixin(ClusterStreamReadersMixin):
             stream=stream, partition=partition, offset=offset, resume=resume
         )
         found = await self._call("ExplainMessage", request, timeout)
-        wanted = cluster_pb2.DescribeReadersRequest(
+        readers_request = cluster_pb2.DescribeReadersRequest(
             stream=stream, partitions=[found.partition], positions_only=True
         )
         try:
-            readers = await self._readers(wanted, timeout)
+            readers = await self._readers(readers_request, timeout)
         except RpcError as error:
             readers = StreamReaders(incomplete=(f"groups and cursors are not known: {error}",))
 

@@ -173,8 +173,12 @@ class ClusterStreamReadersMixin(ClusterConsumerGroupMixin):
             if page.problem:
                 incomplete.append(f"some cursors are not known: {page.problem}")
             for each in page.cursors:
-                wanted = not partitions or each.partition in partitions
-                if wanted and each.offset != -1 and not each.cursor_id.startswith(_GROUP_CURSOR_PREFIXES):
+                is_selected = not partitions or each.partition in partitions
+                if (
+                    is_selected
+                    and each.offset != -1
+                    and not each.cursor_id.startswith(_GROUP_CURSOR_PREFIXES)
+                ):
                     found[each.cursor_id].append(
                         ConsumerPosition(stream, each.partition, max(each.offset, -1))
                     )

@@ -330,11 +330,13 @@ def _contents_of(response: Any) -> dict[tuple[str, int], PartitionContents]:
     for each in response.streams:
         columns = each.partitions, each.first, each.next, each.high_watermark, each.received
         measures = [getattr(each, name) for name in _MEASURES]
-        for row, (partition, first, following, committed, received) in enumerate(zip(*columns, strict=True)):
+        for row, (partition, first, next_offset, committed, received) in enumerate(
+            zip(*columns, strict=True)
+        ):
             key = each.stream, partition
             found[key] = PartitionContents(
                 first,
-                following,
+                next_offset,
                 committed,
                 received,
                 problems.get(key),

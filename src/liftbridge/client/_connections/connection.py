@@ -227,7 +227,7 @@ class GrpcClientCall:
         connection.write_data(self.id, data, last=last)
         return True
 
-    async def _reserve(self, wanted: int) -> int:
+    async def _reserve(self, size: int) -> int:
         connection = self._connection
         while True:
             if self._finished:
@@ -235,7 +235,7 @@ class GrpcClientCall:
                 raise self._error or UnavailableError.of(Reason.UNAVAILABLE, text, may_have_run=True)
             room = min(self.send_window, connection.send_room())
             if room > 0:
-                count = min(wanted, room)
+                count = min(size, room)
                 self.send_window -= count
                 connection.send_window -= count
                 return count
@@ -850,8 +850,8 @@ class GrpcClientConnection:
 
     async def flushed(self) -> None:
         """Wait until all queued bytes are written to the socket, or the connection is lost."""
-        wanted = self._written
-        while self._written - self._transport.unsent < wanted and self.lost is None:
+        queued_end = self._written
+        while self._written - self._transport.unsent < queued_end and self.lost is None:
             await self.sending.wait()
 
     # Frames.
@@ -914,7 +914,7 @@ class GrpcClientConnection:
         head = call.leading or trailers
         error = status_error(head, trailers, streaming=call.method in _LONG_LIVED_METHODS)
         if isinstance(error, UnauthenticatedError) and self._credentials is not None:
-            self._credentials.note_refusal(call.token)
+            self._credentials.invalidate_token(call.token)
             if not call.token_is_new or call.leading:  # a newer token may be available
                 error = TokenRefusedError.of(Reason.UNAVAILABLE, error.message)
         call.end(error, trailers)

@@ -92,7 +92,7 @@ class AuthTokenProvider:
                 self._refused = False
             return self._token, needs_refresh
 
-    def note_refusal(self, token: str) -> None:
+    def invalidate_token(self, token: str) -> None:
         """Record that a server rejected `token`, so that the next call fetches a fresh one."""
         self._refused = self._refused or token == self._token
 

@@ -112,20 +112,20 @@ class ConnectionPool:
                 connection = await self._handshake(address, dialer)
                 break
             except BaseException as error:  # a cancellation too, because the caller's timeout may be shorter
-                self._note_failure(address, dialer.peer, None)
+                self._avoid_failed_peer(address, dialer.peer, None)
                 if not isinstance(error, UnavailableError):
                     raise
                 if isinstance(error, TlsError) or not dialer.untried:
                     self._errors[address] = error
                     raise
-        connection.on_failure = partial(self._note_failure, address, dialer.peer, connection)
+        connection.on_failure = partial(self._avoid_failed_peer, address, dialer.peer, connection)
         if lasting:
             self._reserved.add(connection)
         others = self._connections.get(address, ())
         self._connections[address] = [*(each for each in others if each.lost is None), connection]
         return connection
 
-    def _note_failure(self, address: str, peer: str, connection: GrpcClientConnection | None) -> None:
+    def _avoid_failed_peer(self, address: str, peer: str, connection: GrpcClientConnection | None) -> None:
         self._hosts[address].avoid(peer)
         if connection is not None and connection.is_quiet:
             # A gateway forgets all connections at once. Trying each in turn would cost a timeout each.

@@ -101,10 +101,10 @@ class RpcRouter:
         """Whether the client may get another token when a server refuses the one it has."""
         return self._pool.credentials is not None and self._pool.credentials.renewable
 
-    def note_refusal(self, token: str) -> None:
+    def invalidate_token(self, token: str) -> None:
         """Record that a server rejected `token`, so that the next call fetches a fresh one."""
         if self._pool.credentials is not None:
-            self._pool.credentials.note_refusal(token)
+            self._pool.credentials.invalidate_token(token)
 
     # Calls for any server.
 
@@ -205,7 +205,7 @@ class RpcRouter:
         found = metadata_of(response)
         self.forwards = response.forwardsCalls
         self.streams.store(streams, found.streams, generation)
-        self._note_cluster(found)
+        self._update_brokers(found)
         return found
 
     async def takes_numbers(self) -> bool:
@@ -222,7 +222,7 @@ class RpcRouter:
                 await self.discover()
         return self._takes_numbers
 
-    def _note_cluster(self, found: Metadata) -> None:
+    def _update_brokers(self, found: Metadata) -> None:
         self._takes_numbers = found.producer_numbers
         self._numbers_checked_at = anyio.current_time()
         self._brokers = found.brokers

@@ -136,7 +136,7 @@ class PartitionReader:
         settings = self._settings
         member = GroupMember(settings.group, settings.consumer, self._membership.epoch)
         start = self._start_after(last)
-        wanted = SubscriptionSpec(
+        spec = SubscriptionSpec(
             *owned.key,
             start=start,
             stop=stop,
@@ -145,7 +145,7 @@ class PartitionReader:
             filter=settings.filter,
             batch_bytes=BATCH_BYTES,
         )
-        subscription = Subscription(settings.router, wanted, settings.options, self._handler.on_gap)
+        subscription = Subscription(settings.router, spec, settings.options, self._handler.on_gap)
         async with self._opening:
             await stack.enter_async_context(subscription)
         await self._check_not_recreated(owned)

@@ -67,7 +67,7 @@ class Dispatcher:
         # When to recheck whether the cluster supports sequence numbers, which an upgrade may enable.
         self._next_numbers_check = math.inf if outbox.numbered or settings.policy is AckPolicy.NONE else 0.0
 
-    def note_size_limit(self) -> None:
+    def isolate_large_messages(self) -> None:
         """From now on, send separately any message that is larger than all acknowledged ones."""
         self._safe_bytes = 0
 
@@ -143,7 +143,7 @@ class Dispatcher:
             outbox.bytes -= future.bytes
             future.settle(None)
         outbox.outstanding -= len(futures)
-        outbox.fire_and_forget.note_sent(len(futures))
+        outbox.fire_and_forget.count_unconfirmed(len(futures))
         self._router.leaders.avoid(self._settings.stream)
         outbox.settled.wake()
 

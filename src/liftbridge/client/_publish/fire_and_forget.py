@@ -43,7 +43,7 @@ class FireAndForgetTracker:
         self.maybe_lost = 0
         """The number of messages that were refused, or sent on a call that broke."""
 
-    def note_sent(self, count: int) -> None:
+    def count_unconfirmed(self, count: int) -> None:
         """Count messages that are about to be sent on the current call."""
         self.unconfirmed += count
 

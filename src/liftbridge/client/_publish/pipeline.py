@@ -113,7 +113,7 @@ class PublishPipeline:
                     self._outbox.refuse_all(error)
                     continue
                 if error.code is StatusCode.RESOURCE_EXHAUSTED:
-                    self._dispatcher.note_size_limit()
+                    self._dispatcher.isolate_large_messages()
                 if self._on_lost_call(error):
                     outage = None
                 if outage is None:

@@ -95,7 +95,7 @@ class ResponseHandler:
                 await anyio.lowlevel.checkpoint()
         self._outbox.fire_and_forget.confirm()
         if self._main.is_renewing:
-            self._router.note_refusal(call.rpc.token)
+            self._router.invalidate_token(call.rpc.token)
         raise RpcError.of(Reason.UNAVAILABLE, "the server has ended the publish call", may_have_run=True)
 
     def _on_response(self, call: PublishCall, raw: bytes) -> None:
@@ -177,7 +177,7 @@ class ResponseHandler:
         if self._main.has_ack and isinstance(refusal, PermissionDeniedError) and self._router.renews_token:
             # Servers recheck the call's token for each message, so it may have expired during the call.
             if call.to_leader:
-                self._router.note_refusal(call.rpc.token)
+                self._router.invalidate_token(call.rpc.token)
                 raise refusal  # ends this leader's call; its messages are resent through any server
             self._main.is_renewing = True
             future.deadline = math.inf
@@ -224,5 +224,5 @@ class ResponseHandler:
             return  # without acks, a rejection may still arrive until the server ends the call
         unanswered = [each for each in self._outbox.in_flight.values() if not each.refused]
         if not set(unanswered) - set(self._outbox.refused):
-            self._router.note_refusal(call.rpc.token)
+            self._router.invalidate_token(call.rpc.token)
             raise RpcError.of(Reason.UNAVAILABLE, "the token is not valid any more")

@@ -115,9 +115,9 @@ class ReconnectingWorkerCall:
     async def written(self) -> bool:
         """Wait until all pending changes are written to the socket. Return False if the call ends first."""
         calls = self._calls
-        wanted = self.holdings.sequence + 1
+        next_sequence = self.holdings.sequence + 1
         self.holdings.mark_dirty()
-        while self._calls == calls and self._written < wanted:
+        while self._calls == calls and self._written < next_sequence:
             await self._progress.wait()
         return self._calls == calls
 
@@ -179,13 +179,13 @@ class ReconnectingWorkerCall:
             response = queue_pb2.WorkResponse.FromString(raw)
             if not self.live:
                 call.max_silence = response_limit(self._options)
-                self._note_opened(response)
+                self._mark_live(response)
             if response.limit:
                 logger.warning("the queue of %s takes no further jobs: %s", self.holdings, response.limit)
             self._on_response(self.holdings, response, len(raw))
         return True
 
-    def _note_opened(self, response: queue_pb2.WorkResponse) -> None:
+    def _mark_live(self, response: queue_pb2.WorkResponse) -> None:
         if self.opening.ordered and not response.opened.ordered:
             raise UnsupportedError.of(Reason.UNIMPLEMENTED, "the leader has ignored `ordered`")
         self.live = True

@@ -48,12 +48,12 @@ class CreditAllocator:
         self.patience = _EMPTY_PARTITION_TIMEOUT
         self.started_at = -math.inf
 
-    def note_duration(self, seconds: float) -> None:
+    def update_duration(self, seconds: float) -> None:
         """Add a job's duration to the moving average."""
         usual = self.duration
         self.duration = seconds if usual == math.inf else usual + (seconds - usual) / 8
 
-    def note_round_trip(self, seconds: float) -> None:
+    def update_patience(self, seconds: float) -> None:
         """Adapt `patience` to the measured round-trip time.
 
         Otherwise the partitions of a slow server would look empty, and the worker would add to the server's
@@ -78,10 +78,10 @@ class CreditAllocator:
             return
         usable = [each for each in usable if len(each.started) < _MAX_STARTED]
         busy = [each for each in usable if not each.offer or now < each.active_at + self.patience]
-        wanted = waiting + target - reserved - sum([each.offer for each in busy])
+        job_count = waiting + target - reserved - sum([each.offer for each in busy])
         # Do not send a request if only a small fraction of the prefetch target is missing.
-        if busy and wanted > target // _RESERVE_TOLERANCE:
-            self._grant(busy[:wanted], wanted, now)
+        if busy and job_count > target // _RESERVE_TOLERANCE:
+            self._grant(busy[:job_count], job_count, now)
         if starving:
             for each in usable:
                 if not each.offer:
@@ -108,8 +108,8 @@ class CreditAllocator:
                 each.give_back(count)
                 surplus -= count
 
-    def _grant(self, chosen: list[PartitionJobTracker], wanted: int, now: float) -> None:
-        each_gets, rest = divmod(wanted, len(chosen))
+    def _grant(self, chosen: list[PartitionJobTracker], job_count: int, now: float) -> None:
+        each_gets, rest = divmod(job_count, len(chosen))
         for index, each in enumerate(chosen):
             each.ask(each_gets + (index < rest), now)
         self.partitions.rotate(-1 - self.partitions.index(chosen[-1]))

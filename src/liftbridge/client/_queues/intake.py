@@ -146,7 +146,7 @@ class WorkerJobFetcher:
 
     def finish(self, job: JobDelivery, error: BaseException | None) -> None:
         """Record a handler's success or error as its job's result, unless the handler has set one itself."""
-        self.credit.note_duration(monotonic() - job.began)
+        self.credit.update_duration(monotonic() - job.began)
         if error is None:
             job.holdings.finish(job, JobResult.DONE)
         else:
@@ -178,7 +178,7 @@ class WorkerJobFetcher:
                 await job.holdings.settling.wait()
         finally:
             job.holdings.awaiting -= 1
-        self.credit.note_duration(monotonic() - job.began)
+        self.credit.update_duration(monotonic() - job.began)
         if job.lost:
             raise JobLostError(_lost_job_text(job))
 
@@ -295,7 +295,7 @@ class WorkerJobFetcher:
         if arrived := len(response.jobs):
             self.credit.size = size / arrived
         elif was_usable:  # measure the round-trip time only on responses that carry no jobs
-            self.credit.note_round_trip(now - holdings.heard_at)
+            self.credit.update_patience(now - holdings.heard_at)
         if holdings.reserve:
             if holdings not in self._ready:
                 self._ready.append(holdings)

@@ -41,12 +41,12 @@ class AllPartitionsSubscription(Subscription):
     def __init__(
         self,
         router: RpcRouter,
-        wanted: SubscriptionSpec,
+        spec: SubscriptionSpec,
         options: Options,
         on_gap: OnGap | None,
         watch: PartitionWatcher,
     ) -> None:
-        super().__init__(router, wanted, options, on_gap)
+        super().__init__(router, spec, options, on_gap)
         self._watch = watch
         self._task = ScopedTask(router.tasks, self._run)
         self._entered = False
@@ -60,10 +60,10 @@ class AllPartitionsSubscription(Subscription):
         self._suspended: dict[int, SubscriptionSpec] = {}  # where each read-only partition continues
 
     async def __aenter__(self) -> AllPartitionsSubscription:
-        self._router.forget(self._wanted.stream)
-        info = await self._router.stream(self._wanted.stream)
+        self._router.forget(self._spec.stream)
+        info = await self._router.stream(self._spec.stream)
         self._known = set(info.partitions)
-        self._reading = dict.fromkeys(info.partitions_with(self._wanted.keys))
+        self._reading = dict.fromkeys(info.partitions_with(self._spec.keys))
         self._behind = set(self._reading)
         await self._task.__aenter__()
         self._entered = True
@@ -72,8 +72,8 @@ class AllPartitionsSubscription(Subscription):
         except BaseException:
             await self.__aexit__(None, None, None)
             raise
-        if self._wanted.is_endless:
-            self._watch.begin(self._wanted.stream, self._add_partitions)
+        if self._spec.is_endless:
+            self._watch.begin(self._spec.stream, self._add_partitions)
         return self
 
     async def _all_live(self) -> None:
@@ -135,7 +135,7 @@ class AllPartitionsSubscription(Subscription):
         try:
             async with anyio.create_task_group() as self._tasks:
                 for number in list(self._reading):
-                    self._tasks.start_soon(protected(self._read), replace(self._wanted, partition=number))
+                    self._tasks.start_soon(protected(self._read), replace(self._spec, partition=number))
         finally:
             if self._reading and self._failure is None and not self._ended:
                 self._failure = ClientClosedError("the subscription was stopped before its end")
@@ -149,24 +149,24 @@ class AllPartitionsSubscription(Subscription):
         for number, partition in sorted(info.partitions.items()):
             if number not in self._known:
                 self._known.add(number)
-                wanted = replace(self._wanted, partition=number, start="earliest")
+                spec = replace(self._spec, partition=number, start="earliest")
             elif number in self._suspended and not partition.readonly:
-                wanted = self._suspended.pop(number)
+                spec = self._suspended.pop(number)
             else:
                 continue
             self._reading[number] = None
-            self._tasks.start_soon(protected(self._read), wanted)
+            self._tasks.start_soon(protected(self._read), spec)
 
-    async def _read(self, wanted: SubscriptionSpec) -> None:
+    async def _read(self, spec: SubscriptionSpec) -> None:
         """Read a partition to its end."""
         # With `asked=True`, the subscription uses the cached metadata instead of refetching it for each
         # partition.
-        subscription = Subscription(self._router, wanted, self._options, self._note_gap, asked=True)
+        subscription = Subscription(self._router, spec, self._options, self._count_gap, asked=True)
         if self._catching_up:
-            subscription._on_caught_up = partial(self._note_caught_up, wanted.partition)
+            subscription._on_caught_up = partial(self._mark_caught_up, spec.partition)
         try:
             async with subscription:
-                self._reading[wanted.partition] = subscription
+                self._reading[spec.partition] = subscription
                 self.deletions_removed |= subscription.deletions_removed
                 self._changed.wake()
                 faults = 0
@@ -179,18 +179,18 @@ class AllPartitionsSubscription(Subscription):
                     await taken.wait()
         except PartitionReadonlyError as error:
             self._read_only = error
-            self._suspended[wanted.partition] = subscription._rest
+            self._suspended[spec.partition] = subscription._rest
         except LiftbridgeError as error:
             self._failure = self._failure or error
-        del self._reading[wanted.partition]
+        del self._reading[spec.partition]
         self._changed.wake()
 
-    def _note_caught_up(self, partition: int) -> None:
+    def _mark_caught_up(self, partition: int) -> None:
         self._behind.discard(partition)
         self._catching_up = bool(self._behind)
         self._changed.wake()
 
-    def _note_gap(self, gap: Gap) -> None:
+    def _count_gap(self, gap: Gap) -> None:
         self.missing += gap.count
         if self._on_gap is not None:
             self._on_gap(gap)

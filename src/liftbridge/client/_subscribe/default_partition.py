@@ -27,26 +27,26 @@ class DefaultPartitionSubscription(Subscription):
     def __init__(
         self,
         router: RpcRouter,
-        wanted: SubscriptionSpec,
+        spec: SubscriptionSpec,
         options: Options,
         on_gap: OnGap | None,
         watch: PartitionWatcher,
     ) -> None:
-        super().__init__(router, wanted, options, on_gap)
+        super().__init__(router, spec, options, on_gap)
         self._watch = watch
         self._merged: AllPartitionsSubscription | None = None  # reads the keys of several partitions
 
     async def __aenter__(self) -> DefaultPartitionSubscription:
-        if keys := self._wanted.keys:
-            self._router.forget(self._wanted.stream)  # it may have been recreated with other partitions
-            info = await self._router.stream(self._wanted.stream)
+        if keys := self._spec.keys:
+            self._router.forget(self._spec.stream)  # it may have been recreated with other partitions
+            info = await self._router.stream(self._spec.stream)
             self._metadata_is_fresh = True
             if info.keyed:
                 await self._open_partitions(info.partitions_with(keys))
                 return self
         await super().__aenter__()
         try:
-            await self._check_partition_count(self._wanted.stream)
+            await self._check_partition_count(self._spec.stream)
         except BaseException:
             self.close()
             raise
@@ -54,12 +54,10 @@ class DefaultPartitionSubscription(Subscription):
 
     async def _open_partitions(self, partitions: list[int]) -> None:
         if len(partitions) == 1:
-            self._wanted = replace(self._wanted, partition=partitions[0])
+            self._spec = replace(self._spec, partition=partitions[0])
             await super().__aenter__()
             return
-        merged = AllPartitionsSubscription(
-            self._router, self._wanted, self._options, self._on_gap, self._watch
-        )
+        merged = AllPartitionsSubscription(self._router, self._spec, self._options, self._on_gap, self._watch)
         merged._on_caught_up = self._on_caught_up
         self._merged = await merged.__aenter__()
         self.deletions_removed = merged.deletions_removed
@@ -90,7 +88,7 @@ class DefaultPartitionSubscription(Subscription):
         if stream in self._watch.warned:
             return
         self._warn(await self._router.stream(stream))  # usually cached by the leader lookup
-        if stream not in self._watch.warned and self._wanted.is_endless:
+        if stream not in self._watch.warned and self._spec.is_endless:
             self._watch.begin(stream, self._warn)
 
     def close(self) -> None:

@@ -26,22 +26,22 @@ _MAX_CONCURRENT_PARTITIONS = 64
 
 
 class LatestMessageSearch:
-    """One search for the newest matching message. `wanted` gives the stream, filter and resume flag."""
+    """One search for the newest matching message. `spec` gives the stream, filter and resume flag."""
 
-    def __init__(self, router: RpcRouter, options: Options, wanted: SubscriptionSpec) -> None:
+    def __init__(self, router: RpcRouter, options: Options, spec: SubscriptionSpec) -> None:
         self._router = router
         self._options = options
-        self._wanted = replace(wanted, start="latest", reverse=True, newest_only=True)
+        self._spec = replace(spec, start="latest", reverse=True, newest_only=True)
         self._limiter = anyio.CapacityLimiter(_MAX_CONCURRENT_PARTITIONS)
         self._best: Message | None = None
         self._failure: LiftbridgeError | None = None
 
     async def run(self, partition: int | None, timeout: float | None) -> Message | None:
         """Search one partition, or all. Raises the errors of subscriptions, and DeadlineExceededError."""
-        stream = self._wanted.stream
+        stream = self._spec.stream
         with anyio.move_on_after(timeout) as limit:
             self._router.forget(stream)
-            keys = self._wanted.keys
+            keys = self._spec.keys
             numbers = (
                 (await self._router.stream(stream)).partitions_with(keys)
                 if partition is None
@@ -49,8 +49,8 @@ class LatestMessageSearch:
             )
             async with anyio.create_task_group() as tasks:
                 for number in numbers:
-                    wanted = replace(self._wanted, partition=number)
-                    tasks.start_soon(protected(self._search_or_cancel), wanted, tasks.cancel_scope)
+                    spec = replace(self._spec, partition=number)
+                    tasks.start_soon(protected(self._search_or_cancel), spec, tasks.cancel_scope)
         if self._failure is not None:
             raise self._failure
         if limit.cancelled_caught:
@@ -58,24 +58,24 @@ class LatestMessageSearch:
             raise DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text)
         return self._best
 
-    async def _search_or_cancel(self, wanted: SubscriptionSpec, others: anyio.CancelScope) -> None:
+    async def _search_or_cancel(self, spec: SubscriptionSpec, others: anyio.CancelScope) -> None:
         try:
             async with self._limiter:
-                await self._search(wanted)
+                await self._search(spec)
         except LiftbridgeError as error:
             self._failure = self._failure or error
             others.cancel()
 
-    async def _search(self, wanted: SubscriptionSpec) -> None:
+    async def _search(self, spec: SubscriptionSpec) -> None:
         seconds = self._options.timeout
-        async with Subscription(self._router, wanted, self._options) as messages:
+        async with Subscription(self._router, spec, self._options) as messages:
             while True:
                 # The timeout applies to each progress report, not to the whole search. Servers send such
                 # reports while they skip messages that do not match.
                 with anyio.move_on_after(seconds) as silence:
                     progress = await messages.progress()
                 if silence.cancelled_caught:
-                    name = f"partition {wanted.partition} of stream {wanted.stream!r}"
+                    name = f"partition {spec.partition} of stream {spec.stream!r}"
                     text = f"the search of {name} has made no progress for {seconds:g} s"
                     raise DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text)
                 if progress is None:

@@ -202,7 +202,8 @@ class Subscription:
     ) -> None:
         self._router = router
         self._metadata_is_fresh = asked
-        self._wanted = wanted
+        spec = wanted  # the name of the parameter is part of the released API
+        self._spec = spec
         self._options = options
         self._on_gap = on_gap
         self._time_slice = TimeSliceTimer()
@@ -213,16 +214,16 @@ class Subscription:
         self._arrived: Iterator[Message] = iter(())
         self._handshake: list[bytes] = []  # messages that arrived together with the handshake
         # A copy takes the messages as `Subscribe` encodes them, so batches would only add work.
-        self._wants_batches = not wanted.for_copy
+        self._wants_batches = not spec.for_copy
         self._last: int | None = None  # the last offset that was received or filtered out
-        self._filter = wanted.filter or None
+        self._filter = spec.filter or None
         self._confirmed = False  # the server of the current call applies the filter
         # The read position, including filtered-out messages.
-        self._reached = Progress(wanted.partition, [], -1, 0)
+        self._reached = Progress(spec.partition, [], -1, 0)
         # The previous gRPC message was empty, so the next one reports a gap or the server's read position.
         self._gap_follows = False
         self._gap_end = 0  # the end of the last reported gap, so that none is reported twice
-        self._catching_up = wanted.start == "latest_per_key"  # current values have yet to be received
+        self._catching_up = spec.start == "latest_per_key"  # current values have yet to be received
         self._on_caught_up: Callable[[], object] | None = None  # cleared when it is called
         # The error that ended the last call; cleared once resubscribing succeeds.
         self._lost: RpcError | None = None
@@ -249,7 +250,7 @@ class Subscription:
             self.begin = self._request.startOffset
         if not self._ended:
             await self._open_first()
-        if self.deletions_removed and self._wanted.is_endless:
+        if self.deletions_removed and self._spec.is_endless:
             text = "%s: compaction has removed deletions after offset %d; reload any values from before it"
             logger.warning(text, self._name, self.begin)
         return self
@@ -263,14 +264,14 @@ class Subscription:
 
     @property
     def _name(self) -> str:
-        return f"partition {self._wanted.partition} of stream {self._wanted.stream!r}"
+        return f"partition {self._spec.partition} of stream {self._spec.stream!r}"
 
     @property
     def _rest(self) -> SubscriptionSpec:
         """The parameters of a forward subscription that continues where this one has ended."""
         if self._last is not None:
-            return replace(self._wanted, start=self._last + 1, reader_state=self._request.readerState)
-        return self._wanted if self.begin < 0 else replace(self._wanted, start=self.begin)
+            return replace(self._spec, start=self._last + 1, reader_state=self._request.readerState)
+        return self._spec if self.begin < 0 else replace(self._spec, start=self.begin)
 
     @property
     def live(self) -> bool:
@@ -387,12 +388,12 @@ class Subscription:
             if b"" in received or self._gap_follows:
                 raw = self._take_gaps(raw)
             if raw:
-                self._note(raw[0], record_at(raw[-1], -1).offset)
+                self._advance_last(raw[0], record_at(raw[-1], -1).offset)
                 return raw
 
     def _parse_batches(self, received: list[bytes]) -> list[Response]:
-        stream = self._wanted.stream
-        partition = self._wanted.partition
+        stream = self._spec.stream
+        partition = self._spec.partition
         return [
             ReceivedBatch(each, stream, partition) if each[:1] == RECORDS_TAG else each for each in received
         ]
@@ -404,7 +405,7 @@ class Subscription:
             self._on_caught_up = None
             callback()
 
-    def _take_filtered(self, raw: list[Response], wanted: SubscriptionFilter) -> list[Response]:
+    def _take_filtered(self, raw: list[Response], only: SubscriptionFilter) -> list[Response]:
         """Return the messages that match the filter, report gaps, and update `_reached`."""
         kept: list[Response] = []
         last: api_pb2.Message | api_pb2.Record | None = None
@@ -421,19 +422,19 @@ class Subscription:
                 if report.skipped and not report.caughtUp:
                     last = report
                     skipped = skipped + report.skipped
-                    self._note(first, report.offset)
+                    self._advance_last(first, report.offset)
                 else:
                     self._take_report([], report)
             if run:
                 last = record_at(run[-1], -1)
-                self._note(run[0], last.offset)
+                self._advance_last(run[0], last.offset)
                 if not self._confirmed:
                     messages = encoded(run)
-                    run = [each for each in messages if wanted.passes(message_of(each))]
+                    run = [each for each in messages if only.passes(message_of(each))]
                     skipped += len(messages) - len(run)
                 kept += run
         offset, timestamp = (-1, 0) if last is None else (last.offset, last.timestamp)
-        self._reached = Progress(self._wanted.partition, [], offset, timestamp, skipped)
+        self._reached = Progress(self._spec.partition, [], offset, timestamp, skipped)
         return kept
 
     def _take_gaps(self, raw: list[Response]) -> list[Response]:
@@ -459,13 +460,13 @@ class Subscription:
 
     def _skip_to(self, arrived: list[Response], next_offset: int) -> None:
         self._gap_end = next_offset
-        if not arrived:  # otherwise `_note` does this
+        if not arrived:  # otherwise `_advance_last` does this
             self._last = next_offset - 1
 
     def _report_gap(self, arrived: list[Response], next_offset: int) -> None:
         last = record_at(arrived[-1], -1).offset if arrived else self._last
         first = max(self.begin if last is None else last + 1, self._gap_end)
-        gap = Gap(self._wanted.stream, self._wanted.partition, first, next_offset)
+        gap = Gap(self._spec.stream, self._spec.partition, first, next_offset)
         if gap.count <= 0:
             return
         self.missing += gap.count
@@ -482,14 +483,14 @@ class Subscription:
         if self._on_gap is not None:
             self._on_gap(gap)
 
-    def _note(self, first: Response, last_offset: int) -> None:
+    def _advance_last(self, first: Response, last_offset: int) -> None:
         """Record the last received offset, and detect a truncated log after resubscribing."""
         if self._check_truncation:
             self._check_truncation = False
-            wanted = self._wanted
+            spec = self._spec
             found = record_at(first, 0).offset
-            if self._last is not None and not wanted.reverse and found <= self._last:
-                raise self._fail(LogTruncatedError(wanted.stream, wanted.partition, self._last + 1, found))
+            if self._last is not None and not spec.reverse and found <= self._last:
+                raise self._fail(LogTruncatedError(spec.stream, spec.partition, self._last + 1, found))
         self._last = max(last_offset, self._gap_end - 1)
         self._retries = None
 
@@ -497,29 +498,29 @@ class Subscription:
 
     async def _resolve(self) -> api_pb2.SubscribeRequest:
         """Build the request, resolving the positions "new" and "latest" to offsets."""
-        wanted = self._wanted
+        spec = self._spec
         request = api_pb2.SubscribeRequest(
-            stream=wanted.stream,
-            partition=wanted.partition,
-            readISRReplica=wanted.read_replica,
-            resume=wanted.resume,
-            reverse=wanted.reverse,
-            newestOnly=wanted.newest_only,
-            keepPaused=wanted.keep_paused,
-            forCopy=wanted.for_copy,
-            readerState=wanted.reader_state,
-            maxBatchBytes=min(wanted.batch_bytes, self._options.max_message_bytes),
+            stream=spec.stream,
+            partition=spec.partition,
+            readISRReplica=spec.read_replica,
+            resume=spec.resume,
+            reverse=spec.reverse,
+            newestOnly=spec.newest_only,
+            keepPaused=spec.keep_paused,
+            forCopy=spec.for_copy,
+            readerState=spec.reader_state,
+            maxBatchBytes=min(spec.batch_bytes, self._options.max_message_bytes),
         )
-        if wanted.member is not None:
-            request.consumer.groupId = wanted.member.group
-            request.consumer.consumerId = wanted.member.consumer
-            request.consumer.groupEpoch = wanted.member.epoch
+        if spec.member is not None:
+            request.consumer.groupId = spec.member.group
+            request.consumer.consumerId = spec.member.consumer
+            request.consumer.groupEpoch = spec.member.epoch
         if self._filter is not None:
             self._filter.fill(request)
             request.reportSkipped = True
-        relative = wanted.stop == "latest" or (wanted.start in ("new", "latest") and not wanted.reverse)
+        relative = spec.stop == "latest" or (spec.start in ("new", "latest") and not spec.reverse)
         newest = await self._newest() if relative and not self._catching_up else None
-        if wanted.stop == "latest" and newest == -1:
+        if spec.stop == "latest" and newest == -1:
             self._ended = True  # nothing to read; the server would reject this subscription with an error
         self._set_start(request, newest)
         self._set_stop(request, newest)
@@ -527,20 +528,18 @@ class Subscription:
 
     async def _newest(self) -> int | None:
         """Return the partition's newest offset, or None if the server must resolve the position."""
-        wanted = self._wanted
+        spec = self._spec
         options = self._options
         if not self._metadata_is_fresh:
-            self._router.forget(wanted.stream)
-        info = await self._router.partition(wanted.stream, wanted.partition)
+            self._router.forget(spec.stream)
+        info = await self._router.partition(spec.stream, spec.partition)
         if info.paused:
             # A paused partition has no leader to ask, but it does not grow, so the metadata is accurate.
             return info.newest_offset if info.newest_offset >= 0 else None
-        return (
-            await leader_info(self._router, wanted.stream, wanted.partition, options.timeout)
-        ).newest_offset
+        return (await leader_info(self._router, spec.stream, spec.partition, options.timeout)).newest_offset
 
     def _set_start(self, request: api_pb2.SubscribeRequest, newest: int | None) -> None:
-        start = self._wanted.start
+        start = self._spec.start
         if isinstance(start, (datetime, Timestamp)):
             request.startPosition, request.startTimestamp = api_pb2.TIMESTAMP, nanoseconds_of(start)
         elif isinstance(start, int):
@@ -550,14 +549,14 @@ class Subscription:
             request.startPosition = api_pb2.LATEST_PER_KEY
         elif start == "earliest":
             request.startPosition = api_pb2.EARLIEST
-        elif newest is None or self._wanted.reverse:
+        elif newest is None or self._spec.reverse:
             request.startPosition = api_pb2.NEW_ONLY if start == "new" else api_pb2.LATEST
         else:
             request.startPosition = api_pb2.OFFSET
             request.startOffset = newest + 1 if start == "new" else max(newest, 0)
 
     def _set_stop(self, request: api_pb2.SubscribeRequest, newest: int | None) -> None:
-        stop = self._wanted.stop
+        stop = self._spec.stop
         if stop is None:
             return
         if isinstance(stop, (datetime, Timestamp)):
@@ -582,7 +581,7 @@ class Subscription:
             except TlsError:
                 raise
             except RpcError as error:
-                if error.reason in END_REASONS and not self._wanted.is_inverted:
+                if error.reason in END_REASONS and not self._spec.is_inverted:
                     self._finish(error)
                     return
                 refused += error.code is StatusCode.FAILED_PRECONDITION
@@ -596,15 +595,15 @@ class Subscription:
 
     async def _open(self, retries: RetryBudget) -> None:
         """Make one attempt to subscribe: find the leader, send the request and wait for the handshake."""
-        wanted = self._wanted
+        spec = self._spec
         try:
             with anyio.fail_after(retries.left):
                 connection = await self._router.leader(
-                    wanted.stream, wanted.partition, replica=wanted.read_replica, lasting=True
+                    spec.stream, spec.partition, replica=spec.read_replica, lasting=True
                 )
                 call, arrived = await self._subscribe_on(connection, retries)
         except BaseException as error:
-            self._router.forget_after(error, wanted.stream)
+            self._router.forget_after(error, spec.stream)
             if isinstance(error, TimeoutError) and not isinstance(error, RpcError):
                 text = f"{self._name} cannot be read: no answer in time"
                 raise DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text) from None
@@ -648,14 +647,14 @@ class Subscription:
         return error
 
     def _on_clean_end(self) -> None:
-        if self._wanted.member is not None:
-            text = f"another member of group {self._wanted.member.group!r} reads {self._name} now"
+        if self._spec.member is not None:
+            text = f"another member of group {self._spec.member.group!r} reads {self._name} now"
             raise self._fail(ConsumerReplacedError(text))
         raise UnavailableError.of(Reason.UNAVAILABLE, "the server has ended the subscription")
 
     async def _on_end(self, error: RpcError) -> None:
         """Handle the end of the call: resubscribe, finish the iteration, or raise an error."""
-        wanted = self._wanted
+        spec = self._spec
         if error.reason in END_REASONS:
             self._finish(error)
             return
@@ -663,10 +662,10 @@ class Subscription:
             where = "at its beginning" if self._last is None else f"after offset {self._last}"
             error.message = f"{self._name} {where}: {error.message}"
             raise self._fail(error)
-        if error.code not in RESUBSCRIBE_STATUSES or (_is_pause(error) and not wanted.resume):
+        if error.code not in RESUBSCRIBE_STATUSES or (_is_pause(error) and not spec.resume):
             raise self._fail(self._final_error(error))
         self.faults += 1
-        self._router.forget_after(error, wanted.stream)
+        self._router.forget_after(error, spec.stream)
         self._call = None
         self._lost = error
         self._skip_backoff = self._retries is None or anyio.current_time() - self._live_since > _STABLE_UPTIME
@@ -683,7 +682,7 @@ class Subscription:
         self._catching_up = False
         request = self._request
         self._announce_caught_up()
-        if self._wanted.is_endless:
+        if self._spec.is_endless:
             text = f"{self._name} is read-only and was read to its end"
             raise PartitionReadonlyError.of(Reason.END_OF_READONLY, text) from end
         if end.reason != Reason.EMPTY_RANGE or request.reverse or request.startPosition != api_pb2.OFFSET:
@@ -700,9 +699,9 @@ class Subscription:
             return error.reworded(DeletionsMissedError)
         if error.reason == Reason.OFFSETS_REUSED and error.damaged_offsets is not None:
             first, last = error.damaged_offsets
-            return LogTruncatedError(self._wanted.stream, self._wanted.partition, last + 1, first)
+            return LogTruncatedError(self._spec.stream, self._spec.partition, last + 1, first)
         if isinstance(error, NotFoundError):
-            text = f"stream {self._wanted.stream!r} was deleted"
+            text = f"stream {self._spec.stream!r} was deleted"
             return StreamDeletedError.of(Reason.STREAM_DELETED, text)
         if _is_pause(error):
             text = f"{self._name} is paused"
@@ -751,18 +750,18 @@ class Subscription:
         """Return whether the last requested message has arrived, so that resubscribing is unnecessary."""
         if self._last is None:
             return False
-        if self._wanted.start == "latest_per_key":
-            return self._wanted.stop is not None and not self._catching_up
+        if self._spec.start == "latest_per_key":
+            return self._spec.stop is not None and not self._catching_up
         stop = self._request.stopOffset if self._request.stopPosition == api_pb2.STOP_OFFSET else None
-        if self._wanted.reverse:
+        if self._spec.reverse:
             return self._last <= (0 if stop is None else stop)
         # Only the server knows whether the range of a copy has grown.
-        return stop is not None and self._last >= stop and not self._wanted.for_copy
+        return stop is not None and self._last >= stop and not self._spec.for_copy
 
     def _continue_at_last(self) -> None:
         if self._last is not None:
             self._request.startPosition = api_pb2.LATEST_PER_KEY if self._catching_up else api_pb2.OFFSET
-            self._request.startOffset = self._last - 1 if self._wanted.reverse else self._last + 1
+            self._request.startOffset = self._last - 1 if self._spec.reverse else self._last + 1
 
 
 def _is_pause(error: RpcError) -> bool:

@@ -38,12 +38,12 @@ class CurrentValuesSource:
     async def load(self, number: int) -> None:
         """Read the current values of a partition."""
         query = self._query
-        wanted = SubscriptionSpec(
+        spec = SubscriptionSpec(
             query.stream, number, "latest_per_key", "latest", resume=self._resume, filter=query.filter
         )
         newest: dict[bytes, bytes] = {}
         emptied: set[bytes] = set()
-        async with Subscription(self._router, wanted, self._options) as messages:
+        async with Subscription(self._router, spec, self._options) as messages:
             while batch := await messages.encoded_batch():
                 for raw in batch:
                     message = api_pb2.Message.FromString(raw)

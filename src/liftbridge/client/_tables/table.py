@@ -248,7 +248,7 @@ class Table:
                 return False
         return True
 
-    def _note_gap(self, gap: Gap, missing: int) -> None:
+    def _report_gap(self, gap: Gap, missing: int) -> None:
         """Report a gap that a scan has found. `missing` is that scan's total of missing offsets."""
         with self._lock:
             is_new = missing > self.missing
@@ -317,7 +317,7 @@ class _TableScan:
                         raise ClientClosedError("the table cannot be read, because Python is shutting down")
                     if isinstance(chunk, Gap):
                         missing += chunk.count
-                        table._note_gap(chunk, missing)
+                        table._report_gap(chunk, missing)
                         continue
                     rest = memoryview(chunk.frames)
                     while rest or time.monotonic() >= due:

@@ -48,10 +48,10 @@ function theme(chosen) {
 function Theme() {
   const [chosen, setChosen] = useState(localStorage.getItem("theme") || "");
   function next() {
-    const following = { "": "light", light: "dark", dark: "" }[chosen];
-    localStorage.setItem("theme", following);
-    setChosen(following);
-    theme(following);
+    const nextTheme = { "": "light", light: "dark", dark: "" }[chosen];
+    localStorage.setItem("theme", nextTheme);
+    setChosen(nextTheme);
+    theme(nextTheme);
   }
   const text = { "": "Auto", light: "Light", dark: "Dark" }[chosen];
   return html`<button type="button" class="quiet" onClick=${next} title="Change the colours">

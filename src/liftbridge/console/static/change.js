@@ -4,11 +4,11 @@ import { plural } from "./format.js";
 import { html, useEffect, useRef, useState } from "./lib.js";
 import { Command, Dialog, notify } from "./ui.js";
 
-function usePreview(action, given, wanted) {
+function usePreview(action, given, enabled) {
   const [preview, setPreview] = useState({ command: "", plan: null, error: null });
   const text = JSON.stringify(given);
   useEffect(() => {
-    if (!wanted) return undefined;
+    if (!enabled) return undefined;
     const control = new AbortController();
     const timer = setTimeout(async () => {
       try {
@@ -21,7 +21,7 @@ function usePreview(action, given, wanted) {
       clearTimeout(timer);
       control.abort();
     };
-  }, [action, text, wanted]);
+  }, [action, text, enabled]);
   return preview;
 }
 

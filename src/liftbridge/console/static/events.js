@@ -16,13 +16,13 @@ function Event({ event }) {
 }
 
 export function Events({ at }) {
-  const wanted = { kind: at.kind, search: at.search, count: 50 };
-  const state = useData(path("events", wanted), { every: 4000 });
+  const criteria = { kind: at.kind, search: at.search, count: 50 };
+  const state = useData(path("events", criteria), { every: 4000 });
   const [older, setOlder] = useState({ key: "", events: [], before: null });
-  const key = JSON.stringify(wanted);
+  const key = JSON.stringify(criteria);
   const change = (changes) => go("events", { ...at, ...changes }, { replace: true });
   async function more(before) {
-    const found = await get(path("events", { ...wanted, before }));
+    const found = await get(path("events", { ...criteria, before }));
     setOlder((old) => ({ key, events: [...(old.key === key ? old.events : []), ...found.events], before: found.before }));
   }
   return html`

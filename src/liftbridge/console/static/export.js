@@ -25,8 +25,8 @@ function Saved({ count, end, name }) {
     ${end.notes.map((text) => html`<p class="missing" key=${text}>${text}</p>`)}`;
 }
 
-// `wanted` holds the search parameters of the message list.
-export function Export({ wanted, onClose }) {
+// `criteria` holds the search parameters of the message list.
+export function Export({ criteria, onClose }) {
   const [format, setFormat] = useState("jsonl");
   const [count, setCount] = useState("10000");
   const [state, setState] = useState({});
@@ -35,11 +35,11 @@ export function Export({ wanted, onClose }) {
   async function submit(event) {
     event.preventDefault();
     const { signal } = (control.current = new AbortController());
-    const name = `${wanted.stream}.${format.split("-")[0]}`;
+    const name = `${criteria.stream}.${format.split("-")[0]}`;
     const pieces = [];
     setState({ busy: true, count: 0, scanned: 0 });
     try {
-      for await (const { text, ...line } of lines(path("export", { ...wanted, format, count }), signal)) {
+      for await (const { text, ...line } of lines(path("export", { ...criteria, format, count }), signal)) {
         pieces.push(new Blob([text]));
         setState({ ...line, name, busy: !line.end });
         if (line.end && line.count) save(pieces, name);
@@ -50,7 +50,7 @@ export function Export({ wanted, onClose }) {
       if (!signal.aborted) setState({ error });
     }
   }
-  const counts = COUNTS.map((each) => [String(each), `the ${wanted.back ? "newest" : "first"} ${whole(each)}`]);
+  const counts = COUNTS.map((each) => [String(each), `the ${criteria.back ? "newest" : "first"} ${whole(each)}`]);
   return html`<${Dialog} title="Export messages" onClose=${onClose}>
     <form class="change" onSubmit=${submit}>
       <p>The file contains all matching messages in full, including those that the list does not show yet.</p>

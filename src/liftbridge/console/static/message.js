@@ -46,8 +46,8 @@ export function MessagePage({ at, session }) {
   async function older() {
     if (shown === 0) return;
     try {
-      const wanted = { stream, partition, start: String(shown - 1), back: true, count: 1 };
-      const { messages } = await get(path("messages", wanted));
+      const criteria = { stream, partition, start: String(shown - 1), back: true, count: 1 };
+      const { messages } = await get(path("messages", criteria));
       if (messages.length) open(messages[0].offset);
       else notify("There is no older message.");
     } catch (error) {

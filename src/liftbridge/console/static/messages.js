@@ -23,7 +23,7 @@ function newestPerKey(rows) {
   return [...new Map(rows.filter((message) => message.key).map((message) => [keyOf(message), message])).values()];
 }
 
-function usePages(wanted) {
+function usePages(criteria) {
   const [state, setState] = useState({ rows: [], page: null, error: null, busy: true });
   const control = useRef(null);
   async function load(behind) {
@@ -31,7 +31,7 @@ function usePages(wanted) {
     const own = (control.current = new AbortController());
     setState((old) => ({ ...old, busy: true, error: null }));
     try {
-      const page = await get(path("messages", { ...wanted, behind, count: COUNT }), own.signal);
+      const page = await get(path("messages", { ...criteria, behind, count: COUNT }), own.signal);
       setState((old) => ({
         rows: behind ? [...old.rows, ...page.messages] : page.messages,
         scanned: (behind ? old.scanned : 0) + page.scanned,
@@ -43,7 +43,7 @@ function usePages(wanted) {
       if (!own.signal.aborted) setState((old) => ({ ...old, rows: behind ? old.rows : [], error, busy: false }));
     }
   }
-  const key = JSON.stringify(wanted);
+  const key = JSON.stringify(criteria);
   useEffect(() => {
     load();
     return () => control.current.abort();
@@ -53,9 +53,9 @@ function usePages(wanted) {
 
 // Poll for new messages while `live` is set. The server buffers them between polls. It loses the view after a restart
 // or when this computer sleeps, and `again` then reloads the list.
-function useTail(wanted, live, again) {
+function useTail(criteria, live, again) {
   const [state, setState] = useState({ rows: [], leftOut: 0, error: null });
-  const key = JSON.stringify(wanted);
+  const key = JSON.stringify(criteria);
   useEffect(() => {
     setState({ rows: [], leftOut: 0, error: null });
     if (!live) return undefined;
@@ -66,7 +66,7 @@ function useTail(wanted, live, again) {
     async function ask() {
       let wait = LIVE_POLL_INTERVAL;
       try {
-        take(await get(path("news", { ...wanted, view }), control.signal));
+        take(await get(path("news", { ...criteria, view }), control.signal));
       } catch (error) {
         if (control.signal.aborted) return;
         setState((old) => ({ ...old, error }));
@@ -198,7 +198,7 @@ export function Messages({ at, stream, session }) {
         onClick=${() => change({ live: !live, start: "" })}><i></i>Live</button>
       <button type="button" onClick=${() => setExporting(true)}>Export</button>
     </div>
-    ${exporting && html`<${Export} wanted=${search} onClose=${() => setExporting(false)} />`}
+    ${exporting && html`<${Export} criteria=${search} onClose=${() => setExporting(false)} />`}
     ${more && html`<div class="tools filters">
       <${Search} value=${at.key} label="Key" placeholder=${exact ? "Key" : "Key contains"} onSearch=${(key) => change({ key })} />
       <${Search} value=${at.subject} label="Subject" placeholder="Subject, such as orders.*" onSearch=${(subject) => change({ subject })} />
