@@ -20,6 +20,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+          fetch-depth: 0 # the tests build released versions from the history
       - uses: actions/setup-python@v7
         with:
           python-version: "3.12"
@@ -43,6 +44,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+          fetch-depth: 0 # the tests build released versions from the history
       - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
@@ -56,6 +58,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+          fetch-depth: 0 # the tests build released versions from the history
       - uses: actions/setup-python@v7
         with:
           python-version: "3.12"
@@ -72,6 +75,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+          fetch-depth: 0 # the tests build released versions from the history
       - uses: actions/setup-python@v7
         with:
           python-version: "3.11"

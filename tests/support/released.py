@@ -42,14 +42,28 @@ _ABI = sysconfig.get_config_var("SOABI")
 def environment(commit: str = COMMIT) -> dict[str, str]:
     """What makes a server run the version of a commit, which is built if it has not been.
 
-    Skips the test where there is no history, as in a source distribution.
+    Without that commit, the test is skipped or fails (`require_commit`).
     """
     require_extended("a released version")
-    known = ["git", "-C", str(ROOT), "cat-file", "-e", f"{commit}^{{commit}}"]
-    if not (ROOT / ".git").exists() or subprocess.run(known, capture_output=True, check=False).returncode:
-        pytest.skip(f"the history of the repository, with commit {commit}, is not here")
+    require_commit(commit)
     target = cached(f"released/{commit}-{_ABI}", partial(_build, commit))
     return {"PYTHONPATH": str(target / "src")}
+
+
+def require_commit(commit: str) -> None:
+    """Skip the test if a commit is missing, as in a source distribution or a shallow clone.
+
+    Where the variable CI is set, a clone that lacks the commit fails the test, because a run without the
+    released versions would otherwise pass unnoticed.
+    """
+    if not (ROOT / ".git").exists():
+        pytest.skip(f"there is no repository to take commit {commit} from")
+    known = ["git", "-C", str(ROOT), "cat-file", "-e", f"{commit}^{{commit}}"]
+    if subprocess.run(known, capture_output=True, check=False).returncode:
+        reason = f"this clone lacks commit {commit}; get the history with `git fetch --unshallow`"
+        if os.environ.get("CI"):
+            pytest.fail(reason, pytrace=False)
+        pytest.skip(reason)
 
 
 def assert_refuses(server, version: str) -> None:

@@ -4,6 +4,7 @@ import re
 
 import machines
 import pytest
+import released
 from debian_roots import BUILD_TIMEOUT
 from deploy_tools import DEPLOY, long_test, require_root
 
@@ -20,6 +21,7 @@ def package():
 
 
 def test_installation_upgrade_and_purge(package):
+    released.require_commit(PREVIOUS_RELEASE)
     previous = machines.package_of_commit(PREVIOUS_RELEASE)
     files = {"/root/test": DEPLOY / "deb" / "test", "/root/old.deb": previous, "/root/new.deb": package}
     with machines.booted("logs-1", files) as machine:

@@ -30,3 +30,15 @@ def test_make_targets_exist():
     targets = set(re.findall(r"^([a-z][a-z-]*):", (DEPLOY.parent / "Makefile").read_text(), re.MULTILINE))
     used = {name for file in FILES for name in re.findall(r"run: make ([a-z-]+)", file.read_text())}
     assert used and used <= targets
+
+
+def test_jobs_that_run_the_suite_clone_the_history():
+    """The tests of released versions build them from their commits."""
+    depths = {}
+    for file in FILES:
+        for name, job in yaml.safe_load(file.read_text())["jobs"].items():
+            steps = job.get("steps", [])
+            if any(re.search(r"pytest|make test", step.get("run", "")) for step in steps):
+                (checkout,) = (step for step in steps if step.get("uses", "").startswith("actions/checkout"))
+                depths[file.stem, name] = checkout["with"].get("fetch-depth")
+    assert set(depths.values()) == {0}, depths
