@@ -12,7 +12,7 @@ import pytest
 import suites
 from build_cache import cached
 from harness import Server
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from rounds import soak
 from scheduling import prefer_throughput
 
@@ -23,7 +23,13 @@ os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(cached("hypothesis", l
 
 # How long an example takes says how busy the machine is, and nothing else. The examples are the same in every
 # run, so a change causes each new failure. `make fuzz` tries new ones.
-settings.register_profile("liftbridge", deadline=None, derandomize=True, max_examples=soak(40, 200))
+settings.register_profile(
+    "liftbridge",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize=True,
+    max_examples=soak(40, 200),
+)
 settings.load_profile("liftbridge")
 
 # In the background or under nohup, these signals are ignored, and every program that a test

@@ -196,7 +196,7 @@ def test_identity_file_with_unknown_fields_is_rejected(tmp_path):
 
 @pytest.mark.usefixtures("unsynced")
 @given(content=st.binary(max_size=60))
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 def test_random_identity_file_loads_or_raises_identity_error(tmp_path, content):
     (tmp_path / "liftbridge").write_bytes(content)
     try:

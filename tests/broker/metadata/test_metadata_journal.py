@@ -432,7 +432,7 @@ def test_unknown_format_version_is_named_and_told_from_damage(tmp_path):
 
 @pytest.mark.usefixtures("unsynced")
 @given(data=st.binary(max_size=3000))
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 def test_random_file_raises_journal_error(tmp_path, data):
     shutil.rmtree(tmp_path / "metadata", ignore_errors=True)
     filled(tmp_path / "metadata", numbered(2)).close()
