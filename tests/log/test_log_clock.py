@@ -181,26 +181,27 @@ def test_log_with_future_timestamps_of_an_earlier_version_recovers(tmp_path):
 
 @pytest.mark.parametrize("reopened", [False, True])
 def test_time_to_live_is_corrected_after_a_clock_error(tmp_path, learn, reopened):
-    """A message with a minute to live expires after a minute, whatever its timestamp says."""
+    """A message with an hour to live expires after an hour, whatever its timestamp says."""
     minute = 60 * SECOND
+    hour = 60 * minute
     now = time.time_ns()
     log = open_log(tmp_path)
-    one(log, now - 3 * DAY - 90 * SECOND, now - 3 * DAY - 30 * SECOND)  # a minute and a half ago
-    one(log, now - 3 * DAY - 30 * SECOND, now - 3 * DAY + 30 * SECOND)  # half a minute ago
+    one(log, now - 3 * DAY - 90 * minute, now - 3 * DAY - 30 * minute)  # an hour and a half ago
+    one(log, now - 3 * DAY - 30 * minute, now - 3 * DAY + 30 * minute)  # half an hour ago
     assert left(log) == []
     learn(ClockSkewHistory().after_jump(now - 3 * DAY, 3 * DAY))
     assert left(log) == [1]
-    one(log, now, now + minute)
-    one(log, now + 5 * DAY, now + 5 * DAY + minute)  # the clock jumps ahead for a moment, and back
+    one(log, now, now + hour)
+    one(log, now + 5 * DAY, now + 5 * DAY + hour)  # the clock jumps ahead for a moment, and back
     learn(SHARED.clock.history.after_jump(now, 5 * DAY).after_jump(now + 5 * DAY, -5 * DAY))
-    one(log, now, now + minute)
+    one(log, now, now + hour)
     if reopened:
         log.close()
         log = open_log(tmp_path)
     assert left(log) == [1, 2, 3, 4]
     for later, wanted in ((29, [1, 2, 3, 4]), (31, [2, 3, 4]), (61, [])):
-        assert visible(log, now + later * SECOND) == wanted
-    assert visible(log, now + 5 * DAY + 30 * SECOND) == [], "none comes back to life"
+        assert visible(log, now + later * minute) == wanted
+    assert visible(log, now + 5 * DAY + 30 * minute) == [], "none comes back to life"
     log.close()
 
 

@@ -125,6 +125,7 @@ PATHS = {
         "virtual/test_virtual_recovery.py::test_replicas_and_min_isr_return_as_servers_join",
         "virtual/test_virtual_standby.py::test_successor_fails_before_it_has_replicated_what_it_held",
         "virtual/test_virtual_stub_producers.py::test_leader_fails",
+        "virtual/test_virtual_timers.py",
         "virtual/test_virtual_zones.py::test_stream_created_during_an_outage_is_named_and_repaired",
     ),
 }

@@ -265,11 +265,12 @@ def test_auto_pause(api, start, of):
     fields = {} if of == "server" else {"autoPauseTime": integer(200)}
     name, awake = create(api, **fields), create(api, autoPauseTime=integer(0))
     until(lambda: all(paused(api, name)))  # otherwise the publish could overtake a pause that has begun
+    resumed_at = time.time_ns()
     publish(api, name, b"x")
     until(lambda: all(paused(api, name)))
     (partition,) = partitions(api, name)
-    idle = partition.pauseTimestamps.latestTimestamp - partition.messagesReceivedTimestamps.latestTimestamp
-    assert idle >= 200_000_000
+    assert partition.messagesReceivedTimestamps.latestTimestamp >= resumed_at
+    assert partition.pauseTimestamps.latestTimestamp - resumed_at >= 200_000_000
     assert paused(api, awake) == [False]
     assert publish(api, name, b"y").offset == 1
 

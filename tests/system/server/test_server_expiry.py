@@ -1,7 +1,5 @@
 """Messages with a time to live, published and subscribed in every way."""
 
-import time
-
 import grpc
 import pytest
 from calls import NatsClient, create, drain, partition_metadata, publish, subscribe
@@ -27,27 +25,27 @@ def values(api, **options):
 
 
 def test_expired_messages_are_not_delivered(server):
+    """tests/virtual/test_virtual_timers.py reads one message before and after it expires."""
     api = server.api()
     create(api, "orders", subject="orders")
     publish(api, "orders", b"stays")
-    began = time.monotonic()
     client = NatsClient(server.nats_url)
-    client.publish("orders", b"by NATS", headers={"Nats-TTL": "2s"})
-    # A message on the direct path could overtake it.
-    until(lambda: partition_metadata(api, "orders").newestOffset == 1)
-    request = PublishRequest(stream="orders", value=b"by gRPC", headers={"Nats-TTL": b"2s"})
-    assert api.Publish(request, timeout=TIMEOUT).ack.offset == 2
+    client.publish("orders", b"by NATS", headers={"Nats-TTL": "1h"})
+    client.publish("orders", b"expires", headers={"Nats-TTL": "100ms"})
+    # A message on the direct path could overtake them.
+    until(lambda: partition_metadata(api, "orders").newestOffset == 2)
+    assert publish(api, "orders", b"by gRPC", headers={"Nats-TTL": b"1h"}).offset == 3
+    assert publish(api, "orders", b"expires", headers={"Nats-TTL": b"100ms"}).offset == 4
     # Another subscriber of the partition, so that reads are shared.
     other = subscribe(api, "orders", startPosition="EARLIEST")
-    assert values(api) == [b"stays", b"by NATS", b"by gRPC"] or time.monotonic() > began + 2
 
-    until(lambda: values(api) == [b"stays"])
+    until(lambda: values(api) == [b"stays", b"by NATS", b"by gRPC"])
     publish(api, "orders", b"later")
-    assert values(api) == [b"stays", b"later"]
-    assert next(each.offset for each in other if each.value == b"later") == 3
+    assert values(api) == [b"stays", b"by NATS", b"by gRPC", b"later"]
+    assert next(each.offset for each in other if each.value == b"later") == 5
     call = subscribe(api, "orders", startPosition="LATEST", stopPosition="STOP_OFFSET", reverse=True)
     messages, _ = drain(call)
-    assert [message.offset for message in messages] == [3, 0]
+    assert [message.offset for message in messages] == [5, 3, 1, 0]
     client.close()
     assert server.stop() == 0
 

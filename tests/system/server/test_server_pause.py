@@ -507,33 +507,14 @@ def test_idle_partition_is_paused_after_its_time(api):
     before = metadata(api, stream)[1].pauseTimestamps
     begun = time.time_ns()
     publish(api, stream, b"x")
-    took = time.time_ns() - begun
     wait_paused(api, stream)
     partition, other = metadata(api, stream)
-    # During a slow publish, the resumed partition can become idle before the message reaches it.
-    active = partition.messagesReceivedTimestamps.latestTimestamp if took < 400_000_000 else begun
-    assert partition.pauseTimestamps.latestTimestamp - active >= 400_000_000
+    # tests/virtual/test_virtual_timers.py checks that the time counts from the message, not from the resume.
+    assert partition.pauseTimestamps.latestTimestamp - begun >= 400_000_000
     assert other.pauseTimestamps == before  # the publish has resumed only one
     # The next pause can end a subscription before its first message.
     stored = until(lambda: drain(subscribe(api, stream, startPosition="EARLIEST", resume=True))[0])
     assert values(stored) == [b"x"]
-
-
-def test_a_busy_partition_is_not_paused(api):
-    begun = [time.monotonic()]
-    stream = create(api, autoPauseTime=nullable(500))
-    offsets, longest = [], 0.0
-    while time.monotonic() < begun[0] + 1.2:
-        time.sleep(0.05)
-        begun.append(time.monotonic())
-        offsets.append(publish(api, stream).offset)
-        longest = max(longest, time.monotonic() - begun[-2])
-    paused_at = metadata(api, stream)[0].pauseTimestamps.latestTimestamp
-    longest = max(longest, time.monotonic() - begun[-1])
-    # No message came for that time only if two consecutive calls together took longer.
-    assert longest >= 0.5 or paused_at == 0
-    assert offsets == list(range(len(offsets)))
-    wait_paused(api, stream)
 
 
 def test_subscribers_prevent_auto_pause_if_configured(server, api):
