@@ -163,7 +163,7 @@ async def test_forged_message_without_secret_stops_no_server(tmp_path, monkeypat
     async with runs(tmp_path) as found:
         first, second = await found.make(LOW), await found.make(HIGH)
         await first.claim()
-        await trio.sleep(0.01)
+        first._began -= 3600  # older by more than any delay of a message, which counts as uptime
         answer, first._answer = first._answer, lambda other: None
         await second.claim()
         first._answer = answer

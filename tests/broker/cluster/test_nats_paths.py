@@ -5,9 +5,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from nats_connections import Inbox, connected, publish, start
+from nats_connections import Inbox, be_patient, connected, publish, start
 from routers import Routers
-from waiting import TIMEOUT, until_async
+from trio.testing import wait_all_tasks_blocked
+from waiting import spin_until
 
 from liftbridge.broker.cluster import nats_paths
 from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
@@ -74,21 +75,34 @@ def paths(router, connection, gaps):
     return NatsRouteMonitor(router, connection, connection, "a-b.ack", gaps, drain_timeout=1)
 
 
-async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, monkeypatch):
-    monkeypatch.setattr(nats_paths, "PROBE_INTERVAL", 0.05)
-    monkeypatch.setattr(nats_paths, "PROBE_TIMEOUT", 0.5)
+async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, monkeypatch, mock_clock):
+    """The clock stands still while probes are on their way, so that only those that are lost time out."""
+
+    async def wait_routed():
+        for sender, receiver, monitor in ((one, two, everybody["s2"]), (two, one, everybody["s1"])):
+            inbox = Inbox()
+            await receiver.subscribe(f"{monitor._inbox}.*", inbox.sink)
+            message = publish(f"{monitor._inbox}.routed", b"")
+            await spin_until(lambda: sender.enqueue(message) and inbox.values)  # noqa: B023
+            await receiver.flush()
+        await wait_all_tasks_blocked()
+
+    async def probe(lost):
+        """Run one round of probes, of which each server loses so many."""
+        mock_clock.jump(nats_paths.PROBE_INTERVAL)
+        await wait_all_tasks_blocked()
+        await spin_until(lambda: all(len(each._waiting) == lost for each in everybody.values()))
+        await wait_all_tasks_blocked()
+        if lost:
+            mock_clock.jump(nats_paths.PROBE_TIMEOUT)
+            await wait_all_tasks_blocked()
+
+    be_patient(monkeypatch)
     async with (
         two_servers(tmp_path, nursery) as (first, second, network),
         connected(first.url) as one,
         connected(second.url) as two,
     ):
-        # A route that is slow to open would count as a gap.
-        inbox = Inbox()
-        await two.subscribe("route", inbox.sink)
-        with trio.fail_after(TIMEOUT):
-            while not inbox.values:
-                await one.send(publish("route", b"open"))
-                await trio.sleep(0.01)
         gaps = DeliveryGapTracker()
         routers = Routers("s1", "s2", "old")  # the last one does not know the request
         everybody = {
@@ -97,18 +111,24 @@ async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, mon
         }
         for each in ("s1", "s2"):
             nursery.start_soon(everybody[each].run)
-        await until_async(
-            lambda: {"s1", "s2"} <= everybody["s2"]._paths.keys() and not everybody["s2"].broken
-        )
+        await wait_all_tasks_blocked()
+        await wait_routed()
+        await probe(lost=0)
+        assert everybody["s2"]._paths.keys() == {"s1", "s2"}
         network.cut()
-        await until_async(lambda: everybody["s2"].broken)
+        await wait_all_tasks_blocked()
+        for _ in range(nats_paths.MAX_LOST_PROBES):
+            assert not everybody["s2"].broken
+            await probe(lost=1)
         (broker, reason), *rest = everybody["s2"].broken.items()
         assert (broker, rest) == ("s1", [])
         assert "does not deliver from a, the NATS server of s1, to b, that of s2" in reason
-        await until_async(lambda: everybody["s1"].broken)
+        assert everybody["s1"].broken
         assert not gaps.count
         network.cut(is_cut=False)
-        await until_async(lambda: not everybody["s2"].broken)
+        await wait_routed()
+        await probe(lost=0)
+        assert not everybody["s2"].broken
         assert gaps.count == 1
         assert str(gaps.shown[0]).startswith("messages that programs published on NATS between ")
         assert reason in str(gaps.shown[0])

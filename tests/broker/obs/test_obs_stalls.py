@@ -2,39 +2,45 @@
 
 from __future__ import annotations
 
-import time
 from types import SimpleNamespace
 
+import pytest
 import trio
 import trio.testing
-from waiting import spin_until, until
+from waiting import until
 
-from liftbridge.broker.obs.stalls import BOUNDS, LoopStallMonitor
-
-
-def hold_the_loop(seconds: float, caplog) -> None:
-    time.sleep(seconds)
-    until(lambda: "has been blocked" in caplog.text)  # the thread that logs it may be late
+from liftbridge.broker.obs.stalls import BOUNDS, INTERVAL_SECONDS, LoopStallMonitor
 
 
-async def test_blocked_event_loop_is_detected(nursery, caplog):
+@pytest.fixture
+def clock(mock_clock, monkeypatch):
+    """Trio's mock clock, also for the monitor. On the real one, any stall of this process would count."""
+    monkeypatch.setattr(
+        "liftbridge.broker.obs.stalls.time", SimpleNamespace(perf_counter=mock_clock.current_time)
+    )
+    return mock_clock
+
+
+def hold_the_loop(clock, seconds: float, caplog) -> None:
+    clock.jump(seconds)
+    until(lambda: "has been blocked" in caplog.text)  # a thread logs it
+
+
+async def test_blocked_event_loop_is_detected(nursery, clock, caplog):
     stalls = LoopStallMonitor()
     nursery.start_soon(stalls.run)
     await trio.testing.wait_all_tasks_blocked()
-    hold_the_loop(1.0, caplog)
-    await spin_until(lambda: stalls.longest >= 0.5)
-    # The measurement may have slept for up to an interval before the loop was blocked.
-    assert stalls.longest >= 0.7
+    hold_the_loop(clock, 1.0, caplog)
+    await trio.testing.wait_all_tasks_blocked()
+    assert stalls.longest == pytest.approx(1.0 - INTERVAL_SECONDS)
     assert sum(stalls.counts[list(BOUNDS).index(0.5) + 1 :]) == 1
     assert stalls.total >= stalls.longest
     (told,) = [record for record in caplog.records if record.name == "liftbridge.loop"]
     assert "hold_the_loop" in told.getMessage()
 
 
-async def test_quiet_loop_is_woken_up_less_often(nursery, autojump_clock, monkeypatch):
-    # On the real clock, a stall of this process would count as a delay and shorten the interval.
-    clock = SimpleNamespace(perf_counter=autojump_clock.current_time)
-    monkeypatch.setattr("liftbridge.broker.obs.stalls.time", clock)
+async def test_quiet_loop_is_woken_up_less_often(nursery, clock, monkeypatch):
+    clock.autojump_threshold = 0
     delays = []
     stalls = LoopStallMonitor()
     monkeypatch.setattr(stalls, "record", delays.append)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trio
-from peers_support import Node, greet, linked, net, own, stranger
+from peers_support import Node, greet, linked, net, own, stranger, wait_idle
 from waiting import spin_until
 
 from liftbridge.broker.peers.call_pipe import SERVICE, MessageChannel
@@ -97,21 +97,19 @@ async def test_links_connect_at_the_client_connection_limit():
 
 
 async def test_reserved_connections_for_links_are_limited_in_number_and_time(monkeypatch, mock_clock):
-    mock_clock.rate = 1
     monkeypatch.setattr(rpc_server, "_RESERVED", 2)
     monkeypatch.setattr(rpc_server, "_RESERVED_SECONDS", 0.2)
     async with net() as made:
         node = await made.add(Node(own(2), limits=RpcLimits(max_connections=1)), dials=False)
         async with stranger(node, PeerLinkKind.CONTROL):
-            mock_clock.rate = 0  # the first reservation must not expire before the third connection arrives
             streams = [await trio.open_tcp_stream(*node.address) for _ in range(3)]
             await spin_until(lambda: node.server.refused)
-            mock_clock.rate = 1
-            with trio.fail_after(5):
-                for stream in streams:
-                    while await stream.receive_some(1000):
-                        pass
-                    await stream.aclose()
+            await wait_idle()
+            mock_clock.jump(0.3)  # too little for any other timeout
+            for stream in streams:
+                while await stream.receive_some(1000):
+                    pass
+                await stream.aclose()
             assert node.server.refused == 1
             other = await made.add(Node(own(1)))
             await linked(other, node)
@@ -125,7 +123,7 @@ async def test_link_memory_does_not_count_against_clients():
             while not node.peers.linked:
                 await trio.sleep(0.01)
             await pipe.send(b"\0\0\0\xff\xff" + bytes(1000))  # the rest never comes
-            await trio.sleep(0.05)
+            await wait_idle()
             assert node.server.bytes_held == node.server.bytes_unsent == 0
 
 
@@ -139,10 +137,11 @@ async def test_client_message_limit_does_not_apply_to_links():
         assert await other.peers.ask(1, "large", bytes(3_000_000)) == bytes(3_000_000)
 
 
-async def test_links_close_at_shutdown():
+async def test_links_close_at_shutdown(mock_clock):
     async with net() as made:
         one, other = await made.add(Node(own(1))), await made.add(Node(own(2)))
         await linked(one, other)
+        mock_clock.autojump_threshold = 0.02
         with trio.fail_after(5):
             await other.server.shutdown(1)
         while one.peers.linked:

@@ -337,13 +337,14 @@ async def test_unexpected_response_is_ignored():
             assert [each async for each in _messages(messages, 1)] == [b"\x81\x03" + HEAD + b"a"]
 
 
-async def test_silent_server_loses_its_link(monkeypatch):
+async def test_silent_server_loses_its_link(monkeypatch, mock_clock):
     """The connection stays open, but nothing arrives: it is half-open, or the process is suspended."""
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
     async with net() as made:
         node = await made.add(Node(own(2), timeouts=FailureDetectionTimeouts(session=0.6)), dials=False)
         async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
             await greet(messages, PeerLinkKind.CONTROL, own(1), node)
+            mock_clock.rate = 1  # from here on, because the limit also applies to the greeting
             with pytest.raises(LinkError, match=r"nothing was received for 0\.3 seconds"):
                 while True:
                     await messages.receive_one()

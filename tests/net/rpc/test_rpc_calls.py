@@ -9,6 +9,7 @@ import pytest
 import trio
 import trio.testing
 from rpc_support import Api, RawApi, RawClient, grpcio, length_prefixed, serve, uses_purerpc
+from waiting import TIMEOUT, spin_until
 
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
@@ -224,11 +225,15 @@ async def test_gzip_is_the_only_compression(client):
     assert "use gzip" in error.details()
 
 
-async def test_expired_deadline_cancels_the_handler(client, api):
-    await client.publish()  # connects, which may take longer than the deadline
-    api.state.ended.clear()
-    error = await client.publish("sleep", timeout=3)  # the handler has to start before the deadline
+async def test_expired_deadline_cancels_the_handler(client, api, nursery, mock_clock):
+    async def expire():
+        await spin_until(lambda: api.state.contexts)
+        mock_clock.jump(TIMEOUT + 1)
+
+    nursery.start_soon(expire)
+    error = await client.publish("sleep", timeout=TIMEOUT)
     assert error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    assert "did not end before its deadline" in error.details()  # the server has ended it, not grpcio
     await api.state.until(lambda state: state.ended)
     assert api.state.ended == ["Publish cancelled"]
 
