@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-import gc
-import time
+import sys
 import uuid
 
 import pytest
@@ -231,19 +230,27 @@ def test_preferred_replica_is_elected_if_allowed():
 def test_broker_operation_takes_linear_time():
     """It affects thousands of partitions, and all brokers wait for it."""
 
-    def cost(partitions: int) -> float:
+    def cost(partitions: int) -> int:
+        """Count the lines that run. The ids are copies, so that a search in C runs lines of `UUID.__eq__`."""
         cluster = Cluster(partitions=partitions)
-        wheres = tuple((STREAM, number) for number in range(partitions))
-        gc.disable()  # a collection takes time for the objects of all other tests
+        wheres = tuple((uuid.UUID(int=STREAM.int), number) for number in range(partitions))
+        lines = 0
+
+        def count(frame, event, argument):
+            nonlocal lines
+            lines += event == "line"
+            return count
+
+        tracer = sys.gettrace()
+        sys.settrace(count)
         try:
-            began = time.thread_time()
             cluster.fence("a", suggested=tuple((*where, "b") for where in wheres))
             cluster.register("a", lost=wheres)
-            return time.thread_time() - began
         finally:
-            gc.enable()
+            sys.settrace(tracer)
+        return lines
 
-    assert cost(4000) < 100 * min(cost(200) for _ in range(5)), "it is 20 times as many"
+    assert cost(1000) < 11 * cost(100), "it is 10 times as many"
 
 
 def test_equal_replica_in_another_rack_is_elected():
