@@ -4,7 +4,8 @@
 
 A line of the file is time (ns of the monotonic clock, which all processes share), partition, offset and value
 of a message; when it is there, the message is handled. Each is one write, so a kill leaves whole lines.
-SIGTERM makes the member leave in order.
+SIGTERM makes the member leave in order. If the variable INSTANCE_FILE is set, the member writes its instance
+id to that file.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import os
 import signal
 import sys
 import time
+from pathlib import Path
 
 import anyio
 
@@ -37,6 +39,8 @@ async def work(address: str, group: str, member: str, stream: str, file: str) ->
             ) as messages,
             anyio.create_task_group() as tasks,
         ):
+            if path := os.environ.get("INSTANCE_FILE"):
+                Path(path).write_text(messages._member.membership.instance)
 
             async def handle() -> None:
                 async for message in messages:

@@ -26,6 +26,7 @@ from harness import Server
 from rounds import soak
 
 import liftbridge.client as lc
+from liftbridge.proto import api_pb2
 
 GROUP, STREAM, PARTITIONS = "workers", "orders", 4
 MESSAGES = soak(6_000, 30_000)
@@ -80,7 +81,8 @@ class Work:
 
 @pytest.fixture
 def server(tmp_path):
-    config = {"cursors.stream.partitions": 2, "groups.consumer.timeout": "5s"}
+    # No member expires, however long it is starved. tests/virtual has members that vanish without a trace.
+    config = {"cursors.stream.partitions": 2, "groups.consumer.timeout": "1h"}
     with Server(tmp_path / "server", config) as running:
         yield running
         assert "Traceback" not in running.log
@@ -93,8 +95,18 @@ def members_of(server: Server, directory: Path) -> Iterator[tuple[list[Member], 
     backends = itertools.cycle(["trio", "asyncio"])
 
     def start() -> Member:
+        name = f"member-{len(members)}"
+        environment = {"INSTANCE_FILE": str(directory / f"{name}.instance")}
         members.append(
-            Member(server.address, directory, f"member-{len(members)}", GROUP, STREAM, backend=next(backends))
+            Member(
+                server.address,
+                directory,
+                name,
+                GROUP,
+                STREAM,
+                backend=next(backends),
+                environment=environment,
+            )
         )
         return members[-1]
 
@@ -107,6 +119,13 @@ def members_of(server: Server, directory: Path) -> Iterator[tuple[list[Member], 
 
 async def fetch_cursors(client: lc.Client) -> dict[int, int]:
     return {p: await client.fetch_cursor(f"__group:{GROUP}", STREAM, p) for p in range(PARTITIONS)}
+
+
+def remove(server: Server, member: Member) -> None:
+    """Remove a member from the group, as the coordinator does when its timeout has passed."""
+    instance = Path(member.environment["INSTANCE_FILE"]).read_text()
+    request = api_pb2.LeaveConsumerGroupRequest(groupId=GROUP, consumerId=member.name, instance=instance)
+    server.api().LeaveConsumerGroup(request, timeout=SECONDS)
 
 
 def check(
@@ -148,6 +167,7 @@ def test_each_message_is_handled_once_during_rebalances(server, tmp_path):
                     await work.until(MESSAGES * 7 // 10)
                     await in_thread(first.kill)
                     cursors = await fetch_cursors(client)
+                    await in_thread(remove, server, first)
                     await work.until(MESSAGES * 8 // 10)
                     await work.all_handled()
                     assert third.partitions == set(range(PARTITIONS))

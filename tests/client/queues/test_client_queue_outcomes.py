@@ -59,6 +59,19 @@ def short_cleanup(monkeypatch):
     monkeypatch.setattr(outcomes, "CLEANUP_SECONDS", 0.05)
 
 
+@pytest.fixture
+def overrun(monkeypatch):
+    """Stop the supervisor's clock, and return a function that lets the running jobs take so many seconds."""
+    now = time.monotonic()
+
+    def advance(seconds):
+        nonlocal now
+        now = time.monotonic() + seconds
+
+    monkeypatch.setattr(supervisor, "monotonic", lambda: now)
+    return advance
+
+
 def work_until(backend, server, name, handler, meanwhile, **settings):
     """Run an async worker while a function of the test blocks, then cancel it."""
 
@@ -160,12 +173,13 @@ def test_generator_is_no_handler(plain):
 
 @both_backends
 @pytest.mark.parametrize("swallows", [False, True])
-def test_timeout_cancels_the_handler_and_fails_its_job(server, plain, backend, swallows):
+def test_timeout_cancels_the_handler_and_fails_its_job(server, plain, backend, swallows, overrun):
     name = filled(plain, 3)
 
     async def handler(job):
         with contextlib.suppress(*[BaseException] * swallows):
             if job.offset == 1:
+                overrun(0.3)
                 await anyio.sleep_forever()
 
     work_until(
@@ -175,20 +189,26 @@ def test_timeout_cancels_the_handler_and_fails_its_job(server, plain, backend, s
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-def test_timeout_interrupts_a_synchronous_handler(plain, concurrency, caplog):
+def test_timeout_interrupts_a_synchronous_handler(plain, concurrency, caplog, overrun):
     name, cleaned = filled(plain, 4), []
+    all_hang = threading.Barrier(concurrency, action=lambda: overrun(0.3))
+
+    def hang():
+        all_hang.wait(TIMEOUT)
+        while True:
+            time.sleep(0.01)
 
     def handler(job):
         try:
-            while job.offset < 2:
-                time.sleep(0.01)
+            if job.offset < 2:
+                hang()
         finally:
             cleaned.append(job.offset)
 
     expected = {"done": 2, "dead_letters": 2}
-    work_in_threads_until(plain, name, handler, expected, concurrency=concurrency, timeout=3)
+    work_in_threads_until(plain, name, handler, expected, concurrency=concurrency, timeout=0.3)
     assert sorted(cleaned) == [0, 1, 2, 3]
-    assert "time.sleep(0.01)" in caplog.text
+    assert ", in hang\n" in caplog.text
     assert signal.getsignal(signal.SIGVTALRM) is signal.SIG_DFL
 
 
@@ -209,11 +229,12 @@ def test_blocked_threads_are_replaced_up_to_a_limit(plain, short_cleanup, monkey
 
 
 @pytest.mark.parametrize("limit", [{"grace": 0}, {"timeout": 0.1}])
-def test_asyncio_handler_is_cancelled_once_and_can_await_in_finally(server, plain, limit):
+def test_asyncio_handler_is_cancelled_once_and_can_await_in_finally(server, plain, limit, overrun):
     name, started, cleaned = filled(plain, 1), threading.Event(), []
 
     async def handler(job):
         try:
+            overrun(0.1)
             started.set()
             await asyncio.sleep(TIMEOUT)
         finally:

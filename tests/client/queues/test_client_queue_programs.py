@@ -26,11 +26,13 @@ if sys.argv[3] == "gevent":
     from gevent import monkey
     monkey.patch_all()
 import json, logging, multiprocessing, os, time, anyio, liftbridge.client as lc, liftbridge.client.sync
-from liftbridge.client._queues import outcomes, sigterm
+from liftbridge.client._queues import outcomes, sigterm, supervisor
 logging.basicConfig(level=logging.INFO, force=True)
 address, name, style, given = sys.argv[1:]
 settings = dict(group="g", grace=1, max_deliver=2, retry_delay=0.01) | json.loads(given)
 outcomes.CLEANUP_SECONDS = settings.pop("cleanup", outcomes.CLEANUP_SECONDS)
+now = [time.monotonic()]  # only a job that hangs advances this clock, so no other one exceeds its timeout
+supervisor.monotonic = lambda: now[0]
 
 def handler(job):
     if job.value == b"kills":
@@ -45,6 +47,7 @@ def handler(job):
         child.join()
     if job.value == b"hangs":
         print("hangs", flush=True)
+        now[0] = time.monotonic() + settings["timeout"]
         time.sleep(600)
     if job.value == b"waits":
         print("waits", flush=True)
@@ -121,7 +124,7 @@ def test_timeout_interrupts_a_blocking_call_of_the_main_thread(server, plain, st
     name = filled(plain)
     for value in (b"hangs", b"short"):
         plain.publish(name, value)
-    with working(server, name, style, timeout=2.5) as worker:  # a starved handler must still print
+    with working(server, name, style, timeout=0.3) as worker:
         counted(plain, name, done=1, dead=1)
         worker.process.send_signal(signal.SIGTERM)
         assert worker.finish().out == "hangs\nhangs\nreturned\n"

@@ -16,6 +16,8 @@ from taskiq.receiver import Receiver  # noqa: E402
 
 from liftbridge.client.taskiq import LiftbridgeBroker  # noqa: E402
 
+TASK_TIMEOUT = 900
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
@@ -27,6 +29,28 @@ def server(tmp_path_factory):
 def plain(server):
     with sync.connect(server.address) as connected:
         yield connected
+
+
+@pytest.fixture
+def time_out(monkeypatch):
+    """A function that makes the timer of `TASK_TIMEOUT` expire for the task that calls it."""
+    call_later = asyncio.BaseEventLoop.call_later
+    timers = {}
+
+    def recording(loop, delay, *call, **options):
+        timer = call_later(loop, delay, *call, **options)
+        if delay == TASK_TIMEOUT:
+            timers[asyncio.current_task()] = timer, call
+        return timer
+
+    def expire():
+        timer, call = timers[asyncio.current_task()]
+        assert not timer.cancelled()
+        timer.cancel()
+        asyncio.get_running_loop().call_soon(*call)
+
+    monkeypatch.setattr(asyncio.BaseEventLoop, "call_later", recording)
+    return expire
 
 
 def receive(broker, send, meanwhile):
@@ -59,9 +83,9 @@ class Failing(taskiq.TaskiqMiddleware):
             raise ConnectionError("after")
 
 
-def test_task_that_taskiq_does_not_complete_fails_with_the_reason(server, plain):
+def test_task_that_taskiq_does_not_complete_fails_with_the_reason(server, plain, time_out):
     name, cleaned = fresh(), []
-    broker = LiftbridgeBroker(server.address, stream=name, max_deliver=1, timeout=3)
+    broker = LiftbridgeBroker(server.address, stream=name, max_deliver=1, timeout=TASK_TIMEOUT)
     broker.add_middlewares(Failing())
 
     @broker.task(task_name="act")
@@ -69,6 +93,7 @@ def test_task_that_taskiq_does_not_complete_fails_with_the_reason(server, plain)
         if how == "raises":
             raise ValueError("left to the middlewares")
         if how == "hangs":
+            time_out()
             try:
                 await asyncio.sleep(TIMEOUT)
             finally:
@@ -91,20 +116,24 @@ def test_task_that_taskiq_does_not_complete_fails_with_the_reason(server, plain)
             "JSONDecodeError: Expecting value: line 1 col",
             "LookupError: this worker has no task 'newer'",
             "RuntimeError: taskiq did not acknowledge the",
-            "TimeoutError: the job took longer than 3 s (",
+            "TimeoutError: the job took longer than 900 s",
         ]
     assert cleaned == ["hangs"]
 
 
-def test_task_that_a_middleware_retries_after_its_timeout_is_not_also_delivered_again(server, plain):
+def test_task_that_a_middleware_retries_after_its_timeout_is_not_also_delivered_again(
+    server, plain, time_out
+):
     name, runs = fresh(), []
-    broker = LiftbridgeBroker(server.address, stream=name, timeout=3)
+    broker = LiftbridgeBroker(server.address, stream=name, timeout=TASK_TIMEOUT)
     broker.add_middlewares(taskiq.SimpleRetryMiddleware())
 
     @broker.task(task_name="slow", retry_on_error=True)
     async def slow():
         runs.append(None)
-        await asyncio.sleep(TIMEOUT if len(runs) == 1 else 0)
+        if len(runs) == 1:
+            time_out()
+            await asyncio.sleep(TIMEOUT)
 
     receive(broker, slow.kiq, lambda: counted(plain, name, "taskiq", done=2))
     assert (len(runs), plain.cluster.queues(name)[0].redeliveries) == (2, 0)

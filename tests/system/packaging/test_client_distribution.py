@@ -62,7 +62,13 @@ with sync.connect(sys.argv[1], tls=tls) as client:
         print(next(messages).value)
     print(client.cluster.contents()["jobs", 0].stored)
 
+    from liftbridge.client._queues import supervisor
+    now = [time.monotonic()]  # only the first delivery advances this clock, so the second cannot time out
+    supervisor.monotonic = lambda: now[0]
+
     def handle(job):
+        if job.delivery == 1:
+            now[0] = time.monotonic() + 0.5
         while job.delivery == 1:
             time.sleep(0.01)
         print("interrupted once")
