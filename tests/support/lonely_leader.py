@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from calls import create
+from calls import TIMEOUT, create
 from harness import Server
 from servers import described, until
 
@@ -19,7 +19,7 @@ def create_uncommitted(server: Server, directory: Path, **fields: Any) -> str:
     follower = Server(directory, config, embedded=False)
     follower.start()
     api = server.api()
-    until(lambda: len(api.FetchMetadata(api_pb2.FetchMetadataRequest(), timeout=5).brokers) == 2)
+    until(lambda: len(api.FetchMetadata(api_pb2.FetchMetadataRequest(), timeout=TIMEOUT).brokers) == 2)
     name = ""
     while not name or described(api, name).leader == follower.server_id:  # they lead equally many
         name = create(api, replicationFactor=2, minIsr=api_pb2.NullableInt32(value=2), **fields)

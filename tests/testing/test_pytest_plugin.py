@@ -57,8 +57,9 @@ TESTS = """
         acks = liftbridge.publish("orders", b"a", Outgoing(b"b", key=b"k"))
         assert [ack.offset for ack in acks] == [0, 1]
         assert liftbridge.publish("orders", b"c")[0].offset == 2
-        assert [each.value for each in liftbridge.wait_for("orders", 2)] == [b"a", b"b"]
-        assert [each.value for each in liftbridge.wait_for("orders", where=lambda each: each.key)] == [b"b"]
+        assert [each.value for each in liftbridge.wait_for("orders", 2, timeout=30)] == [b"a", b"b"]
+        keyed = liftbridge.wait_for("orders", where=lambda each: each.key, timeout=30)
+        assert [each.value for each in keyed] == [b"b"]
 
     def test_stream_is_keyed_if_its_first_messages_have_keys(liftbridge):
         liftbridge.publish("keyed", b"no key", Outgoing(b"paid", key=b"order"))

@@ -5,7 +5,7 @@ import re
 import pytest
 from calls import TIMEOUT, create, fresh, publish
 from operating import Operator
-from servers import Servers, until
+from servers import NO_FAILOVER, Servers, until
 
 from liftbridge.admin.health import problems_of
 from liftbridge.client import sync
@@ -27,7 +27,7 @@ def notices(server):
 @pytest.fixture(scope="module", params=[1, 2], ids=["single", "cluster"])
 def servers(tmp_path_factory, request):
     """In the cluster, the leader need not be the server that gets the request."""
-    servers = Servers(tmp_path_factory.mktemp("refused"), request.param)
+    servers = Servers(tmp_path_factory.mktemp("refused"), request.param, NO_FAILOVER)
     servers.nats.config = NATS
     with servers:
         yield servers

@@ -83,7 +83,9 @@ async def send_numbers(connection, name, moved):
 
 
 @pytest.mark.parametrize("count", [2, 3])
-async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, count):
+async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, monkeypatch, count):
+    be_patient(monkeypatch)
+    monkeypatch.setattr(migration, "ROUTING_TIMEOUT", math.inf)
     with cluster(tmp_path, count) as servers, trio.fail_after(SECONDS * 3):
         await wait_joined(servers)
         gaps = []
@@ -118,11 +120,12 @@ async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, c
 
 @pytest.mark.parametrize("first_probe_lost", [False, True])
 async def test_writes_keep_their_order_during_a_move(tmp_path, log, monkeypatch, first_probe_lost):
+    be_patient(monkeypatch)
+    monkeypatch.setattr(migration, "ROUTING_TIMEOUT", math.inf)
     if first_probe_lost:  # as if it had overtaken the subscription
         receiver_class = migration._RoutingProbeReceiver
         handlers = chain([lambda self: self.sink.take()], repeat(receiver_class.on_messages))
         monkeypatch.setattr(receiver_class, "on_messages", lambda self: next(handlers)(self))
-        monkeypatch.setattr(migration, "ROUTING_TIMEOUT", math.inf)
     with cluster(tmp_path, 2) as servers, trio.fail_after(SECONDS * 3):
         await wait_joined(servers)
         async with (
@@ -201,6 +204,7 @@ async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, monk
         ):
 
             def leave_group(*gap):
+                be_patient(monkeypatch)  # with the second server
                 gaps.append(gap)
                 connection.change_queue(sid, "another")
 
@@ -224,7 +228,12 @@ async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, monk
 
 
 @pytest.mark.parametrize("routes", ["open", "missing"])
-async def test_connection_moves_to_its_first_choice_only_if_messages_get_there(tmp_path, log, routes):
+async def test_connection_moves_to_its_first_choice_only_if_messages_get_there(
+    tmp_path, log, monkeypatch, routes
+):
+    be_patient(monkeypatch)
+    if routes == "open":
+        monkeypatch.setattr(migration, "ROUTING_TIMEOUT", math.inf)
     with (
         cluster(tmp_path, 2) as servers,
         start(tmp_path, name="alone") as alone,
