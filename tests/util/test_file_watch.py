@@ -48,7 +48,7 @@ async def test_each_way_to_replace_a_file_is_noticed_once(path, change, autojump
     watch = FileChangeWatcher([path])
     change(path)
     await watch.wait_changed()
-    watch.note_reading()
+    watch.record_states()
     with trio.move_on_after(10 * file_watch.POLL_INTERVAL) as waiting:
         await watch.wait_changed()
     assert waiting.cancelled_caught

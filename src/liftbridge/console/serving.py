@@ -130,7 +130,7 @@ class CertificateReloader:
         """Reload the certificate whenever its files change, until cancelled."""
         while True:
             await self._files.wait_changed()
-            self._files.note_reading()
+            self._files.record_states()
             try:
                 # Test the files on a throwaway SSLContext first. A failed load would leave the live context
                 # with the new certificate but without its key.

@@ -40,7 +40,7 @@ class FileChangeWatcher:
         self._paths = paths
         self._states_when_read = self._current_states()
 
-    def note_reading(self) -> None:
+    def record_states(self) -> None:
         """Record the files' state. Call it before reading them, so that no change is missed. Blocks."""
         self._states_when_read = self._current_states()
 

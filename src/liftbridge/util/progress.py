@@ -15,7 +15,7 @@ _REPORT_INTERVAL = 10.0
 
 
 class ProgressBar:
-    """A context manager that draws a progress bar, if the stream is a terminal and the bar is `wanted`.
+    """A context manager that draws a progress bar, if the stream is a terminal and the bar is `enabled`.
 
     When no bar is shown, `tell` is called every ten seconds with the completed amount and the total.
     """
@@ -26,11 +26,11 @@ class ProgressBar:
         label: str,
         stream: TextIO | None = None,
         *,
-        wanted: bool = True,
+        enabled: bool = True,
         tell: Callable[[int, int], None] = lambda done, total: None,
     ) -> None:
         self._stream = sys.stderr if stream is None else stream
-        self.shown = wanted and self._stream.isatty()
+        self.shown = enabled and self._stream.isatty()
         self._total = total
         self._label = label
         self._tell = tell

@@ -97,7 +97,7 @@ class AccessControlService(BaseServerService):
                 due = self._due
                 self._due = set()
                 for files in due:
-                    await trio.to_thread.run_sync(files.note_reading)
+                    await trio.to_thread.run_sync(files.record_states)
                 if not self._config.tls.enabled and self.authorizer is None:
                     logger.info("SIGHUP: there is nothing to reload")
                 if self._config.tls.enabled and self._certificate_files in due:

@@ -195,7 +195,7 @@ class _PartitionReader:
         """Create the progress bar, which is shown only for a bounded read whose output is redirected."""
         ends = self._stop is not None or self._options.reverse
         label = f"reading {plain(self._options.stream)}"
-        self._progress = ProgressBar(1, label, wanted=ends and not output.terminal)
+        self._progress = ProgressBar(1, label, enabled=ends and not output.terminal)
         return self._progress
 
     async def starts(

@@ -72,7 +72,7 @@ async def input_batches(options: argparse.Namespace) -> AsyncGenerator[list[Numb
         source = reader()
         found = False
         pace = RateLimiter(options.rate)
-        with ProgressBar(size, f"publishing {plain(name)}", wanted=size > 0) as progress:
+        with ProgressBar(size, f"publishing {plain(name)}", enabled=size > 0) as progress:
             async for batch in source.batches():
                 found = True
                 async for part in pace.parts(batch):
