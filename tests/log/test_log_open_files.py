@@ -5,7 +5,6 @@ import os
 import sys
 import tempfile
 import threading
-import time
 from collections import OrderedDict
 from pathlib import Path
 
@@ -290,26 +289,23 @@ def test_threads_use_more_logs_than_the_descriptor_limit(tmp_path, few):
 @pytest.mark.timeout(1800)
 @pytest.mark.slow
 def test_thousands_of_logs_work_with_few_descriptors(tmp_path):
-    """It runs in its own process, because threads that earlier tests have left use CPU time too."""
+    """It runs in its own process, because earlier tests may have left threads."""
     code = f"import sys; sys.path[:] = {sys.path!r}; import {__name__}; {__name__}.use_thousands_of_logs()"
     done = run_python("-c", code, folder=tmp_path, seconds=1700)
     assert done.status == 0, done.err
 
 
 def use_thousands_of_logs() -> None:
-    """The numbers of descriptors and threads stay constant, and idle logs use no CPU time."""
+    """The number of descriptors stays constant, and no thread works for idle logs."""
     SHARED.open_files.capacity = 100
     with tempfile.TemporaryDirectory(dir=MEMORY) as name:
-        files, threads = descriptors(), threading.active_count()
+        files = descriptors()
         logs = [open_log(Path(name) / str(number)) for number in range(MANY)]
         for log in logs:
             log.writer.append(numbered(0, 1))
             log.writer.sync()
         assert descriptors() < files + 150, "the capacity, and half of it while logs were just used"
-        assert threading.active_count() == threads
-        spent = time.process_time()
-        threading.Event().wait(0.5)
-        assert time.process_time() - spent < 0.05
+        assert threading.active_count() == 1
         for log in (logs[0], logs[MANY // 2], logs[-1]):
             assert log.writer.append(numbered(1, 1)) == 1
             assert len(values(log)) == 2

@@ -1,4 +1,4 @@
-# docs/operations/deployment.md has examples.
+# docs/operations/deployment.md describes the chart.
 
 # Servers. Streams with three replicas survive the loss of one.
 replicas: 3

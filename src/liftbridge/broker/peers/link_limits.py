@@ -1,6 +1,6 @@
 """The limits and timeouts of links between brokers.
 
-All times are in seconds and all sizes in bytes. docs/internals/replication.md explains them.
+All times are in seconds and all sizes in bytes. docs/reference/limits.md lists them.
 """
 
 from __future__ import annotations

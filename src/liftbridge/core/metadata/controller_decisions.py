@@ -77,9 +77,9 @@ _POLL_INTERVAL = 1 / 8  # maximum time between two calls of `poll`
 _SUSPENDED_AFTER = 1 / 2  # a longer time without a call means that this controller was suspended
 _PROPOSAL_TIMEOUT = 1.0  # delay before an operation with unknown outcome is proposed again
 _RETRY_DELAY = 1 / 8  # delay before a refused operation is proposed again
-_MIN_UPTIME = 4.0  # time that a broker must be active before leaderships move back to it
-_MAX_HEARTBEAT_AGE = 1 / 4  # a leadership moves back to a broker only if its heartbeat is this recent
-_STALL_PENALTY = 200.0  # time after a stall report during which no leadership moves back to the broker
+_MIN_UPTIME = 4.0  # time that a broker must be active before leaderships return to it
+_MAX_HEARTBEAT_AGE = 1 / 4  # a leadership returns to a broker only if its heartbeat is this recent
+_STALL_PENALTY = 200.0  # time after a stall report during which no leadership returns to the broker
 _REBALANCE_INTERVAL = 1 / 8  # delay between two batches of leadership transfers to preferred leaders
 _UNCLEAN_ELECTION_DELAY = 1.0  # time to wait for other replicas' log ends before an unclean election
 _COMPARISON_TIMEOUT = 1.0  # time to wait for other replicas' log ends before an eligible replica leads
@@ -659,7 +659,7 @@ class ControllerDecisionMaker:
                 yield LeaderChange(stream.stream_id, partition.id, partition.epoch, best)
 
     def _rebalance_changes(self, now: float) -> Iterator[LeaderChange]:
-        """Move some leaderships back to their preferred leaders."""
+        """Transfer some leaderships back to their preferred leaders."""
         if now < self._rebalanced_at + _REBALANCE_INTERVAL * self._session_timeout:
             return
         self._rebalanced_at = now
