@@ -202,6 +202,8 @@ def test_an_upgrade_stops_no_healthy_server_while_another_is_down(pods, values, 
         ("t++", "replicas=3", True),
         ("++t", "replicas=3", True),
         ("t++", "upgradeWhileDown=true", False),
+        ("t", "replicas=1", False),
+        ("tt+", "replicas=3", False),  # no majority is left to protect
         ("+++t", "replicas=3", False),  # a pod that the upgrade removes anyway
     ],
 )

@@ -34,22 +34,24 @@ A terminating pod stays ready, and counts in readyReplicas, until its probe fail
 {{- $down := list }}
 {{- $ready := 0 }}
 {{- $endangered := "" }}
+{{- $terminating := "" }}
 {{- range until (int (min $set.spec.replicas .Values.replicas)) }}
 {{- $pod := printf "%s-%d" $name . }}
 {{- $found := lookup "v1" "Pod" $.Release.Namespace $pod }}
-{{- if ($found.metadata).deletionTimestamp }}
-{{- fail (printf "%s is terminating, and a rollout could stop another server before it is back. Wait until the pod is ready again, or accept an outage with --set upgradeWhileDown=true" $pod) }}
-{{- end }}
 {{- $isReady := false }}
 {{- range ($found.status).conditions }}
 {{- if and (eq .type "Ready") (eq .status "True") }}{{ $isReady = true }}{{ end }}
 {{- end }}
+{{- if ($found.metadata).deletionTimestamp }}{{ $isReady = false }}{{ $terminating = $pod }}{{ end }}
 {{- if $isReady }}
 {{- $ready = add1 $ready }}
 {{- if $down }}{{ $endangered = $pod }}{{ end }}
 {{- else }}
 {{- $down = append $down $pod }}
 {{- end }}
+{{- end }}
+{{- if and $terminating (gt $ready (len $down)) }}
+{{- fail (printf "%s is terminating, and a rollout could stop another server before it is back. Wait until the pod is ready again, or accept an outage with --set upgradeWhileDown=true" $terminating) }}
 {{- end }}
 {{- if and $endangered (gt $ready (len $down)) }}
 {{- fail (printf "%s is not ready, and a rollout would stop %s too, which can cost the majority. Repair the pod first, or accept an outage with --set upgradeWhileDown=true" (first $down) $endangered) }}
