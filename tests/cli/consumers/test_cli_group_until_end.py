@@ -128,6 +128,31 @@ def test_it_does_not_wait_for_a_last_message_that_is_gone(shared, client, group,
     assert position(client, group, name) == 1
 
 
+def test_messages_that_were_purged_before_the_group_read_them_are_reported(shared, stubs, client, group):
+    name = create(stubs)
+    publish(stubs, name, b"a")
+    assert cli(shared, *until_end(name, group)).out == "a\n"
+    publish_many(stubs, name, [b"b", b"c"])
+    cli(shared, "stream", "purge", name, "--all", "--yes")
+    done = cli(shared, *until_end(name, group))
+    assert done.out == ""
+    assert "removed" in done.err
+    assert position(client, group, name) == 2
+
+
+@pytest.mark.parametrize("stored", [[], [b"a", b"b", b"c"]], ids=["empty", "shorter"])
+def test_position_beyond_the_end_of_the_log_is_rewound(shared, stubs, client, group, stored):
+    name = create(stubs)
+    for value in stored:
+        publish(stubs, name, value)
+    client.set_cursor(f"__group:{group}", name, 0, 5)  # as if the log had lost its end
+    done = cli(shared, *until_end(name, group))
+    assert done.out == ""
+    assert f"continues at offset {len(stored)}, before its stored position" in done.err
+    publish_many(stubs, name, [b"d", b"e"])
+    assert values(cli(shared, *until_end(name, group))) == ["d", "e"]
+
+
 @pytest.mark.parametrize("action", ["pause", "readonly"])
 def test_closed_partitions_are_read_to_their_end(shared, stubs, group, action):
     name = create(stubs, partitions=2)

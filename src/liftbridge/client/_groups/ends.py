@@ -35,5 +35,11 @@ async def fetch_ends(router: RpcRouter, stream: str, timeout: float) -> StreamEn
         if partition.paused:
             ends[number] = "latest"  # it has no leader to ask, but does not grow until it is resumed
         else:
-            ends[number] = (await leader_info(router, stream, number, timeout)).newest_offset
+            ends[number] = await fetch_end(router, stream, number, timeout)
     return StreamEnds(stream, info.creation_timestamp, ends)
+
+
+async def fetch_end(router: RpcRouter, stream: str, partition: int, timeout: float) -> int:
+    """Return the last offset that a partition has used, even if that message is gone. Raises RpcError."""
+    info = await leader_info(router, stream, partition, timeout)
+    return max(info.newest_offset, info.high_watermark)

@@ -19,6 +19,7 @@ from contextlib import AsyncExitStack, suppress
 import anyio
 
 from liftbridge.client._groups.creation_times import StreamCreationTimeLookup
+from liftbridge.client._groups.ends import fetch_end
 from liftbridge.client._groups.membership import GroupMembershipClient
 from liftbridge.client._groups.partitions import MemberHandler, MemberSettings, OwnedPartition, Position
 from liftbridge.client._subscribe.responses import record_at
@@ -115,11 +116,21 @@ class PartitionReader:
             owned.has_own_start = True
             self._unread.discard(owned.key)
         stop = None if self._settings.ends is None else self._settings.ends.of(owned.partition, created)
+        if isinstance(stop, int) and last > stop:
+            last = await self._rewind_if_beyond_end(owned, last)
         while not (owned.is_finished or self._starts_beyond(last, stop)):
             last = await self._read_after(owned, last, stop)
         owned.is_finished = True
         self._handler.on_change()
         await anyio.sleep_forever()
+
+    async def _rewind_if_beyond_end(self, owned: OwnedPartition, last: int) -> int:
+        """Return the position `last`, or rewind the group if the log has lost the messages up to it.
+
+        Only the current end shows that, because another member may have read beyond `MemberSettings.ends`.
+        """
+        end = await fetch_end(self._settings.router, *owned.key, self._settings.options.timeout)
+        return await self._rewind(owned, end + 1) if last > end else last
 
     def _starts_beyond(self, last: int, stop: StopPosition) -> bool:
         """Return whether it is certain that no message lies after the offset `last` and up to `stop`."""

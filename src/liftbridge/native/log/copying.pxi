@@ -7,6 +7,7 @@ cpdef tuple read_whole_batches(
     LogSegment segment, int64_t offset, uint64_t epoch, size_t max_bytes, bint nowait,
 ):
     """Return whole batches for another replica. See `LogReader.read_batches`."""
+    assert segment is not None
     cdef window w
     cdef batch_info info
     cdef uint64_t position, start
