@@ -36,8 +36,8 @@ from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 BLOCK_BYTES = 1 << 20
 # After this long without a message, the export checks that the stream was not deleted and recreated.
 IDLE_TIMEOUT = 5.0
-# How long the export polls for the response of a leader that has just been elected.
-ELECTION_TIMEOUT = 5.0
+# How long the export polls a leader that does not respond, which outlasts a failover with default timeouts.
+FAILOVER_TIMEOUT = 10.0
 POLL_INTERVAL = 0.1
 
 Advance = Callable[[int], None]
@@ -166,7 +166,7 @@ class StreamExporter:
         name = info.name
         if is_unfinished(info):
             self._reporter.note(f"stream {name} was left by an interrupted restore, and lacks messages")
-        exported = await export_stream(self._client, name)
+        exported = await self._read_state(name)
         if not exported.description.has_all_state and not self._servers_are_older:
             self._servers_are_older = True
             self._reporter.note(
@@ -174,6 +174,18 @@ class StreamExporter:
                 "none; if you use queues, upgrade the servers and run this again"
             )
         await self._write_state(info, exported, known)
+
+    async def _read_state(self, name: str) -> ExportedStream:
+        """Read the state of a stream, and wait for a failover if the server that has it does not respond.
+
+        There is no point in waiting while partitions have no leader, or after another stream has timed out.
+        """
+        until = trio.current_time() + (0 if self.lost_positions else FAILOVER_TIMEOUT)
+        while (exported := await export_stream(self._client, name)).problem:
+            if trio.current_time() >= until or (await self._client.cluster.status()).offline:
+                break
+            await trio.sleep(POLL_INTERVAL)
+        return exported
 
     async def _write_state(self, info: lc.StreamInfo, exported: ExportedStream, known: lc.Metadata) -> None:
         """Write the description and the state of a stream, and add its dead-letter stream to the export."""
@@ -225,11 +237,11 @@ class StreamExporter:
     ) -> tuple[dict[tuple[str, int], lc.PartitionContents], lc.Metadata]:
         """Query the partition leaders for their offsets, and then fetch the current metadata.
 
-        Retries for a while, because a newly elected leader, as in a new stream, may not be ready yet.
+        Retries for a while, because a leader may be about to be replaced, or may not be ready yet.
         """
         found: dict[tuple[str, int], lc.PartitionContents] = {}
         silent = list(partitions)
-        until = trio.current_time() + ELECTION_TIMEOUT
+        until = trio.current_time() + FAILOVER_TIMEOUT
         while True:
             if silent:
                 found |= await self._client.cluster.contents(silent)
@@ -238,7 +250,10 @@ class StreamExporter:
                 name
                 for name in silent
                 if name in known.streams
-                and any(_is_silent(found.get((name, each))) for each in partitions[name])
+                and any(
+                    _is_silent(known.streams[name], each, found.get((name, each)))
+                    for each in partitions[name]
+                )
             ]
             if not silent or trio.current_time() >= until:
                 return found, known
@@ -336,9 +351,10 @@ class StreamExporter:
         await self._same_stream(name)
 
 
-def _is_silent(partition: lc.PartitionContents | None) -> bool:
-    """Return whether a partition's leader has not responded, and no known problem explains why."""
-    return partition is None or (partition.next_offset < 0 and not partition.problem)
+def _is_silent(stream: lc.StreamInfo, number: int, contents: lc.PartitionContents | None) -> bool:
+    """Return whether a partition has a leader, but no server has reported its offsets."""
+    partition = stream.partitions.get(number)
+    return partition is not None and bool(partition.leader) and (contents is None or contents.next_offset < 0)
 
 
 def is_unfinished(stream: lc.StreamInfo) -> bool:

@@ -301,8 +301,7 @@ class RestorePlanner:
         if answer.replication_factor < definition.replicationFactor:
             planned.definition.replicationFactor = answer.replication_factor
             self._reporter.note(
-                f"stream {planned.name} has {answer.replication_factor} replicas, not "
-                f"{definition.replicationFactor}"
+                fewer_replicas_text(planned.name, answer.replication_factor, definition.replicationFactor)
             )
         if not answer.queues_refusal and not answer.takes_ordered_queues:
             self._leave_out_ordered_queues(planned)
@@ -343,3 +342,10 @@ def _client_arguments(settings: StreamSettings) -> dict[str, object]:
         FIELDS[name].name: timedelta(milliseconds=value) if FIELDS[name].kind == "duration" else value
         for name, value in settings.given().items()
     }
+
+
+def fewer_replicas_text(stream: str, replicas: int, expected: int) -> str:
+    return (
+        f"stream {stream} has {replicas} replicas, not {expected}, because too few servers are up; "
+        f"once there are enough, run `liftbridge cluster replicas {stream} {expected}`"
+    )

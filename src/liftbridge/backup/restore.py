@@ -23,7 +23,13 @@ import trio
 from liftbridge import client as lc
 from liftbridge.backup.export import Advance
 from liftbridge.backup.file_format import gap_text
-from liftbridge.backup.plan import NextBlock, PlannedStream, RestoreOptions, RestorePlanner
+from liftbridge.backup.plan import (
+    NextBlock,
+    PlannedStream,
+    RestoreOptions,
+    RestorePlanner,
+    fewer_replicas_text,
+)
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.selection import RestoreMessageFilter
 from liftbridge.broker.stream_state.kinds import PAGE_BYTES, kind_of
@@ -219,8 +225,7 @@ class StreamRestorer(RestoreDryRun):
                 )
             stream.created = (await self._client.stream(stream.name)).creation_timestamp
             if replicas < definition.replicationFactor:
-                text = f"stream {stream.name} has {replicas} replicas, not {definition.replicationFactor}"
-                self._reporter.note(text)
+                self._reporter.note(fewer_replicas_text(stream.name, replicas, definition.replicationFactor))
             items = stream.plan.source.items
             await self._import_state(
                 stream, [each for each in items if (kind := kind_of(each)) and kind.before_messages]

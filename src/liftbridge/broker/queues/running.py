@@ -402,8 +402,8 @@ class RunningQueue:
         removed = self.core.state.counts.removed
         if removed > self._removed and time.monotonic() > self._removed_at + 10:
             logger.warning(
-                "%s: %d jobs were not done, because retention, a purge, expiry or compaction removed their "
-                "messages first",
+                "%s: %d jobs were not done, because retention, a purge, expiry, erasure or compaction "
+                "removed their messages first",
                 self,
                 removed - self._removed,
             )
