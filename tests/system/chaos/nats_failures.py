@@ -59,7 +59,7 @@ ALONE, USER, OTHER = COMPANIONS = "alone", "user", "other"
 KINDS = [f"{manner}:{companion}" for manner in MANNERS for companion in COMPANIONS]
 
 CONNECTIONS = ("streams", "acks", "publishes")
-_CONNECTED = re.compile(r"liftbridge\.nats\.(\w+): (?:connected|moved) to NATS \S+ at \S+:(\d+)")
+_CONNECTED = re.compile(r"liftbridge\.nats\.(\w+): (?:connected|switched) to NATS \S+ at \S+:(\d+)")
 
 
 @dataclass(frozen=True)
