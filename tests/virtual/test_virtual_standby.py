@@ -12,12 +12,14 @@ from chaos.gaps import check_once_and_in_order
 from virtual_cluster import servers
 from virtual_cluster.faults import FAULTS
 from virtual_cluster.moments import create_unfinished_upgrade
+from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.plain_stream import PLAIN, PlainStream
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import elect, leader_of, wait_healthy, wait_line, within
 from virtual_cluster.world import world
 
 from liftbridge.client import Move
+from liftbridge.proto import api_pb2
 
 LEADER = "s2"
 FAILOVER = 6
@@ -490,3 +492,28 @@ async def test_partitions_by_subject_share_one_subscription_per_server(cluster, 
     stored = [value for number in range(6) for value in await plain.stored(number)]
     assert (set(stored), check_once_and_in_order(stored), plain.gaps) == (set(sent), [], [])
     assert not (acks and plain.gauge("standby_partitions"))
+
+
+@pytest.mark.parametrize("change", ["deleted", "created"])
+@scenario
+async def test_second_stream_on_the_subject_comes_or_goes_during_a_transfer(cluster, change):
+    """That decides whether an envelope is a no-ack message, but both leaders' copies must still match."""
+    plain = await create(cluster)
+    async with cluster.client("s1") as client, nats_subscriber(cluster, "acks") as nats:
+        if change == "deleted":
+            await client.create_stream("second", f"{PLAIN}.a")
+        await plain.send(b"first")
+        await plain.wait_listeners()
+        async with delayed_transfer(cluster), trio.open_nursery() as tasks:
+            cluster.network.cut_one_way(LEADER, "s1")  # s1 waits for the held messages instead
+            cluster.network.heal("s1", cluster.nats)
+            await trio.sleep(0.05)
+            await nats.publish(f"{PLAIN}.a", api_pb2.Message(value=b"once", ackInbox="acks"))
+            await trio.sleep(0.05)
+            if change == "deleted":
+                tasks.start_soon(client.delete_stream, "second")
+            else:
+                tasks.start_soon(client.create_stream, "second", f"{PLAIN}.a")
+            await trio.sleep(0.1)
+            cluster.network.heal()
+    assert await plain.stored() == [b"first", b"once"]
