@@ -118,6 +118,8 @@ def programs(address: str) -> Iterator[tuple[str, str]]:
 def run_examples(python: Path, address: str, scratch: Path) -> None:
     """Run all examples against one server."""
     for name, code in programs(address):
+        if name == "sink.py":  # it never ends; tests/system/clients/test_sinks.py runs it
+            continue
         if name == "worker.py":  # it would wait for tasks for ever
             code = code.replace("flush=True)", "flush=True); break")
             code = code.replace("exist_ok=True)", "exist_ok=True); await client.publish('tasks', b'one')")
