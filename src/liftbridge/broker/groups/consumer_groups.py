@@ -14,6 +14,7 @@ Invariants:
 - All members of groups that this server coordinates are watched, and no others.
 - A member is removed only if it is still expired when the operation is created, and never after
   it has rejoined.
+- A join that races with another change of the same member gets the result that it would get afterwards.
 - This server sends joins and leaves to the controller one at a time, so that a burst of them does not hold up
   other metadata operations.
 """
@@ -149,13 +150,15 @@ class ConsumerGroupManager:
         Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
         stream_names = check_join(group_id, consumer_id, streams)
+        expected = 0  # the `joined` index of the member that the last attempt saw, or 0 if there was none
 
         def make() -> JoinGroupOperation:
+            nonlocal expected
             state = self._controller.state
             coordinator = choose_coordinator(self._brokers, state.coordinated)
-            group = state.groups.get(group_id)
-            member = None if group is None else group.members.get(consumer_id)
-            replaced = member.joined if member is not None and replace else 0
+            member = self._find_member(group_id, consumer_id)
+            expected = 0 if member is None else member.joined
+            replaced = expected if replace else 0
             basic = group_id, consumer_id, stream_names, coordinator
             versions = (
                 JoinGroupOperation(*basic, instance, replaced, handover_timeout_ms),
@@ -164,14 +167,26 @@ class ConsumerGroupManager:
             )
             return next(filter(state.permits, versions))
 
+        def has_joined() -> bool:
+            """Return whether another request of this instance has succeeded, whose response may be lost."""
+            member = self._find_member(group_id, consumer_id)
+            return bool(instance) and member is not None and member.instance == instance
+
         if instance:
             check_ids(instance=instance)
             await self._controller.refresh()
-            group = self._controller.state.groups.get(group_id)
-            member = None if group is None else group.members.get(consumer_id)
-            if group is not None and member is not None and member.instance == instance:
-                return group  # a retry whose first response was lost
-        return await self._commit(make)
+        while not has_joined():
+            try:
+                return await self._commit(make)
+            except MetadataError as error:
+                if error.code is not Reason.FAILED_PRECONDITION:
+                    raise
+                # Another join or an expiry of this consumer may have reached the controller first.
+                await self._controller.refresh()
+                member = self._find_member(group_id, consumer_id)
+                if expected == (0 if member is None else member.joined) and not has_joined():
+                    raise
+        return self._group(group_id)
 
     async def leave(self, group_id: str, consumer_id: str, instance: str = "") -> None:
         """Remove a consumer from its group.
@@ -356,8 +371,7 @@ class ConsumerGroupManager:
         try:
             await self._controller.change(make)
         except MetadataError as error:
-            group = self._controller.state.groups.get(group_id)
-            if group is None or consumer_id not in group.members:
+            if self._find_member(group_id, consumer_id) is None:
                 self._liveness.forget(key)  # the member is gone despite the error
                 return
             self._liveness.renew(key, trio.current_time())
@@ -417,6 +431,10 @@ class ConsumerGroupManager:
         if group is None:
             raise no_such_group(group_id)
         return group
+
+    def _find_member(self, group_id: str, consumer_id: str) -> GroupMemberRecord | None:
+        group = self._controller.state.groups.get(group_id)
+        return None if group is None else group.members.get(consumer_id)
 
     async def _commit(self, make: Callable[[], Operation]) -> ConsumerGroupRecord:
         """Commit a group operation, after those that this server has queued earlier."""
