@@ -178,7 +178,7 @@ class ConsumerGroupManager:
         while not has_joined():
             try:
                 return await self._commit(make)
-            except MetadataError as error:
+            except MetadataError as error:  # noqa: PERF203
                 if error.code is not Reason.FAILED_PRECONDITION:
                     raise
                 # Another join or an expiry of this consumer may have reached the controller first.
