@@ -122,6 +122,7 @@ PATHS = {
         "virtual/test_virtual_features.py",
         "virtual/test_virtual_forwarded_publishes.py::test_resent_batches_keep_their_places_although_partitions_were_added",
         "virtual/test_virtual_nats_cluster.py::test_machine_of_the_leader_dies_with_its_nats_server",
+        "virtual/test_virtual_quotas.py",
         "virtual/test_virtual_recovery.py::test_replicas_and_min_isr_return_as_servers_join",
         "virtual/test_virtual_standby.py::test_successor_fails_before_it_has_replicated_what_it_held",
         "virtual/test_virtual_stub_producers.py::test_leader_fails",

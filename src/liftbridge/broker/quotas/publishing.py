@@ -13,7 +13,7 @@ Invariants:
 - A call that is waiting for one stream's quota does not delay calls to other streams.
 - A message that is refused because of a quota was not published.
 
-Tests: tests/system/server/test_server_quotas.py.
+Tests: tests/system/server/test_server_quotas.py, tests/virtual/test_virtual_quotas.py.
 """
 
 from __future__ import annotations

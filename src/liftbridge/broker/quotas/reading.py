@@ -4,7 +4,7 @@ Messages are sent on two paths. The call's task sends batches from the log, and 
 also sends new messages inline, but only if they fit in the remaining quota; otherwise the task sends them
 later, as it does for a slow client. Messages that a filter skips are not charged.
 
-Tests: tests/system/server/test_server_quotas.py.
+Tests: tests/system/server/test_server_quotas.py, tests/virtual/test_virtual_quotas.py.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ Programs that publish directly to NATS cannot be throttled. Partition leaders co
 service reports streams whose quota is exceeded by such messages alone. These messages are not charged to the
 quota, because they could then starve gRPC clients.
 
-Tests: tests/system/server/test_server_quotas.py.
+Tests: tests/system/server/test_server_quotas.py, tests/virtual/test_virtual_quotas.py.
 """
 
 from __future__ import annotations
