@@ -9,9 +9,10 @@ from contextlib import asynccontextmanager, contextmanager
 
 import trio
 from harness import Nats
+from waiting import spin_until
 
 from liftbridge.native._wire import MessageCollectingSink
-from liftbridge.net.nats import asyncio_bridge, link
+from liftbridge.net.nats import asyncio_bridge
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import NatsCredentials
 
@@ -88,10 +89,9 @@ async def connected(*servers, **options):
         yield connection
 
 
-def be_patient(monkeypatch):
-    """Until `monkeypatch.undo`, no number of unanswered PINGs counts: a busy machine can starve a server."""
-    for name in ("SILENT_PINGS", "LOST_PINGS"):
-        monkeypatch.setattr(link, name, 1_000_000)
+async def advance_until(clock, condition, step):
+    """Advance a mock clock in steps until a condition holds, while no response of a server is expected."""
+    await spin_until(lambda: condition() or clock.jump(step))
 
 
 @contextmanager

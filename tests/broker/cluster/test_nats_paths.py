@@ -1,11 +1,12 @@
 """Servers notice when NATS no longer connects them."""
 
 import json
+import math
 from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from nats_connections import Inbox, be_patient, connected, publish, start
+from nats_connections import Inbox, connected, publish, start
 from routers import Routers
 from trio.testing import wait_all_tasks_blocked
 from waiting import spin_until
@@ -75,7 +76,7 @@ def paths(router, connection, gaps):
     return NatsRouteMonitor(router, connection, connection, "a-b.ack", gaps, drain_timeout=1)
 
 
-async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, monkeypatch, mock_clock):
+async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, mock_clock):
     """The clock stands still while probes are on their way, so that only those that are lost time out."""
 
     async def wait_routed():
@@ -97,11 +98,11 @@ async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, mon
             mock_clock.jump(nats_paths.PROBE_TIMEOUT)
             await wait_all_tasks_blocked()
 
-    be_patient(monkeypatch)
     async with (
         two_servers(tmp_path, nursery) as (first, second, network),
-        connected(first.url) as one,
-        connected(second.url) as two,
+        # Without keepalives, because a jump of the clock could overtake their answers.
+        connected(first.url, ping_interval=math.inf) as one,
+        connected(second.url, ping_interval=math.inf) as two,
     ):
         gaps = DeliveryGapTracker()
         routers = Routers("s1", "s2", "old")  # the last one does not know the request

@@ -19,7 +19,7 @@ from nats_connections import (
     SECONDS,
     Inbox,
     Peer,
-    be_patient,
+    advance_until,
     check_works,
     connected,
     publish,
@@ -30,6 +30,7 @@ from nats_connections import (
 )
 from nats_jwt import decentralised
 from rounds import soak
+from waiting import spin_until
 
 from liftbridge.broker.config import NatsConfig
 from liftbridge.broker.config.tls import nats_ssl_context
@@ -311,9 +312,9 @@ async def test_subscriptions_are_restored_after_a_restart(tmp_path, log):
             assert connection._parser.unknown_subscription == 0
 
 
-async def test_lost_connection_ends_waits(tmp_path, monkeypatch):
-    monkeypatch.setattr(link, "FLUSH_TIMEOUT", float("inf"))
-    with start(tmp_path) as nats, trio.fail_after(SECONDS):
+async def test_lost_connection_ends_waits(tmp_path, mock_clock):
+    """The clock stands still, so no timeout can end them."""
+    with start(tmp_path) as nats:
         async with connected(nats.url) as connection:
             freeze(nats.process.pid)
             errors = []
@@ -582,25 +583,20 @@ async def test_invalid_later_info_is_ignored(tmp_path, nursery, info):
         tasks.cancel_scope.cancel()
 
 
-async def test_silent_server_is_detected(tmp_path, log, monkeypatch):
-    be_patient(monkeypatch)
+async def test_silent_server_is_detected(tmp_path, log, mock_clock):
     with start(tmp_path) as nats:
-        async with connected(nats.url, ping_interval=0.05) as connection:
+        async with connected(nats.url) as connection:
             await check_works(connection)
             freeze(nats.process.pid)
-            monkeypatch.undo()
-            monkeypatch.setattr(module, "CONNECT_TIMEOUT", 0.2)  # the connection first tries to move
-            await log.wait("lost the connection to NATS .NATS was silent for")
-            monkeypatch.undo()
-            be_patient(monkeypatch)
+            warning = "lost the connection to NATS (NATS was silent for"
+            await advance_until(mock_clock, lambda: warning in log.text, 1)
             os.kill(nats.process.pid, signal.SIGCONT)
-            with trio.fail_after(SECONDS):
-                await connection.wait_connected()
+            mock_clock.jump(module.MAX_RECONNECT_DELAY)
+            await spin_until(lambda: connection.connected)
             await check_works(connection)
 
 
-async def test_responsive_server_keeps_its_connection(tmp_path, monkeypatch):
-    be_patient(monkeypatch)
+async def test_responsive_server_keeps_its_connection(tmp_path, mock_clock):
     with start(tmp_path) as nats:
         paced = trio.Event()
 
@@ -608,9 +604,9 @@ async def test_responsive_server_keeps_its_connection(tmp_path, monkeypatch):
             if not paced.is_set():
                 paced.set()
                 # Far beyond the timeout for silent servers, which does not apply while reading is paused.
-                monkeypatch.undo()
-                await trio.sleep(0.5)
-                be_patient(monkeypatch)
+                for _ in range(2 * link.LOST_PINGS):
+                    mock_clock.jump(0.02)
+                    await trio.testing.wait_all_tasks_blocked()
 
         async with connected(nats.url, ping_interval=0.02, pace=pace) as connection:
             await check_works(connection)
@@ -618,16 +614,17 @@ async def test_responsive_server_keeps_its_connection(tmp_path, monkeypatch):
             assert connection.reconnects == 0
 
 
-async def test_flush_waits_for_unread_messages(tmp_path, monkeypatch):
+async def test_flush_waits_for_unread_messages(tmp_path, mock_clock):
     with start(tmp_path) as nats:
         held = trio.Event()
 
         async def pace():
             if inbox.values and not held.is_set():
-                monkeypatch.setattr(link, "FLUSH_TIMEOUT", 0.05)
                 held.set()
-                await trio.sleep(0.5)  # far beyond the timeout for silent servers
-                monkeypatch.undo()
+                await trio.testing.wait_all_tasks_blocked()
+                for _ in range(10):
+                    mock_clock.jump(link.FLUSH_TIMEOUT)
+                    await trio.testing.wait_all_tasks_blocked()
 
         inbox = Inbox()
         async with connected(nats.url, pace=pace) as connection:

@@ -1,7 +1,6 @@
 """A connection moves to another NATS server before its own one stops (lame duck mode)."""
 
 import json
-import math
 import os
 import signal
 import time
@@ -13,19 +12,16 @@ from itertools import chain, repeat
 import pytest
 import trio
 from harness import freeze
-from nats_connections import SECONDS, Inbox, be_patient, connected, publish, start
+from nats_connections import SECONDS, Inbox, advance_until, connected, publish, start
+from paced_clock import paced
 from rounds import soak
 from waiting import until_async
 
-from liftbridge.net.nats import link, migration, transport
+from liftbridge.net.nats import migration
 
 MESSAGES = 3000
-
-
-@pytest.fixture(autouse=True)
-def _first_server_is_used(monkeypatch):
-    """The tests stop the first server of a connection, so the second must not win a slow handshake."""
-    monkeypatch.setattr(transport, "NEXT_SERVER_DELAY", SECONDS)
+# NATS keeps its clients for longer than any test runs.
+LAME_DUCK = "lame_duck_grace_period: 600s\nlame_duck_duration: 660s"
 
 
 @contextmanager
@@ -36,8 +32,7 @@ def cluster(tmp_path, count):
         for number in range(count):
             config = f"""
                 server_name: n{number}
-                lame_duck_grace_period: 25s
-                lame_duck_duration: 30s
+                {LAME_DUCK}
                 cluster {{ name: c, listen: "127.0.0.1:-1", routes: {json.dumps(routes)} }}
             """
             server = running.enter_context(start(tmp_path, config, f"n{number}"))
@@ -83,13 +78,10 @@ async def send_numbers(connection, name, moved):
 
 
 @pytest.mark.parametrize("count", [2, 3])
-async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, monkeypatch, count):
-    be_patient(monkeypatch)
-    monkeypatch.setattr(migration, "ROUTING_TIMEOUT", math.inf)
+async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, mock_clock, count):
     with cluster(tmp_path, count) as servers, trio.fail_after(SECONDS * 3):
-        await wait_joined(servers)
         gaps = []
-        async with connected(*(server.url for server in servers)) as connection:
+        async with paced(mock_clock, servers), connected(*(server.url for server in servers)) as connection:
             connection.on_interrupted = lambda *gap: gaps.append(gap)
             inbox = Inbox()
             await connection.subscribe("numbers", inbox.sink, "group")
@@ -119,16 +111,16 @@ async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, m
 
 
 @pytest.mark.parametrize("first_probe_lost", [False, True])
-async def test_writes_keep_their_order_during_a_move(tmp_path, log, monkeypatch, first_probe_lost):
-    be_patient(monkeypatch)
-    monkeypatch.setattr(migration, "ROUTING_TIMEOUT", math.inf)
+async def test_writes_keep_their_order_during_a_move(
+    tmp_path, log, monkeypatch, mock_clock, first_probe_lost
+):
     if first_probe_lost:  # as if it had overtaken the subscription
         receiver_class = migration._RoutingProbeReceiver
         handlers = chain([lambda self: self.sink.take()], repeat(receiver_class.on_messages))
         monkeypatch.setattr(receiver_class, "on_messages", lambda self: next(handlers)(self))
     with cluster(tmp_path, 2) as servers, trio.fail_after(SECONDS * 3):
-        await wait_joined(servers)
         async with (
+            paced(mock_clock, servers),
             connected(servers[0].url, servers[1].url) as connection,
             connected(servers[1].url) as receiver,
         ):
@@ -149,13 +141,16 @@ async def test_writes_keep_their_order_during_a_move(tmp_path, log, monkeypatch,
 
 @pytest.mark.soak
 @pytest.mark.parametrize("victim", [0, 1])
-async def test_move_survives_the_end_of_either_server(tmp_path, victim):
+async def test_move_survives_the_end_of_either_server(tmp_path, mock_clock, victim):
     """Whatever step of the move a server ends in, the connection works soon after it."""
+    mock_clock.rate = 1
     with cluster(tmp_path, 3) as servers, trio.fail_after(SECONDS * 4):
         await wait_joined(servers)
         urls = [server.url for server in servers]
         for delay in soak((0, 0.02, 0.1), (0, 0.005, 0.02, 0.05, 0.1, 0.15, 0.2)):
+            mock_clock.rate = 0  # so that the second server cannot win a slow handshake
             async with connected(*urls) as connection:
+                mock_clock.rate = 1
                 inbox = Inbox()
                 await connection.subscribe("numbers", inbox.sink, "group")
                 servers[0].process.send_signal(signal.SIGUSR2)
@@ -171,8 +166,7 @@ async def test_move_survives_the_end_of_either_server(tmp_path, victim):
 
 
 async def test_connection_stays_while_there_is_no_other_server(tmp_path, log):
-    config = "lame_duck_grace_period: 25s\nlame_duck_duration: 30s"
-    with start(tmp_path, config) as nats, trio.fail_after(SECONDS * 2):
+    with start(tmp_path, LAME_DUCK) as nats, trio.fail_after(SECONDS * 2):
         async with connected(nats.url) as connection:
             gaps = []
             connection.on_interrupted = lambda *gap: gaps.append(gap)
@@ -194,17 +188,15 @@ async def test_connection_stays_while_there_is_no_other_server(tmp_path, log):
             assert connection.moves == 0
 
 
-async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, monkeypatch):
-    be_patient(monkeypatch)
+async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, mock_clock):
     with cluster(tmp_path, 2) as servers, trio.fail_after(SECONDS * 3):
-        await wait_joined(servers)
         async with (
+            paced(mock_clock, servers) as pacer,
             connected(*(server.url for server in servers), ping_interval=0.2) as connection,
             connected(servers[1].url) as publisher,
         ):
 
             def leave_group(*gap):
-                be_patient(monkeypatch)  # with the second server
                 gaps.append(gap)
                 connection.change_queue(sid, "another")
 
@@ -212,9 +204,8 @@ async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, monk
             connection.on_interrupted = leave_group
             sid = await connection.subscribe("numbers", inbox.sink, "group")
             await wait_routed(connection, servers[1:])
-            freeze(servers[0].process.pid)
+            await pacer.freeze(servers[0])
             frozen_at = time.time_ns()
-            monkeypatch.setattr(link, "SILENT_PINGS", 2)
             try:
                 await log.wait(f"switched to NATS .* at {servers[1].url}, because .* does not answer")
                 await connection.flush()
@@ -229,18 +220,17 @@ async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, monk
 
 @pytest.mark.parametrize("routes", ["open", "missing"])
 async def test_connection_moves_to_its_first_choice_only_if_messages_get_there(
-    tmp_path, log, monkeypatch, routes
+    tmp_path, log, mock_clock, routes
 ):
-    be_patient(monkeypatch)
-    if routes == "open":
-        monkeypatch.setattr(migration, "ROUTING_TIMEOUT", math.inf)
     with (
         cluster(tmp_path, 2) as servers,
         start(tmp_path, name="alone") as alone,
         trio.fail_after(SECONDS * 3),
     ):
-        await wait_joined(servers)
-        async with connected(servers[0].url, (servers[1] if routes == "open" else alone).url) as connection:
+        async with (
+            paced(mock_clock, servers, [alone]),
+            connected(servers[0].url, (servers[1] if routes == "open" else alone).url) as connection,
+        ):
             inbox = Inbox()
             await connection.subscribe("numbers", inbox.sink, "group")
             assert not await connection.can_move_to_first()
@@ -278,16 +268,17 @@ async def test_optional_subscriptions_give_way_at_the_limit(tmp_path):
             assert await inbox.wait(2) == [b"c", b"d"]
 
 
-async def test_only_server_may_be_silent_for_a_while(tmp_path, log, monkeypatch):
-    monkeypatch.setattr(link, "LOST_PINGS", 1_000_000)
-    with start(tmp_path) as nats, trio.fail_after(SECONDS):
-        async with connected(nats.url, ping_interval=0.1) as connection:
+async def test_only_server_may_be_silent_for_a_while(tmp_path, log, mock_clock):
+    ping_interval = 3600  # so that the attempt to move times out long before the link does
+    with start(tmp_path) as nats:
+        async with connected(nats.url, ping_interval=ping_interval) as connection:
             inbox = Inbox()
             await connection.subscribe("numbers", inbox.sink)
             freeze(nats.process.pid)
-            monkeypatch.setattr("liftbridge.net.nats.connection.CONNECT_TIMEOUT", 0.2)
             await connection.send(publish("numbers", b"kept"))
-            await log.wait("does not answer, and there is no other one yet")
+            await advance_until(mock_clock, lambda: connection.silent, ping_interval)
+            warning = "does not answer, and there is no other one yet"
+            await advance_until(mock_clock, lambda: warning in log.text, 1)
             os.kill(nats.process.pid, signal.SIGCONT)
             assert await inbox.wait(1) == [b"kept"]
             assert connection.reconnects == 0
