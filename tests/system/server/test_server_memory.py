@@ -187,17 +187,10 @@ def test_unread_responses_count_towards_the_request_budget_and_slow_the_publishe
     stream = create(server.api())
     request = batch(stream, [b"x"], correlationId="c" * 4000)
     count = 1500
-
-    def start():
-        return server.api(**SMALL_WINDOWS).PublishBatches(itertools.repeat(request, count))
-
-    # Two calls fit into the budget, and three do not. The third begins once the server slows publishers down,
-    # because until then its window could grow so far that a busy server would have to refuse it.
-    calls = [start(), start()]
+    calls = [server.api(**SMALL_WINDOWS).PublishBatches(itertools.repeat(request, count)) for _ in range(5)]
     until(lambda: server.metric("grpc_request_bytes") > INFLIGHT // 2)
-    calls.append(start())
     publish(server.api(), stream)
     assert server.metric("grpc_request_bytes") <= INFLIGHT
     offsets = {offset for call in calls for response in call for offset in response.offsets}
-    assert len(offsets) == 3 * count
+    assert len(offsets) == len(calls) * count
     until(lambda: server.metric("grpc_request_bytes") == 0)

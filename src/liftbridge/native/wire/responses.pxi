@@ -4,7 +4,8 @@
 # - Each request gets exactly one response, unless the call ends with `interruption`.
 # - No message overtakes one that has failed for a temporary reason; `keep_order` has the rules.
 #
-# Uses: bytes, grpc, envelope, reasons, request, http2, stream, parts, batches, unacked, routes, outgoing, lanes
+# Uses: bytes, grpc, envelope, reasons, request, read_cycle, http2, stream, parts, batches, unacked, routes, outgoing,
+# lanes
 
 cdef enum:
     # A streaming call is not read while it exceeds one of these three.
@@ -79,16 +80,18 @@ cdef class CallResponses(PartOwner):
     cpdef bint has_backlog(self) noexcept:
         """Return whether the next request has to wait for acks, or until the client reads its responses."""
         cdef int64_t size = self.memory()
+        cdef SharedBufferBudget account
         if (
             self.unacked.waiting > OUTSTANDING_LIMIT or self.answers.length > ANSWER_BYTES_LIMIT
             or self.unacked.count - self.unacked.head > MAX_MESSAGES_AFTER_UNACKED
         ):
             return True
-        # Calls slow down at half of the budget. The rest is for what their windows still allow the clients to send.
-        return (
-            size + self.cost > MIN_BACKLOG_BYTES and self.flow is not None
-            and self.flow.account.held - self.charged + size > self.flow.account.max_held // 2
-        )
+        if self.flow is None or size + self.cost <= MIN_BACKLOG_BYTES:
+            return False
+        # Calls slow down at half of the budget, and the rest is for what their initial windows still allow the clients
+        # to send. What windows have grown by cannot be withdrawn, so it counts as used.
+        account = self.flow.account
+        return account.held - self.charged + size + account.extra_window > account.max_held // 2
 
     cdef inline int64_t memory(self) noexcept:
         return (
