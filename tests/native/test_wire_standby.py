@@ -18,6 +18,7 @@ from liftbridge.native._wire import (
     NatsRepublishBuffer,
     StandbyBuffer,
     StandbyMemory,
+    StandbyMode,
     encode_publish_envelope,
 )
 from liftbridge.net.sockets import ReadCycle, SendBuffer
@@ -229,6 +230,42 @@ def test_envelopes_are_held_if_another_stream_acks_them(pair, fields, has_rival,
     pair.replicate(envelope)
     pair.buffer.release(pair.leader.log.next_offset)
     assert pair.buffer.size == 0
+
+
+def with_inbox(inbox):
+    return encode_publish_envelope(api_pb2.Message(value=b"v", ackInbox=inbox, offset=5).SerializeToString())
+
+
+def set_awaited(sink, rule, is_awaited):
+    """Change one of the rules that decide whether a message from `with_inbox` is awaited."""
+    if rule == "second stream":
+        sink.shares_envelope_acks = not is_awaited
+    elif rule == "feature level":
+        sink.copies.marks_shared = not is_awaited
+    else:
+        setattr(sink, rule, is_awaited)
+
+
+@pytest.mark.parametrize("rule", ["second stream", "feature level", "check_offsets"])
+@pytest.mark.parametrize("was_awaited", [False, True])
+@pytest.mark.parametrize("modes", [("HOLD_ALL", "RECORD"), ("RECORD", "HOLD_ALL"), ("RECORD", "LEAD")])
+def test_two_copies_of_a_message_match_although_its_kind_has_changed(pair, rule, was_awaited, modes):
+    share_subjects(pair, has_rival=True)
+    for mode, is_awaited in zip(modes, (was_awaited, not was_awaited), strict=True):
+        pair.buffer.mode = StandbyMode[f"STANDBY_{mode}"]
+        set_awaited(pair.listener.sink, rule, is_awaited)
+        pair.hear(with_inbox("a"))
+        pair.buffer.truncate(1)  # this matches everything again
+    pair.buffer.release(1)
+    assert (pair.buffer.size, pair.listener.log.next_offset) == (0, 0)
+
+
+@pytest.mark.parametrize(("held", "recorded"), [("a", "b"), ("a", ""), ("", "a")])
+def test_awaited_message_matches_no_other_one_with_the_same_content(pair, held, recorded):
+    for mode, inbox in ((StandbyMode.STANDBY_HOLD_ALL, held), (StandbyMode.STANDBY_RECORD, recorded)):
+        pair.buffer.mode = mode
+        pair.hear(with_inbox(inbox))
+    assert pair.held == [with_inbox(held)]
 
 
 def test_resent_copy_is_forgotten_when_its_original_is_committed(pair):

@@ -494,26 +494,35 @@ async def test_partitions_by_subject_share_one_subscription_per_server(cluster, 
     assert not (acks and plain.gauge("standby_partitions"))
 
 
-@pytest.mark.parametrize("change", ["deleted", "created"])
+async def set_rule(client, rule, is_on):
+    """Change something that decides whether a message with a reply subject or an ack inbox is awaited."""
+    if rule == "nats-acks":
+        await client.cluster.edit_stream(PLAIN, nats_acks=is_on)
+    elif is_on:
+        await client.create_stream("second", f"{PLAIN}.a")
+    else:
+        await client.delete_stream("second")
+
+
+@pytest.mark.parametrize("change", ["off", "on"])
+@pytest.mark.parametrize("rule", ["second-stream", "nats-acks"])
 @scenario
-async def test_second_stream_on_the_subject_comes_or_goes_during_a_transfer(cluster, change):
-    """That decides whether an envelope is a no-ack message, but both leaders' copies must still match."""
+async def test_message_is_stored_once_if_its_kind_changes_during_a_transfer(cluster, rule, change):
     plain = await create(cluster)
     async with cluster.client("s1") as client, nats_subscriber(cluster, "acks") as nats:
-        if change == "deleted":
-            await client.create_stream("second", f"{PLAIN}.a")
+        if change == "off":
+            await set_rule(client, rule, True)
         await plain.send(b"first")
         await plain.wait_listeners()
         async with delayed_transfer(cluster), trio.open_nursery() as tasks:
             cluster.network.cut_one_way(LEADER, "s1")  # s1 waits for the held messages instead
             cluster.network.heal("s1", cluster.nats)
             await trio.sleep(0.05)
-            await nats.publish(f"{PLAIN}.a", api_pb2.Message(value=b"once", ackInbox="acks"))
-            await trio.sleep(0.05)
-            if change == "deleted":
-                tasks.start_soon(client.delete_stream, "second")
-            else:
-                tasks.start_soon(client.create_stream, "second", f"{PLAIN}.a")
+            await nats.publish(f"{PLAIN}.a", api_pb2.Message(value=b"envelope", ackInbox="acks"))
+            await trio.sleep(0.01)
+            await plain.send(b"request", reply="acks")
+            await trio.sleep(0.04)
+            tasks.start_soon(set_rule, client, rule, change == "on")
             await trio.sleep(0.1)
             cluster.network.heal()
-    assert await plain.stored() == [b"first", b"once"]
+    assert await plain.stored() == [b"first", b"envelope", b"request"]

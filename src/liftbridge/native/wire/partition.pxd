@@ -49,7 +49,7 @@ cdef class PartitionSink(SubscriptionSink):
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
         const uint8_t* payload, size_t payload_length, int64_t now,
     ) except -1 nogil
-    cdef bint offer_to_standby(self, IncomingMessage* message, const Delivery* delivery) except -1 nogil
+    cdef bint offer_to_standby(self, IncomingMessage message, const Delivery* delivery) except -1 nogil
     cdef inline bint is_no_ack(self, const IncomingMessage* message) noexcept nogil
     cdef inline bint is_acked_elsewhere(self, const IncomingMessage* message) noexcept nogil
     cdef inline int mark_as_no_ack(self, size_t start) except -1 nogil

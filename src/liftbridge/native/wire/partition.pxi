@@ -266,7 +266,7 @@ cdef class PartitionSink(SubscriptionSink):
             return 0
         keeps_headers = not self.header_size or self.read_nats_headers(&message, delivery.data)
         message.is_no_ack = self.is_no_ack(&message)
-        if self.standby is not None and self.offer_to_standby(&message, &delivery):
+        if self.standby is not None and self.offer_to_standby(message, &delivery):
             bytes_clear(&self.headers)
             return 0
         if not self.accept(&message):
@@ -278,30 +278,24 @@ cdef class PartitionSink(SubscriptionSink):
             return self.acks.refuse(&message, &self.closed, now)
         return self.store(&message)
 
-    cdef bint offer_to_standby(self, IncomingMessage* message, const Delivery* delivery) except -1 nogil:
-        """Return whether `standby` has dealt with a message. This changes nothing in the sink."""
+    cdef bint offer_to_standby(self, IncomingMessage message, const Delivery* delivery) except -1 nogil:
+        """Return whether `standby` has dealt with a message. It is passed by value, because these steps change it."""
         cdef const ProducerNumber* numbered = &message.envelope.numbered
+        cdef bint is_valid = has_text_subjects(&message) and self.validate(&message).error == ACK_OK
         cdef uint8_t[MAX_KEY_SUBJECT] buffer
-        cdef const uint8_t* subject = message.subject
-        cdef size_t length = message.subject_length
         cdef IdFields ids
-        cdef bint is_done
-        if not (message.is_no_ack and has_text_subjects(message) and self.validate(message).error == ACK_OK):
-            return self.standby.offer_awaited(delivery, &self.headers, message.timestamp)
         ids.headers = self.headers.data
         ids.length = self.headers.length
         ids.key = message.envelope.key
-        ids.key_length = self.id_key_length(message) if ids.length else 0
+        ids.key_length = self.id_key_length(&message) if ids.length else 0
         ids.number[0] = numbered.producer
         ids.number[1] = numbered.number
         ids.has_stored_number = (
             numbered.producer != 0 and self.deduplication.find_number(numbered.producer, numbered.number) >= 0
         )
-        self.use_key_subject(message, buffer)
-        is_done = self.standby.offer(delivery, message, &ids)
-        message.subject = subject
-        message.subject_length = length
-        return is_done
+        if is_valid:
+            self.use_key_subject(&message, buffer)
+        return self.standby.offer(delivery, &message, &ids, is_valid)
 
     cdef inline bint is_no_ack(self, const IncomingMessage* message) noexcept nogil:
         """Return whether nobody will retry a message from NATS if this stream misses it. One with a condition does not

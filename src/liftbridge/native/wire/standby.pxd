@@ -28,12 +28,22 @@ cpdef enum StandbyMode:
     STANDBY_RECORD  # treats each message as a record at `record_offset`
     STANDBY_LEAD  # drops the messages whose records came first, and leaves the others to the sink
 
+cdef struct MessageIdentity:
+    uint64_t record_hash  # of what a leader stores, or 0 if it refuses the message
+    uint64_t delivery_hash  # of what NATS delivers, or 0 if only the record is known
+    bint is_awaited
+
+cdef struct KnownRecord:
+    MessageIdentity identity
+    int64_t offset
+
 # A heard message, or a record whose message was not heard yet. The subject, the reply subject, the data and the
 # `IdFields` of a message follow it.
 cdef struct StandbyEntry:
     StandbyEntry* newer
     StandbyEntry* next_equal
-    uint64_t hash
+    uint64_t hash  # its key in the table: the delivery hash if it is awaited, and otherwise the record hash
+    uint64_t delivery_hash
     uint64_t position
     int64_t offset  # of the record, or NO_RECORD or SETTLED
     int64_t timestamp
@@ -76,16 +86,19 @@ cdef class StandbyBuffer:
     cdef readonly uint64_t position, evicted
     cdef readonly size_t size
 
-    # Both return whether the buffer has dealt with the message, so that the sink must not.
-    cdef bint offer_awaited(self, const Delivery* delivery, const ByteBuffer* headers, int64_t now) except -1 nogil
-    cdef bint offer(self, const Delivery* delivery, const IncomingMessage* message, const IdFields* ids) except -1 nogil
+    # Returns whether the buffer has dealt with the message, so that the sink must not.
+    cdef bint offer(
+        self, const Delivery* delivery, const IncomingMessage* message, const IdFields* ids, bint is_valid,
+    ) except -1 nogil
 
     # Internal to this part:
+    cdef uint64_t hash_as_record(self, const IncomingMessage* message, const IdFields* ids) except? 0 nogil
     cdef bint hear(
-        self, const Delivery* delivery, uint64_t hash, const IdFields* ids, int64_t now,
+        self, const Delivery* delivery, MessageIdentity identity, const IdFields* ids, int64_t now,
     ) except -1 nogil
-    cdef int add_record(self, uint64_t hash, int64_t offset, bint is_awaited) except -1 nogil
-    cdef StandbyEntry* append(self, EntryList* entries, uint64_t hash, size_t length) except? NULL nogil
+    cdef int add_record(self, MessageIdentity identity, int64_t offset) except -1 nogil
+    cdef StandbyEntry* take_match(self, MessageIdentity identity, bint is_record) noexcept nogil
+    cdef StandbyEntry* append(self, EntryList* entries, MessageIdentity identity, size_t length) except? NULL nogil
     cdef bint has_room(self, size_t size) noexcept nogil
     cdef void remove_oldest(self, EntryList* entries) noexcept nogil
     cdef EqualEntries* slot_of(self, uint64_t hash) noexcept nogil
@@ -94,3 +107,4 @@ cdef class StandbyBuffer:
     cdef StandbyEntry* unindex(self, EqualEntries* slot) noexcept nogil
     cdef bint settle(self, StandbyEntry* entry) noexcept nogil
     cdef bytes unmatch(self)
+    cdef int rematch(self, bytes records, int64_t first, int64_t end) except -1

@@ -5,6 +5,10 @@
 # oldest equal message, or the next one to arrive. What stays unmatched is what the log lacks.
 # core/replication/standby.py decides when that is certain, and what to forget.
 #
+# A new leader also matches its messages with another server's copies. Awaited ones are equal only if their ack inboxes
+# are, which records lack, so they are identified by the whole delivery. Settings and other streams can change the kind
+# of a message between its two copies, and `take_match` therefore looks for both identities.
+#
 # A message is *doubtful* if an equal one may be stored although no record has cancelled it, because listening began in
 # the middle of the traffic. Doubt passes to each equal message that arrives while a doubtful one is unmatched.
 #
@@ -18,7 +22,7 @@
 cdef int64_t NO_RECORD = 0x7FFFFFFFFFFFFFFF  # the offset of an unmatched message
 cdef enum:
     SETTLED = -1  # the offset of an entry that only waits to be freed
-    ENTRY_OVERHEAD = 184  # an entry, the allocator's header, and up to four slots
+    ENTRY_OVERHEAD = 200  # an entry, the allocator's header, and up to four slots
     NUMBER_BYTES = 16
     MIN_SLOTS = 8
     KEPT_SLOTS = 4096  # a larger table shrinks when it is nearly empty
@@ -52,6 +56,13 @@ cdef inline Delivery delivery_of(const StandbyEntry* entry) noexcept nogil:
         subject, entry.subject_length, reply, entry.reply_length, reply + entry.reply_length, entry.header_size,
         entry.size,
     )
+
+
+cdef uint64_t hash_delivery(const Delivery* delivery, const IdFields* ids) noexcept nogil:
+    cdef uint64_t hash = xxh64(delivery.subject, delivery.subject_length)
+    hash = hash * 31 + xxh64(delivery.reply, delivery.reply_length)
+    hash = hash * 31 + xxh64(delivery.data + delivery.header_size, delivery.size - delivery.header_size)
+    return hash * 31 + fields_hash(ids.headers, ids.headers + ids.length)
 
 
 cdef inline bint is_unmatched(const StandbyEntry* entry) noexcept nogil:
@@ -112,18 +123,21 @@ cdef class StandbyBuffer:
 
     # -- messages and records
 
-    cdef bint offer_awaited(self, const Delivery* delivery, const ByteBuffer* headers, int64_t now) except -1 nogil:
-        cdef uint64_t hash
-        if self.mode in (STANDBY_FOLLOW, STANDBY_HOLD_NO_ACK):
-            return self.mode == STANDBY_FOLLOW
-        hash = xxh64(delivery.subject, delivery.subject_length) * 31 + xxh64(delivery.reply, delivery.reply_length)
-        hash = hash * 31 + xxh64(delivery.data + delivery.header_size, delivery.size - delivery.header_size)
-        hash = hash * 31 + fields_hash(headers.data, headers.data + headers.length)
-        return self.hear(delivery, hash, NULL, now)
-
     cdef bint offer(
-        self, const Delivery* delivery, const IncomingMessage* message, const IdFields* ids,
+        self, const Delivery* delivery, const IncomingMessage* message, const IdFields* ids, bint is_valid,
     ) except -1 nogil:
+        cdef MessageIdentity identity
+        identity.is_awaited = not (message.is_no_ack and is_valid)
+        if identity.is_awaited and self.mode in (STANDBY_FOLLOW, STANDBY_HOLD_NO_ACK):
+            return self.mode == STANDBY_FOLLOW
+        identity.delivery_hash = hash_delivery(delivery, ids)
+        identity.record_hash = self.hash_as_record(message, ids) if is_valid else 0
+        if self.mode == STANDBY_RECORD:
+            self.add_record(identity, self.record_offset)
+            return True
+        return self.hear(delivery, identity, NULL if identity.is_awaited else ids, message.timestamp)
+
+    cdef uint64_t hash_as_record(self, const IncomingMessage* message, const IdFields* ids) except? 0 nogil:
         cdef const Envelope* envelope = &message.envelope
         cdef size_t start = self.scratch.length
         cdef uint64_t hash
@@ -134,23 +148,18 @@ cdef class StandbyBuffer:
         )
         hash = record_hash(self.scratch.buf + start)
         self.scratch.clear()
-        return self.hear(delivery, hash, ids, message.timestamp)
+        return hash
 
     cdef bint hear(
-        self, const Delivery* delivery, uint64_t hash, const IdFields* ids, int64_t now,
+        self, const Delivery* delivery, MessageIdentity identity, const IdFields* ids, int64_t now,
     ) except -1 nogil:
         """Match or hold a message. `ids` is NULL if it is awaited."""
-        cdef EqualEntries* slot = self.slot_of(hash)
-        cdef StandbyEntry* entry
+        cdef StandbyEntry* entry = self.take_match(identity, is_record=True)
         cdef int64_t offset = NO_RECORD
         cdef size_t encoded = 0 if ids == NULL else ids.length + ids.key_length
         cdef bint is_numbered = ids != NULL and ids.number[0] != 0
         cdef ByteBuffer content
-        if self.mode == STANDBY_RECORD:
-            self.add_record(hash, self.record_offset, ids == NULL)
-            return True
-        if slot.oldest != NULL and slot.oldest.is_record:
-            entry = self.unindex(slot)
+        if entry != NULL:
             offset = entry.offset
             entry.offset = SETTLED
         if self.mode == STANDBY_LEAD:
@@ -160,7 +169,7 @@ cdef class StandbyBuffer:
         content.length = 0
         content.capacity = delivery.subject_length + delivery.reply_length + delivery.size + encoded
         content.capacity += NUMBER_BYTES * is_numbered
-        entry = self.append(&self.messages, hash, content.capacity)
+        entry = self.append(&self.messages, identity, content.capacity)
         if entry == NULL:
             return True
         entry.subject_length = <uint32_t> delivery.subject_length
@@ -168,7 +177,6 @@ cdef class StandbyBuffer:
         entry.header_size = <uint32_t> delivery.header_size
         entry.size = <uint32_t> delivery.size
         entry.timestamp = now
-        entry.is_awaited = ids == NULL
         entry.is_doubtful = ids != NULL and not self.is_aligned
         content.data = <uint8_t*> (entry + 1)
         put(&content, delivery.subject, delivery.subject_length)
@@ -195,48 +203,59 @@ cdef class StandbyBuffer:
         for i in range(count):
             memcpy(&record, data + i * sizeof(fingerprint), sizeof(fingerprint))
             if first <= record.offset < end:
-                self.add_record(record.hash, record.offset, False)
+                self.add_record(MessageIdentity(record.hash, 0, False), record.offset)
 
-    cdef int add_record(self, uint64_t hash, int64_t offset, bint is_awaited) except -1 nogil:
-        cdef EqualEntries* slot = self.slot_of(hash)
-        cdef StandbyEntry* entry
-        if slot.oldest != NULL and not slot.oldest.is_record:
-            self.unindex(slot).offset = offset
-            return 0
-        entry = self.append(&self.records, hash, 0)
-        if entry != NULL:
+    cdef int add_record(self, MessageIdentity identity, int64_t offset) except -1 nogil:
+        cdef StandbyEntry* entry = self.take_match(identity, is_record=False)
+        if entry == NULL:
+            entry = self.append(&self.records, identity, 0)
+            if entry == NULL:
+                return 0
             entry.is_record = True
-            entry.is_awaited = is_awaited
             self.index(entry)
-            entry.offset = offset
+        entry.offset = offset
         return 0
+
+    cdef StandbyEntry* take_match(self, MessageIdentity identity, bint is_record) noexcept nogil:
+        """Remove the oldest equal record or message from the table and return it, or return NULL."""
+        cdef EqualEntries* slot
+        if self.mode != STANDBY_FOLLOW:  # a follower has no awaited entries
+            slot = self.slot_of(identity.delivery_hash)
+            if slot.oldest != NULL and slot.oldest.is_record == is_record:
+                return self.unindex(slot)
+        slot = self.slot_of(identity.record_hash)
+        if slot.oldest == NULL or slot.oldest.is_record != is_record:
+            return NULL
+        if identity.is_awaited and slot.oldest.delivery_hash != identity.delivery_hash:
+            return NULL
+        return self.unindex(slot)
 
     # -- matching again
 
     def truncate(self, int64_t end) -> None:
         """Forget the records from offset `end` on, so that their messages are unmatched again."""
-        self.add_records(self.unmatch(), 0, end)
+        self.rematch(self.unmatch(), 0, end)
 
     def align(self, uint64_t first_position, int64_t first_end, uint64_t position, int64_t end) -> None:
         """Match again, given two pairs of a position and an offset below which the messages before it are stored.
 
         The messages of all records from `first_end` on must have been heard, or be on their way.
         """
-        cdef bytes fingerprints = self.unmatch()
+        cdef bytes records = self.unmatch()
         cdef StandbyEntry* entry = self.messages.oldest
         while entry != NULL:
             entry.is_doubtful = not entry.is_awaited
             entry = entry.newer
         self.forget_doubtful(first_position)
-        self.add_records(fingerprints, first_end, end)
+        self.rematch(records, first_end, end)
         self.forget_doubtful(position)
-        self.add_records(fingerprints, end)
+        self.rematch(records, end, NO_RECORD)
         self.is_aligned = True
 
     cdef bytes unmatch(self):
-        """Remove the records of no-ack messages, and return their fingerprints, equal ones in their order."""
+        """Remove the records of no-ack messages, and return them for `rematch`, equal ones in their order."""
         cdef bytearray found = bytearray()
-        cdef fingerprint record
+        cdef KnownRecord record
         cdef StandbyEntry* entry
         cdef int kind
         memset(self.slots, 0, self.capacity * sizeof(EqualEntries))
@@ -246,13 +265,23 @@ cdef class StandbyBuffer:
             while entry != NULL:
                 if not entry.is_awaited and SETTLED < entry.offset < NO_RECORD:
                     record.offset = entry.offset
-                    record.hash = entry.hash
-                    found += (<char*> &record)[:sizeof(fingerprint)]
+                    record.identity = MessageIdentity(entry.hash, entry.delivery_hash, False)
+                    found += (<char*> &record)[:sizeof(KnownRecord)]
                     entry.offset = <int64_t> SETTLED if entry.is_record else NO_RECORD
                 if is_unmatched(entry):
                     self.index(entry)
                 entry = entry.newer
         return bytes(found)
+
+    cdef int rematch(self, bytes records, int64_t first, int64_t end) except -1:
+        """Match those records from `unmatch` whose offsets are from `first` to below `end`."""
+        cdef KnownRecord record
+        cdef size_t i, count = len(records) // sizeof(KnownRecord)
+        for i in range(count):
+            memcpy(&record, PyBytes_AS_STRING(records) + i * sizeof(KnownRecord), sizeof(KnownRecord))
+            if first <= record.offset < end:
+                self.add_record(record.identity, record.offset)
+        return 0
 
     # -- forgetting
 
@@ -374,7 +403,7 @@ cdef class StandbyBuffer:
 
     # -- memory
 
-    cdef StandbyEntry* append(self, EntryList* entries, uint64_t hash, size_t length) except? NULL nogil:
+    cdef StandbyEntry* append(self, EntryList* entries, MessageIdentity identity, size_t length) except? NULL nogil:
         """Add a settled entry with room for `length` bytes. Returns NULL if other buffers have all the memory."""
         cdef StandbyEntry* entry
         while not self.has_room(ENTRY_OVERHEAD + length):
@@ -386,7 +415,9 @@ cdef class StandbyBuffer:
         if entry == NULL:
             out_of_memory()
         memset(entry, 0, sizeof(StandbyEntry))
-        entry.hash = hash
+        entry.hash = identity.delivery_hash if identity.is_awaited else identity.record_hash
+        entry.delivery_hash = identity.delivery_hash
+        entry.is_awaited = identity.is_awaited
         entry.position = self.position
         entry.offset = SETTLED
         if entries.oldest == NULL:

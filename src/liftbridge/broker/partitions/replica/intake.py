@@ -6,8 +6,6 @@ happens to them, and `broker/partitions/handover` drives the steps that involve 
 Invariants:
 - Only `_transition` changes the state, and only `_configure_sink` tells the sink what to do with messages.
 - A leader that may have missed messages has an open gap until it is filled or recorded (`coverage.py`).
-- While a standby holds messages, other streams on the subject do not change which ones it treats as no-ack
-  messages. It identifies the two kinds differently, and would not recognize another server's copies.
 - After an interruption, subscriptions are in a new queue group, unless that is a load-balance group.
 - After anything that could make its buffer wrong, a listener starts over with new subscriptions. It therefore
   never holds a message that was published before the restart, even one that NATS delivers late.
@@ -115,8 +113,6 @@ class NatsIntake:
         "_refused_at_hold",
         "_registry",
         "_rules",
-        "_shared_acks",
-        "_shared_acks_of_standby",
         "_sink",
         "coverage",
         "is_first",
@@ -141,8 +137,6 @@ class NatsIntake:
         self._sink: PartitionSink | None = None
         self._committer: BatchCommitter | None = None  # of a leader
         self._rules: tuple[object, ...] = ()  # the `listening_rules` when it began to listen
-        # Whether another stream acks envelopes and plain messages: now, and when the standby began to hold.
-        self._shared_acks = self._shared_acks_of_standby = False, False
         self._refused_at_hold = 0
         self._last_no_ack = 0, 0.0  # the end of the log and the time, for `may_need_listeners`
 
@@ -233,9 +227,6 @@ class NatsIntake:
         if sink is None:
             return
         sink.holding = self.state in QUEUEING
-        self._update_standby_acks()
-        shared_acks = self._shared_acks if bypass else self._shared_acks_of_standby
-        sink.shares_envelope_acks, sink.shares_json_acks = shared_acks
         if standby is None or mode is None or bypass:
             sink.standby = None
         else:
@@ -268,19 +259,8 @@ class NatsIntake:
         self._release_sink()
         self.subscriptions = subscriptions
         self._sink = sink
-        self._adjust(subscriptions)
-        return subscriptions
-
-    def _adjust(self, subscriptions: NatsSubscriptions) -> None:
-        """Apply the current subjects and settings. Call `_configure_sink` afterwards."""
-        replica = self.replica
         adjust(replica, subscriptions)
-        self._shared_acks = replica.services.answering.shared_acks(replica.stream, replica.metadata.id)
-        self._update_standby_acks()
-
-    def _update_standby_acks(self) -> None:
-        if self.state is not IntakeState.LISTENING and self.state not in HOLDING:
-            self._shared_acks_of_standby = self._shared_acks
+        return subscriptions
 
     def _release_sink(self) -> None:
         if self._sink is not None:
@@ -324,8 +304,7 @@ class NatsIntake:
             self.unsubscribe()
             self.listen()
         elif self.subscriptions is not None:
-            self._adjust(self.subscriptions)
-            self._configure_sink()
+            adjust(self.replica, self.subscriptions)
             self._report_refusals()
 
     def interrupt(self, since_ns: int, *, was_silent: bool) -> None:

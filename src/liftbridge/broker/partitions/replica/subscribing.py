@@ -33,6 +33,7 @@ def adjust(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> None:
     subjects = stream.partition_subjects(number)
     answering = replica.services.answering
     replica.configure_sink(sink)
+    sink.shares_envelope_acks, sink.shares_json_acks = answering.shared_acks(stream, number)
     if sink.json_name:
         sink.is_answered_by = partial(answering.is_answered_by, stream.group)
     if (route := plain_route(settings.namespace, stream)) is not None:
