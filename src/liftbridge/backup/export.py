@@ -31,7 +31,7 @@ from liftbridge.broker.stream_state.description import has_server_subject
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
 from liftbridge.broker.stream_state.state import ExportedStream, export_stream, state_blocks
 from liftbridge.proto import backup_pb2
-from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
+from liftbridge.protocol.names import CURSORS_STREAM, DEAD_LETTER_SUFFIX
 
 BLOCK_BYTES = 1 << 20
 # After this long without a message, the export checks that the stream was not deleted and recreated.
@@ -178,14 +178,19 @@ class StreamExporter:
     async def _read_state(self, name: str) -> ExportedStream:
         """Read the state of a stream, and wait for a failover if the server that has it does not respond.
 
-        There is no point in waiting while partitions have no leader, or after another stream has timed out.
+        There is no point in waiting if no leader can be elected, or after another stream has timed out.
         """
         until = trio.current_time() + (0 if self.lost_positions else FAILOVER_TIMEOUT)
         while (exported := await export_stream(self._client, name)).problem:
-            if trio.current_time() >= until or (await self._client.cluster.status()).offline:
+            if trio.current_time() >= until or await self._are_cursors_offline():
                 break
             await trio.sleep(POLL_INTERVAL)
         return exported
+
+    async def _are_cursors_offline(self) -> bool:
+        """Return whether a partition of the stream that stores cursors and queues has no leader."""
+        cursors = (await self._client.metadata([CURSORS_STREAM])).streams.get(CURSORS_STREAM)
+        return cursors is not None and not all(each.leader for each in cursors.partitions.values())
 
     async def _write_state(self, info: lc.StreamInfo, exported: ExportedStream, known: lc.Metadata) -> None:
         """Write the description and the state of a stream, and add its dead-letter stream to the export."""
