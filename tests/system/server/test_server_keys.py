@@ -305,19 +305,26 @@ def test_a_reader_has_every_key_when_it_catches_up_despite_writes_and_compaction
     small = {"segmentMaxBytes": nullable(100_000), "cleanerInterval": nullable(1)}
     name, keys = create(api, keyed=ON, **TABLE, **small), {b"%d" % number for number in range(1000)}
 
-    def write_all(rounds):
+    def write_all():
+        # In small batches, because each call of the synchronous client waits for another thread.
+        messages = [lc.Outgoing(b"x" * 200, key=key) for key in keys]
         with client.publisher(name) as publisher:
-            for key in [*keys] * rounds:
-                publisher.send(b"x" * 200, key=key)
+            for start in range(0, len(messages), 20):
+                publisher.send_batch(messages[start : start + 20])
 
-    write_all(1)
+    write_all()
+    rounds = reads_with_changes = 0
     with ThreadPoolExecutor(1) as pool:
-        writer = pool.submit(write_all, 15)
-        while True:
-            assert {key for key, _ in current(api, name)} == keys
-            if writer.done():
-                break
-        writer.result()
+        while rounds < 15 or reads_with_changes < 10:
+            rounds += 1
+            writer = pool.submit(write_all)
+            while True:
+                found = current(api, name)
+                reads_with_changes += len(found) > len(keys)
+                assert {key for key, _ in found} == keys
+                if writer.done():
+                    break
+            writer.result()
 
 
 def test_no_removal_lets_a_stale_writer_succeed(api, client):
