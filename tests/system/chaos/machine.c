@@ -101,3 +101,13 @@ int clock_gettime(clockid_t clock, struct timespec *now)
     }
     return result;
 }
+
+/* OpenSSL checks certificates with this function, which does not call the one above in glibc. */
+time_t time(time_t *seconds)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_REALTIME, &now);
+    if (seconds)
+        *seconds = now.tv_sec;
+    return now.tv_sec;
+}

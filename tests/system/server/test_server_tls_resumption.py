@@ -6,12 +6,14 @@ import ssl
 from datetime import datetime, timedelta, timezone
 
 import pytest
-from calls import TIMEOUT, until
+from calls import TIMEOUT
+from chaos.machine import Machine, build
 from harness import Server
 from secured import Files
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 SETTINGS = 4
+VALID_SECONDS = 150  # longer than the test, and far shorter than the life of a session
 
 
 @contextlib.contextmanager
@@ -27,9 +29,14 @@ def served(server, context, session=None):
 
 
 def test_expired_certificate_cannot_resume_a_session(tmp_path):
+    if (library := build()) is None:
+        pytest.skip("setting the clock of a server needs Linux and a C compiler")
     files = Files(tmp_path / "files")
-    with Server(tmp_path / "server", files.config(authz=False)) as server, contextlib.ExitStack() as stack:
-        end = datetime.now(timezone.utc) + timedelta(seconds=5)
+    server = Server(tmp_path / "server", files.config(authz=False))
+    machine = Machine(library, tmp_path / "machine", server.data_dir)
+    machine.host(server)
+    with server, contextlib.ExitStack() as stack:
+        end = datetime.now(timezone.utc) + timedelta(seconds=VALID_SECONDS)
         certificate = files.ca.issue_cert("shop@example.org", not_after=end)
         sessions = {}
         for version in (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3):
@@ -40,7 +47,7 @@ def test_expired_certificate_cannot_resume_a_session(tmp_path):
             certificate.configure_cert(context)
             # The connection stays open, because closing it may remove its session from the server's cache.
             sessions[context] = stack.enter_context(served(server, context)).session
-        until(lambda: datetime.now(timezone.utc) > end + timedelta(seconds=1))
+        machine.clock(VALID_SECONDS + 1)
         for context, session in sessions.items():
             with pytest.raises((ssl.SSLError, ConnectionError)), served(server, context, session):
                 pass
