@@ -194,7 +194,7 @@ def test_lost_server_is_named(tmp_path, number):
             "--rate",
             "100",
         ]
-        command += ["--server", address, "--timeout", "2"]
+        command += ["--server", address]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
             try:
                 name = re.search(r"created stream (\S+)", process.stderr.readline())[1]

@@ -13,7 +13,7 @@ from harness import Server, run_command
 from in_sync_reads import wait_readable
 from operating import Operator
 from reuse import reused
-from servers import NO_FAILOVER, Servers, described, messages, until, values
+from servers import NO_FAILOVER, SLOW_FAILOVER, Servers, described, messages, until, values
 
 from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectedBatch
@@ -182,7 +182,7 @@ def test_damaged_replicas_deliver_every_message(servers):
 
 def test_leader_without_segments_gets_what_an_outdated_follower_has(tmp_path):
     """Only the message that the follower has missed is given up, as the status advises."""
-    with Servers(tmp_path, 3, {"clustering.min.insync.replicas": 1}) as servers:
+    with Servers(tmp_path, 3, SLOW_FAILOVER | {"clustering.min.insync.replicas": 1}) as servers:
         create(servers.any_api(), STREAM, replicationFactor=2)
         publish_many(servers.any_api(), STREAM, VALUES, ackPolicy=api_pb2.ALL)
         leader = servers.leader_of(STREAM)

@@ -42,7 +42,7 @@ def test_state_of_the_last_release_is_used_rolled_back_and_erased(tmp_path):
             "ann-at-example"
         ]
         publish_many(api, stream, [b"late"] * 200, headers={"Liftbridge-Delay": b"1h"})
-        with Worker(api, stream, lease_ms=3000, retry_delay_ms=1) as doomed:
+        with Worker(api, stream, lease_ms=10_000, retry_delay_ms=1) as doomed:
             doomed.tell(start=doomed.offsets(2))
         wait_figures(api, stream, delayed=201, suspects=2, waiting=2)
         api = restart(old)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from calls import create, publish
 from rounds import soak
-from servers import NO_FAILOVER, Servers, described, until, values
+from servers import NO_FAILOVER, SLOW_FAILOVER, Servers, described, until, values
 
 from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.proto import api_pb2
@@ -44,7 +44,7 @@ def test_leader_stays_if_no_disk_has_room(tmp_path):
 @pytest.mark.parametrize("obstacle", ["file", "loop"])
 def test_server_starts_although_the_directory_of_a_replica_cannot_be_listed(tmp_path, obstacle):
     """A loop of symbolic links stands for the errors that leave the files in place, such as EIO."""
-    with Servers(tmp_path, 3) as servers:
+    with Servers(tmp_path, 3, SLOW_FAILOVER) as servers:
         create(servers.any_api(), "orders", replicationFactor=3)
         publish(servers.any_api(), "orders", b"before", ackPolicy=api_pb2.ALL)
         server = servers.leader_of("orders")

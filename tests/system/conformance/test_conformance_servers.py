@@ -66,6 +66,7 @@ def test_replica_placement_by_load(cluster):
 def test_peer_bootstrap(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {
+            **NO_FAILOVER,
             "clustering.raft.bootstrap.seed": False,
             "clustering.raft.bootstrap.peers": MEMBERS,
             "nats.servers": [nats.url],

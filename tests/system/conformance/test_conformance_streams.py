@@ -45,6 +45,7 @@ from conformance_calls import (
 )
 from harness import Server
 from lonely_leader import create_uncommitted
+from operating import Operator
 
 MARKER = b"nobody may read this"
 KEY = "LIFTBRIDGE_ENCRYPTION_KEY"
@@ -275,11 +276,11 @@ def test_auto_pause(api, start, of):
     assert publish(api, name, b"y").offset == 1
 
 
-def test_auto_pause_exemption(api):
-    exempt = {"autoPauseTime": integer(200), "autoPauseDisableIfSubscribers": boolean(True)}
-    name = create(api, **exempt)
-    until(lambda: all(paused(api, name)))  # otherwise a pause that has begun could end the subscription
-    running = subscribe(api, name, resume=True)
+def test_auto_pause_exemption(server, api):
+    name = create(api, autoPauseDisableIfSubscribers=boolean(True))
+    running = subscribe(api, name)
+    # Only now, so that no pause can begin before the subscription.
+    Operator(server).EditStream(stream=name, settings={"auto_pause_time": 200})
     beside = create(api, autoPauseTime=integer(200))
     ended = subscribe(api, beside)
     assert drain(ended) == ([], REFUSED)
