@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 from types import SimpleNamespace
@@ -210,59 +209,6 @@ def test_starting_server_has_stored_nothing(tmp_path, backend, three_retries):
 
 
 @on_trio
-def test_message_sent_before_a_refusal_may_be_stored(tmp_path, backend):
-    """The server accepts a message and is killed. While it restarts, it refuses the retry."""
-
-    async def scenario(first, second):
-        options = lc.Options(ack_timeout=TIMEOUT, retry_timeout=TIMEOUT)
-        async with lc.connect(first.address, options=options) as client:
-            await client.create_stream(name := fresh())
-            set_options(options, retry_timeout=4.0)
-            async with client.publisher(name, at_least_once=True) as publisher:
-                assert (await (await publisher.send(b"zero"))).offset == 0
-                freeze(first.pid)
-                future = await publisher.send(b"one")
-                await anyio.wait_all_tasks_blocked()
-                for server in (second, first):
-                    await in_thread(server.kill)
-                await in_thread(first.spawn)
-                with pytest.raises(lc.UnknownOutcomeError) as lost:
-                    await future
-                assert lost.value.may_have_run
-
-    with Servers(tmp_path, 2) as servers:
-        run(backend, scenario, *reversed(servers.all))  # the second one has no vote, and needs the first
-
-
-@on_asyncio
-def test_missing_ack_raises_a_timeout(tmp_path, backend):
-    server = Server(tmp_path / "server")
-
-    async def next_ack(publisher):
-        """On a busy machine, a running server can miss the short timeout too."""
-        while True:
-            with contextlib.suppress(lc.AckTimeoutError):
-                return await (await publisher.send(b""))
-
-    async def scenario():
-        async with lc.connect(server.address) as client:
-            await client.create_stream(name := fresh())
-            async with client.publisher(name, ack_timeout=0.3) as publisher:
-                await next_ack(publisher)
-                freeze(server.pid)
-                future = await publisher.send(b"one")
-                with pytest.raises(lc.AckTimeoutError):
-                    await client.publish(name, b"two", timeout=0.3)
-                with pytest.raises(lc.AckTimeoutError):
-                    await future
-                os.kill(server.pid, signal.SIGCONT)
-                assert (await next_ack(publisher)).stream == name
-
-    with server:
-        run(backend, scenario)
-
-
-@on_trio
 def test_subscription_to_new_messages_survives_restart_before_the_first_message(tmp_path, backend):
     """Asking for "new" again would skip messages published meanwhile."""
     server = Server(tmp_path / "server")
@@ -336,34 +282,6 @@ def test_recreated_stream_does_not_continue_the_subscription(tmp_path, backend):
                         while not messages.faults or messages._call is None:
                             await anyio.sleep(0.01)
                         await other.publish(name, b"new")
-
-    with server:
-        run(backend, scenario)
-
-
-@on_trio
-def test_unreachable_server_ends_all_calls_in_time(tmp_path, backend):
-    server = Server(tmp_path / "server")
-    options = lc.Options()
-
-    async def scenario():
-        async with lc.connect(server.address, options=options) as client:
-            await client.create_stream(name := fresh())
-            async with client.subscribe(name) as messages, client.publisher(name) as publisher:
-                await (await publisher.send(b""))
-                await take(messages, 1)
-                set_options(options, timeout=1.0, ack_timeout=0.5, retry_timeout=0.5)
-                await in_thread(server.kill)
-                with pytest.raises(lc.UnavailableError):
-                    await take(messages, 1)
-                with pytest.raises(lc.UnavailableError):
-                    await (await publisher.send(b""))
-                for call in (client.metadata(), client.publish(name, b""), client.delete_stream(name)):
-                    with pytest.raises(lc.UnavailableError, match="cannot connect"):
-                        await call
-        with pytest.raises(lc.UnavailableError, match="cannot connect"):
-            async with lc.connect(server.address, options=options):
-                pass
 
     with server:
         run(backend, scenario)

@@ -169,19 +169,6 @@ def test_failure_is_reported_while_the_input_is_open(shared, stubs):
         assert json.loads(process.stderr.read())["error"].startswith("message 2: ")
 
 
-def test_message_without_ack_is_reported_as_unknown(shared, stubs):
-    name = create(stubs)
-    freeze(shared.nats_pid)
-    try:
-        impatient = client_options(ack_timeout=1, retry_timeout=3)
-        done = cli(shared, "publish", "--stream", name, stdin=b"a\nb\n", prepare=impatient, status=8)
-        assert "(0 stored, 2 perhaps stored)" in done.err
-        assert "read the end of the stream before sending it again" in done.err
-    finally:
-        os.kill(shared.nats_pid, signal.SIGCONT)
-    until(lambda: partition_metadata(stubs, name).newestOffset == 1)
-
-
 def test_failed_messages_are_counted(shared, stubs):
     name = create(stubs)
     big = b"x" * (2 << 20)

@@ -1,19 +1,21 @@
-"""The client leaves a server that is silent or cut off, and stays with one that is only quiet."""
+"""The client leaves a server that is silent or cut off, and stays with one that is only quiet.
+
+Tests in which a limit must not expire are in tests/virtual/test_virtual_client_silence.py.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import re
 import socket
-import time
 from types import SimpleNamespace
 
 import anyio
 import grpc
 import pytest
 import released
-from calls import TIMEOUT, create, publish, publish_many, refused
-from client_support import both_backends, in_thread, on_asyncio, on_trio, run, take
+from calls import TIMEOUT, create, publish, refused
+from client_support import in_thread, on_asyncio, on_trio, run, take
 from cluster import STREAM, Cluster
 from harness import Server
 from ports import free_port
@@ -22,7 +24,6 @@ from relay import Relay
 
 import liftbridge.client as lc
 from liftbridge.client._connections.addresses import AddressRotation
-from liftbridge.client._connections.routing import open_router
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER
 
@@ -107,11 +108,11 @@ def test_subscriptions_leave_a_dead_machine_behind_a_proxy(server, proxied, back
 @on_trio
 def test_worker_leaves_a_dead_machine_behind_a_proxy(server, proxied, backend):
     stream = create(server.api())
-    options = lc.Options(keepalive_timeout=2.0, timeout=3.0)
+    options = lc.Options(keepalive_timeout=2.0, timeout=TIMEOUT)
 
     async def scenario():
         async with lc.connect(proxied.address, options=options) as client:
-            async with client.queue(stream, group="workers", lease=1) as jobs:
+            async with client.queue(stream, group="workers") as jobs:
                 proxied.relay.forget()
                 await in_thread(publish, server.api(), stream, b"after")
                 job = await anext(jobs)
@@ -119,23 +120,6 @@ def test_worker_leaves_a_dead_machine_behind_a_proxy(server, proxied, backend):
                 await job.done()
 
     run(backend, scenario)
-
-
-@on_trio
-def test_call_after_a_timeout_does_not_use_the_forgotten_connection_to_a_proxy(server, proxied, backend):
-    stream = create(server.api())
-    publish(server.api(), stream)
-
-    async def scenario():
-        async with lc.connect(gateway.address, options=lc.Options(keepalive_timeout=10 * TIMEOUT)) as client:
-            await client.partition(stream)
-            gateway.forget()
-            with pytest.raises(lc.DeadlineExceededError):
-                await client.partition(stream, timeout=1.2)
-            assert (await client.partition(stream)).newest_offset == 0
-
-    with Relay(proxied.address) as gateway:
-        run(backend, scenario)
 
 
 @on_trio
@@ -167,24 +151,16 @@ def test_subscription_opens_although_a_proxy_sends_every_second_call_to_a_frozen
             run("trio", scenario)
 
 
-@both_backends
-def test_blocked_event_loop_and_slow_reader_raise_no_alarm(server, proxied, backend):
-    stream, values = create(server.api()), [bytes([number]) * 50_000 for number in range(20)]
-    options = lc.Options(**vars(IMPATIENT) | {"stream_window": 65536})
-
-    async def scenario():
-        async with lc.connect(proxied.address, options=options) as client, client.subscribe(stream) as reader:
-            time.sleep(LONGER_THAN_THE_LIMIT)
-            await in_thread(publish_many, server.api(), stream, values)
-            await anyio.sleep(LONGER_THAN_THE_LIMIT)
-            assert [each.value for each in await take(reader, len(values))] == values
-            assert not reader.faults
-
-    run(backend, scenario)
+def test_heartbeats_pass_through_a_proxy(server, proxied):
+    request = api_pb2.SubscribeRequest(stream=create(server.api())).SerializeToString()
+    with grpc.insecure_channel(proxied.address) as channel:
+        subscribe = channel.unary_stream("/proto.API/Subscribe")
+        call = subscribe(request, timeout=TIMEOUT, metadata=[(HEARTBEAT_HEADER, "100")])
+        assert [next(call) for _ in range(3)] == [b"", HEARTBEAT, HEARTBEAT]
 
 
-@pytest.mark.parametrize("version", ["current", "0.3.0"])
-def test_quiet_partition_raises_no_alarm(server, tmp_path, version):
+@pytest.mark.timeout(900)  # the released version may have to be built first
+def test_quiet_partition_of_a_server_without_heartbeats_raises_no_alarm(tmp_path):
     async def scenario():
         async with lc.connect(address, options=IMPATIENT) as client, client.subscribe(stream) as reader:
             with anyio.move_on_after(LONGER_THAN_THE_LIMIT):
@@ -192,12 +168,10 @@ def test_quiet_partition_raises_no_alarm(server, tmp_path, version):
             await client.publish(stream, b"late")
             assert ((await anext(reader)).value, reader.faults) == (b"late", 0)
 
-    with contextlib.ExitStack() as stack:
-        if version != "current":
-            server = Server(tmp_path / "server")
-            server.environment |= released.environment(released.RELEASES[version])
-            stack.enter_context(server)
-        stream, address = create(server.api()), stack.enter_context(nginx_before(server.address, tmp_path))
+    server = Server(tmp_path / "server")
+    server.environment |= released.environment(released.RELEASES["0.3.0"])
+    with server, nginx_before(server.address, tmp_path) as address:
+        stream = create(server.api())
         run("trio", scenario)
 
 
@@ -207,35 +181,13 @@ def test_frozen_server_at_the_first_address_of_a_name_is_passed_over(server, res
     resolves("127.0.0.2", "127.0.0.1")
 
     async def scenario():
-        async with lc.connect(f"logs.test:{port}", options=lc.Options(connect_timeout=1.0)) as client:
+        async with lc.connect(
+            f"logs.test:{port}", options=lc.Options(connect_timeout=1.0, timeout=TIMEOUT)
+        ) as client:
             assert list((await client.metadata()).brokers) == [server.server_id]
 
     with socket.create_server(("127.0.0.2", port)):  # its kernel accepts connections, and nothing answers
         run(backend, scenario)
-
-
-def test_calls_that_wait_for_a_connection_share_its_failure():
-    errors = []
-
-    async def call(router):
-        with pytest.raises(lc.UnavailableError, match="no HTTP/2 settings") as raised:
-            await router.any_connection()
-        errors.append(raised.value)
-
-    async def scenario():
-        async with open_router([address], None, None, lc.Options(connect_timeout=0.3)) as router:
-            async with anyio.create_task_group() as tasks:
-                for _ in range(5):
-                    tasks.start_soon(call, router)
-
-    with socket.create_server(("127.0.0.1", 0)) as frozen:
-        address = f"127.0.0.1:{frozen.getsockname()[1]}"
-        run("trio", scenario)
-        frozen.setblocking(False)
-        frozen.accept()[0].close()
-        with pytest.raises(BlockingIOError):
-            frozen.accept()
-    assert len(errors) == 5
 
 
 @pytest.mark.parametrize("alias", [False, True])

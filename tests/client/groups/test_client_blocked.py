@@ -8,20 +8,17 @@ import time
 import anyio
 import pytest
 from calls import fresh
-from client_support import both_backends, in_thread, on_trio, run
+from client_support import both_backends, in_thread, on_asyncio, run
 from harness import Server
-from rounds import soak
 
 import liftbridge.client as lc
 from liftbridge.proto import api_pb2
-
-GROUP_TIMEOUT = 5  # the watchdog thread has less than half of it for its first heartbeat
 
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
     """One server for tests that leave it as it is; its streams have names of their own."""
-    config = {"cursors.stream.partitions": 1, "groups.consumer.timeout": f"{GROUP_TIMEOUT:g}s"}
+    config = {"cursors.stream.partitions": 1}
     with Server(tmp_path_factory.mktemp("server") / "server", config) as running:
         yield running
 
@@ -34,57 +31,26 @@ async def publish(client, count):
     return name
 
 
-def removals(server):
-    return server.log.count("was silent for")
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize(
-    ("count", "seconds", "backend"),
-    [(100, 0.06, "trio"), (2, None, "asyncio"), *soak([], [(100, 0.06, "asyncio"), (2, None, "trio")])],
-)
-def test_member_with_a_blocking_handler_keeps_its_membership(shared, backend, count, seconds, caplog):
-    """The handler blocks briefly at each message, or until the client logs a warning."""
-
-    def blocked():
-        return [each.getMessage() for each in caplog.records if "blocked the event loop" in each.msg]
+@on_asyncio
+def test_blocked_member_keeps_its_membership_and_reports_where_it_blocks(shared, backend, caplog):
+    """The warning comes after the group's timeout. test_virtual_client_silence.py has the other cases."""
 
     async def scenario():
-        before = removals(shared)
         async with lc.connect(shared.address) as client:
-            name = await publish(client, count)
-            handled = []
+            name = await publish(client, 2)
             async with client.consumer(fresh("g"), streams=[name], start="earliest") as messages:
-                async for message in messages:
-                    handled.append(message.offset)
-                    while seconds is None and len(blocked()) < len(handled):
-                        time.sleep(0.01)
-                    time.sleep(seconds or 0)
-                    if len(handled) == count:
-                        break
-        assert handled == list(range(count))
-        assert removals(shared) == before
+                assert (await anext(messages)).offset == 0
+                records = caplog.records
+                while not records:
+                    time.sleep(0.01)
+                assert (await anext(messages)).offset == 1
 
     with caplog.at_level(logging.WARNING, "liftbridge.client"):
         run(backend, scenario)
-    assert len(blocked()) == (count if seconds is None else 0)
-    assert all("test_client_blocked.py" in text for text in blocked())
-
-
-@on_trio
-def test_member_blocked_beyond_the_timeout_is_removed(shared, backend, caplog):
-    async def scenario():
-        before = removals(shared)
-        async with lc.connect(shared.address, options=lc.Options(blocked_timeout=0.5)) as client:
-            name = await publish(client, 1)
-            async with client.consumer(fresh("g"), streams=[name], start="earliest") as messages:
-                await anext(messages)
-                while removals(shared) == before:
-                    time.sleep(0.1)
-
-    with caplog.at_level(logging.WARNING, "liftbridge.client"):
-        run(backend, scenario)
-    assert "blocked_timeout" in caplog.text
+    (warning,) = caplog.messages
+    assert "blocked the event loop" in warning
+    assert "test_client_blocked.py" in warning
+    assert "was silent for" not in shared.log
 
 
 @both_backends

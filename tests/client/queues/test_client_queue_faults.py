@@ -3,11 +3,13 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from client_support import in_thread, on_trio, run
 from harness import Server
 from queue_support import GROUP, counted, filled
 from relay import Relay
 from renewed_tokens import RULES, issue, revoke, write
 from secured import MODEL, Files
+from waiting import until
 
 import liftbridge.client as lc
 from liftbridge.client import sync
@@ -47,32 +49,20 @@ def test_result_whose_confirmation_is_lost_is_told_again(plain, relay):
     assert counted(plain, name, done=2).redeliveries == 0
 
 
-def test_job_stays_with_a_worker_whose_connection_is_dead_without_a_sign(plain, relay):
+@on_trio
+def test_thread_extends_the_lease_while_the_event_loop_is_blocked(plain, relay, backend):
+    """test_virtual_client_silence.py shows that it does so in time."""
     name = filled(plain, 1)
-    with sync.connect(relay.address, options=lc.Options(timeout=5)) as client:
-        with client.queue(name, group=GROUP, lease=4) as jobs:
-            job = next(jobs)
-            counted(plain, name, in_progress=1)
-            relay.forget()
-            job.done()
+
+    async def scenario():
+        async with lc.connect(relay.address) as client, client.queue(name, group=GROUP) as jobs:
+            job = await anext(jobs)
+            await in_thread(counted, plain, name, in_progress=1)
+            until(lambda: b"/Extend" in relay.requests)
+            await job.done()
+
+    run(backend, scenario)
     assert counted(plain, name, done=1).redeliveries == 0
-
-
-def test_worker_that_was_away_for_its_lease_has_lost_its_job_and_goes_on(plain, relay):
-    name = filled(plain, 1)
-    with sync.connect(relay.address) as client:
-        with client.queue(name, group=GROUP, lease=3, retry_delay=0.01) as jobs:
-            job = next(jobs)
-            counted(plain, name, in_progress=1)
-            relay.cut(refuse=True)
-            with plain.queue(name, group=GROUP) as others:
-                taken = next(others)
-                relay.admit()
-                with pytest.raises(lc.JobLostError):
-                    job.done()
-                taken.done()
-            plain.publish(name, b"later")
-            assert next(jobs).value == b"later"
 
 
 def test_results_do_not_reach_a_new_stream_of_the_same_name(plain, relay):

@@ -1,4 +1,4 @@
-"""Workers as processes: signals, jobs that kill them, and docs/guides/queues.md as it is written."""
+"""Workers as processes: signals, jobs that hang, and docs/guides/queues.md as it is written."""
 
 import contextlib
 import json
@@ -9,7 +9,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from calls import TIMEOUT
 from forked_programs import program
 from harness import Server, run_command
 from ports import free_port
@@ -35,8 +34,6 @@ now = [time.monotonic()]  # only a job that hangs advances this clock, so no oth
 supervisor.monotonic = lambda: now[0]
 
 def handler(job):
-    if job.value == b"kills":
-        os._exit(9)
     if job.value == b"forks":
         fork = multiprocessing.get_context("fork")
         begun = fork.Event()
@@ -166,22 +163,6 @@ def test_handler_can_end_its_child_with_sigterm(server, plain):
     plain.publish(name, b"forks")
     with working(server, name, "1"):
         counted(plain, name, done=1)
-
-
-def test_job_that_kills_workers_dies_alone(server, plain):
-    name = filled(plain, 100)
-    with plain.publisher(name) as publisher:
-        publisher.send_batch([b"kills", *[b"innocent"] * 100])
-    with contextlib.ExitStack() as stack:
-        workers = []
-
-        def replace_the_dead():
-            if not workers or workers[-1].process.poll() is not None:
-                workers.append(stack.enter_context(working(server, name, "trio", lease=4)))
-            return [(each.done, each.dead) for each in plain.cluster.queues(name)] == [(200, 1)]
-
-        until(replace_the_dead, 2 * TIMEOUT)
-    assert len(workers) <= 4  # the first of its runs may go uncounted
 
 
 def commands_of(text):

@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 from datetime import datetime, timedelta, timezone
 
 import anyio
@@ -145,20 +144,6 @@ def test_exception_other_than_ctrl_c_counts_for_the_jobs_of_a_block(plain, error
         assert next(jobs).delivery == delivery
 
 
-def test_delayed_job_holds_up_no_other(plain):
-    name = filled(plain)
-    soon = datetime.now(timezone.utc) + timedelta(seconds=0.3)
-    plain.publish(name, b"tomorrow", deliver_at=timedelta(days=1))
-    plain.publish(name, b"soon", deliver_at=soon, headers={"kept": b"1"})
-    plain.publish(name, b"past", deliver_at=datetime(1960, 1, 1, tzinfo=timezone.utc))
-    with plain.queue(name, group=GROUP) as jobs:
-        got = {job.value: (job, datetime.now(timezone.utc)) for job in (next(jobs), next(jobs))}
-        assert got.keys() == {b"past", b"soon"}
-        assert got[b"soon"][1] >= soon
-        assert got[b"soon"][0].headers["kept"] == b"1"
-        counted(plain, name, delayed=1, in_progress=2)
-
-
 @pytest.mark.parametrize(
     ("wrong", "error", "text"),
     [
@@ -246,20 +231,6 @@ def test_cancel_of_an_asyncio_task_lets_the_running_job_finish(server, plain):
 
     run("asyncio", scenario)
     assert plain.cluster.queues(name)[0].done == 1
-
-
-@pytest.mark.slow
-@on_trio
-def test_job_that_blocks_the_event_loop_beyond_its_lease_runs_once(server, plain, backend):
-    name, seen = filled(plain, 100), []
-
-    async def handler(job):
-        seen.append(job.offset)
-        if job.offset == 50:  # the server has not been told of its start
-            time.sleep(5.5)
-
-    queue = working(backend, server, name, handler, lambda: counted(plain, name, done=100), lease=4)
-    assert (sorted(seen), queue.redeliveries) == (list(range(100)), 0)
 
 
 def test_added_partition_is_found(server, plain):

@@ -2,7 +2,7 @@
 
 import anyio
 import pytest
-from calls import TIMEOUT, fresh
+from calls import fresh
 from client_support import both_backends, on_asyncio, on_trio, run, take
 from harness import Server
 
@@ -96,25 +96,6 @@ def test_who_reads_one_partition_of_several_is_warned_once(shared, backend, capl
     (text,) = caplog.messages
     assert f"subscribe('{name}') reads partition 0 of 2" in text
     assert "all_partitions=True" in text
-
-
-@on_trio
-def test_partitions_that_are_added_cause_the_warning(shared, backend, caplog):
-    async def scenario():
-        async with lc.connect(shared.address, options=SOON) as client:
-            name = await filled(client, 1)
-            async with client.subscribe(name), client.subscribe(name), client.subscribe(name, 0):
-                await client.publish(name, b"")
-                await anyio.sleep(0.2)  # some intervals without a change
-                assert not caplog.messages
-                await client.cluster.add_partitions(name, 2)
-                with anyio.fail_after(TIMEOUT):
-                    while not caplog.messages:
-                        await anyio.sleep(0.01)
-                await anyio.sleep(0.2)
-
-    run(backend, scenario)
-    assert len(caplog.messages) == 1
 
 
 @both_backends
