@@ -577,8 +577,9 @@ def test_timeout_leaves_the_client_usable(shared, backend):
     async def scenario():
         async with lc.connect(shared.address) as client:
             await client.create_stream(name)
-            with anyio.move_on_after(0.2) as scope:
+            with anyio.CancelScope() as scope:
                 async with client.subscribe(name) as messages:
+                    scope.deadline = anyio.current_time() + 0.05
                     await take(messages, 1)
             assert scope.cancelled_caught
             assert (await client.publish(name, b"")).offset == 0

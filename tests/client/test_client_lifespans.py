@@ -60,8 +60,9 @@ def test_context_managers_can_be_left_by_another_task(shared, backend):
 @both_backends
 def test_timeout_around_connect_closes_the_client(shared, backend):
     async def scenario():
-        with anyio.move_on_after(0.2) as scope:
+        with anyio.CancelScope() as scope:
             async with lc.connect(shared.address):
+                scope.deadline = anyio.current_time() + 0.05
                 await anyio.sleep_forever()
         assert scope.cancelled_caught
         with anyio.CancelScope() as scope:

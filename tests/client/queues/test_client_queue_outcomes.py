@@ -60,6 +60,11 @@ def short_cleanup(monkeypatch):
 
 
 @pytest.fixture
+def long_cleanup(monkeypatch):
+    monkeypatch.setattr(outcomes, "CLEANUP_SECONDS", TIMEOUT)
+
+
+@pytest.fixture
 def overrun(monkeypatch):
     """Stop the supervisor's clock, and return a function that lets the running jobs take so many seconds."""
     now = time.monotonic()
@@ -189,7 +194,7 @@ def test_timeout_cancels_the_handler_and_fails_its_job(server, plain, backend, s
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-def test_timeout_interrupts_a_synchronous_handler(plain, concurrency, caplog, overrun):
+def test_timeout_interrupts_a_synchronous_handler(plain, concurrency, caplog, overrun, long_cleanup):
     name, cleaned = filled(plain, 4), []
     all_hang = threading.Barrier(concurrency, action=lambda: overrun(0.3))
 
@@ -229,7 +234,9 @@ def test_blocked_threads_are_replaced_up_to_a_limit(plain, short_cleanup, monkey
 
 
 @pytest.mark.parametrize("limit", [{"grace": 0}, {"timeout": 0.1}])
-def test_asyncio_handler_is_cancelled_once_and_can_await_in_finally(server, plain, limit, overrun):
+def test_asyncio_handler_is_cancelled_once_and_can_await_in_finally(
+    server, plain, limit, overrun, long_cleanup
+):
     name, started, cleaned = filled(plain, 1), threading.Event(), []
 
     async def handler(job):

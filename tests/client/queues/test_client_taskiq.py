@@ -9,6 +9,7 @@ from harness import Server
 from queue_support import counted
 
 from liftbridge.client import sync
+from liftbridge.client._queues import outcomes
 
 taskiq = pytest.importorskip("taskiq")
 
@@ -50,6 +51,7 @@ def time_out(monkeypatch):
         asyncio.get_running_loop().call_soon(*call)
 
     monkeypatch.setattr(asyncio.BaseEventLoop, "call_later", recording)
+    monkeypatch.setattr(outcomes, "CLEANUP_SECONDS", TIMEOUT)  # a slow cleanup is not interrupted
     return expire
 
 
