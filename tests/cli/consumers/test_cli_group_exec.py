@@ -5,10 +5,8 @@ import signal
 
 import pytest
 from calls import TIMEOUT, create, fresh, publish, publish_many
-from cli_support import CONFIG, cli, line_of, on_terminal, started
-from harness import Server
+from cli_support import cli, line_of, on_terminal, started
 
-QUICK_RETRIES = "patch('liftbridge.cli.messages.group_member._FIRST_BACKOFF', 0.01)\n"
 QUICK_STOP = "patch('liftbridge.cli.messages.batch_program._FINISH_TIMEOUT', 0.01)\n"
 
 
@@ -52,10 +50,10 @@ def test_program_gets_only_matching_messages_unchanged(shared, stubs):
 
 def test_failed_batch_is_retried_with_backoff(shared, member, tmp_path):
     program = f"tee -a {tmp_path}/seen; test $(wc -l < {tmp_path}/seen) -ge 6"
-    done = cli(shared, *member, *batches_of(2), "--count", "4", "--exec", program, prepare=QUICK_RETRIES)
+    done = cli(shared, *member, *batches_of(2), "--count", "4", "--exec", program)
     assert done.out == "0\n1\n" * 3 + "2\n3\n"
     assert "exited with status 1" in done.err
-    assert [line.split("retrying in ")[1] for line in done.err.splitlines()] == ["0.01 s", "0.02 s"]
+    assert [line.split("retrying in ")[1] for line in done.err.splitlines()] == ["0.5 s", "1 s"]
 
 
 def test_next_run_continues_at_the_failed_batch(shared, member):
@@ -104,7 +102,7 @@ def test_failed_batch_is_not_retried_after_its_partition_has_moved(shared, stubs
     member = member_of(name)
     runs = tmp_path / "runs"
     failing = ("--exec", f"xargs echo failed >> {runs}; false")
-    with started(shared, *member, *batches_of(2), *failing, prepare=QUICK_RETRIES) as process:
+    with started(shared, *member, *batches_of(2), *failing) as process:
         assert "the batch of 2" in line_of(process.stderr)
         cli(shared, *member, "--count", "1", "--exec", f"xargs echo handled >> {runs}")
         while "retrying" in (line := line_of(process.stderr)):
@@ -116,18 +114,17 @@ def test_failed_batch_is_not_retried_after_its_partition_has_moved(shared, stubs
     assert set(later) == {"failed", "0", "1", "new"} - {handled}
 
 
-def test_member_that_was_frozen_does_not_retry_what_another_has_handled(tmp_path):
-    with Server(tmp_path, CONFIG | {"groups.consumer.timeout": "1s"}) as server:
-        api = server.api()
-        name = create(api)
-        publish_many(api, name, [b"old", b"new"])
-        member = member_of(name)
-        freezing = ("--batch-size", "1", "--exec", "cat; kill -STOP $PPID; false")
-        with started(server, *member, *freezing) as process:
-            assert line_of(process.stdout) == "old\n"
-            assert cli(server, *member, "--count", "1").out == "old\n"
-            process.send_signal(signal.SIGCONT)
-            assert line_of(process.stdout) == "new\n"
+def test_member_that_was_frozen_does_not_retry_what_another_has_handled(shared, stubs):
+    """This waits for the default timeout of the group. A short one could also remove the second member."""
+    name = create(stubs)
+    publish_many(stubs, name, [b"old", b"new"])
+    member = member_of(name)
+    freezing = ("--batch-size", "1", "--exec", "cat; kill -STOP $PPID; false")
+    with started(shared, *member, *freezing) as process:
+        assert line_of(process.stdout) == "old\n"
+        assert cli(shared, *member, "--count", "1").out == "old\n"
+        process.send_signal(signal.SIGCONT)
+        assert line_of(process.stdout) == "new\n"
 
 
 def test_only_a_pipe_causes_the_warning(shared, member):

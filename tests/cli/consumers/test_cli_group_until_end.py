@@ -12,7 +12,6 @@ from waiting import until
 
 from liftbridge.client import sync
 
-QUICK_RETRIES = "patch('liftbridge.cli.messages.group_member._FIRST_BACKOFF', 0.01)\n"
 # A subscription to a short range ends at once, so the server cannot show that a member has got a partition.
 REPORT_PARTITIONS = """
 import sys
@@ -167,7 +166,7 @@ def test_last_batch_does_not_wait_to_fill_and_is_retried(shared, stubs, group, t
     publish_many(stubs, name, [b"a", b"b", b"c"])
     program = f"xargs echo | tee -a {tmp_path}/seen; test $(wc -l < {tmp_path}/seen) -ne 2"
     flags = "--batch-size", "2", "--batch-wait", "3600", "--exec", program
-    assert cli(shared, *until_end(name, group), *flags, prepare=QUICK_RETRIES).out == "a b\nc\nc\n"
+    assert cli(shared, *until_end(name, group), *flags).out == "a b\nc\nc\n"
     assert cli(shared, *until_end(name, group), *flags).out == ""
 
 
