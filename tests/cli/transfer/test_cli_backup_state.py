@@ -241,10 +241,11 @@ def test_expired_messages_leave_later_backups_and_restores(shared, stubs, s3, ur
     name = create(stubs)
     publish(stubs, name, b"first")
     back_up(shared, url, name)
-    publish(stubs, name, b"private", headers={"nats-ttl": b"1s"})
+    publish(stubs, name, b"private", headers={"nats-ttl": b"10s"})
     publish(stubs, name, b"last")
     back_up(shared, url, name)
     cli(shared, "backup", name, "-o", file)
+    assert len(read_all(stubs, name)) == 3, "the message has expired before the backups"
     until(lambda: len(read_all(stubs, name)) == 2)
     assert back_up(shared, url, name, "--keep", "1")["sent_messages"] <= 1
     assert b"private" not in b"".join(s3.objects(url).values())

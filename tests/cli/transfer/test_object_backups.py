@@ -364,8 +364,8 @@ def test_expired_last_message_is_no_reason_to_send_the_others_again(shared, stub
     name = create(stubs)
     publish(stubs, name, b"stays")
     back_up(shared, url, name)
-    publish(stubs, name, b"goes", headers={"Nats-TTL": b"1s"})
-    back_up(shared, url, name)
+    publish(stubs, name, b"goes", headers={"Nats-TTL": b"10s"})
+    assert back_up(shared, url, name)["sent_messages"] == 1, "the message has expired before the backup"
     publish(stubs, name, b"new")
     until(lambda: len(read_all(stubs, name)) == 2)
     assert back_up(shared, url, name)["sent_messages"] == 1
