@@ -6,7 +6,7 @@ import grpc
 from calls import TIMEOUT, create, publish, publish_many, refused
 from cli_support import CONFIG, advised, cli, client_options, started, wait_formed
 from operating import Operator
-from servers import NO_FAILOVER, Servers, described, until, values
+from servers import NO_FAILOVER, SLOW_FAILOVER, Servers, described, until, values
 
 from liftbridge.proto import api_pb2, cluster_pb2
 
@@ -16,7 +16,7 @@ def voters(operator: Operator) -> list[str]:
 
 
 def test_dead_server_is_replaced(tmp_path):
-    with Servers(tmp_path, 3, CONFIG) as servers:
+    with Servers(tmp_path, 3, CONFIG | SLOW_FAILOVER) as servers:
         wait_formed(servers)
         first = servers[0]
         api, operator = first.api(), Operator(first)
@@ -41,7 +41,7 @@ def test_dead_server_is_replaced(tmp_path):
         impatient = client_options(retry_timeout=0.2)
         with (
             started(first, "subscribe", "notes", "-p", "2", "--until-end", prepare=impatient) as reading,
-            started(first, "cluster", "elect", "notes", "--unclean", "--yes") as electing,
+            started(first, "cluster", "elect", "notes", "--unclean", "--yes", "--timeout", "25") as electing,
         ):
             with refused(grpc.StatusCode.UNKNOWN, "nobody leads partition 2 of stream 'notes'; start s2"):
                 publish(api, "notes", b"x", partition=2, ackPolicy=api_pb2.ALL)

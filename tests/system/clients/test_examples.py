@@ -11,7 +11,7 @@ from deploy_tools import program
 from ports import free_port
 from proxies import NGINX, documented, fix_ports, running
 from record_batches import subscribe_batches
-from servers import Servers, metadata, until
+from servers import SLOW_FAILOVER, Servers, metadata, until
 
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2
@@ -83,7 +83,7 @@ def _cluster(tmp_path_factory):
     """Three servers, and the address of nginx in front of them."""
     program("nginx")
     directory = tmp_path_factory.mktemp("examples")
-    servers = Servers(directory, 3, {"cursors.stream.partitions": 1, "groups.consumer.timeout": "3s"})
+    servers = Servers(directory, 3, {"cursors.stream.partitions": 1} | SLOW_FAILOVER)
     fix_ports(servers.all)
     with servers, running(documented(NGINX)[0], free_port(), servers.all, directory / "proxy") as address:
         yield servers, address

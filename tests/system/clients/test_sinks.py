@@ -19,7 +19,7 @@ from harness import Server
 from ports import free_port
 from proxies import NGINX, documented, fix_ports, running
 from rounds import soak
-from servers import Servers
+from servers import SLOW_FAILOVER, Servers
 from waiting import TIMEOUT, until
 
 from liftbridge.client import AckPolicy, Outgoing, by_key, sync
@@ -27,7 +27,7 @@ from liftbridge.client import AckPolicy, Outgoing, by_key, sync
 EVENTS = int(os.environ.get("LIFTBRIDGE_TEST_SINK_EVENTS") or soak(24_000, 1_000_000))
 KEYS = 1009
 PARTITIONS = 12
-CONFIG = {"cursors.stream.partitions": 1, "groups.consumer.timeout": "6s"}
+CONFIG = {"cursors.stream.partitions": 1}
 
 pytestmark = pytest.mark.timeout(client_builds.BUILD_SECONDS)
 
@@ -142,7 +142,7 @@ def _sink(request, tmp_path):
 @pytest.fixture(name="cluster")
 def _cluster(tmp_path):
     program("nginx")
-    servers = Servers(tmp_path, 3, CONFIG)
+    servers = Servers(tmp_path, 3, CONFIG | SLOW_FAILOVER)
     fix_ports(servers.all)
     with servers, running(documented(NGINX)[0], free_port(), servers.all, tmp_path / "proxy") as address:
         yield servers, address

@@ -80,7 +80,7 @@ class Work:
             time.sleep(FEED_INTERVAL)
             return all(member.read() for member in current)
 
-        until(all_have_handled)
+        until(all_have_handled, 2 * TIMEOUT)  # includes the timeout of a killed member
 
     def publish(self, count: int) -> None:
         """Publish to every partition."""
@@ -139,7 +139,7 @@ class Work:
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_groups_continue_through_a_rolling_upgrade(tmp_path):
     before = released.environment()
-    servers = Servers(tmp_path, 3, {"groups.consumer.timeout": "5s", "cursors.stream.partitions": 1})
+    servers = Servers(tmp_path, 3, {"cursors.stream.partitions": 1})
     for server in servers.all:
         server.environment = before
     with servers, Work(servers, tmp_path) as work:
