@@ -40,6 +40,7 @@ def test_start_limit_and_order(client):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)  # the released version may have to be built first
 def test_version_0_5_gives_the_same_messages(tmp_path):
     server = Server(tmp_path)
     server.environment = released.environment(released.RELEASES["0.5.0"])

@@ -332,6 +332,7 @@ def test_documented_rights_are_enough_and_missing_ones_are_named(tmp_path, file)
         assert "5 messages of 2 streams" in cli(server, "restore", file, "--as", "copy", **restoring).out
 
 
+@pytest.mark.timeout(900)  # the released version may have to be built first
 def test_backups_pass_between_this_version_and_the_previous_one(shared, client, tmp_path, file):
     old = released.environment("d92c7d8")
     with Server(tmp_path / "old", CONFIG, environment=old) as server, sync.connect(server.address) as there:
