@@ -6,6 +6,7 @@ Every stream here is beside one that sets nothing, in a server whose settings wo
 import pytest
 from calls import TIMEOUT, create, nullable, partition_metadata, publish, read_all, subscribe, until
 from harness import Server
+from operating import Operator
 
 from liftbridge.proto import api_pb2
 
@@ -143,12 +144,13 @@ def test_stream_overrides_compaction_of_the_server(start):
 
 def test_subscribers_get_no_cached_messages_after_compaction(start):
     """A second subscription causes reads to be cached."""
-    _, api = start(**{**COMPACTING, "cleaner_interval": "500ms", "segment_max_bytes": 350_000})
+    server, api = start(compact_min_dirty_percent=0, segment_max_bytes=350_000)
     stream = create(api, compactEnabled=nullable(True))
     watching = subscribe(api, stream, timeout=3 * TIMEOUT)
     for key in (b"other", *[b"k"] * 7):
         publish(api, stream, b"x" * 100_000, key=key)
-    assert offsets(api, stream)[-3:] == [5, 6, 7]
+    assert offsets(api, stream) == list(range(8))
+    Operator(server).clean(stream)
     until(lambda: offsets(api, stream) == [0, 5, 6, 7])
     watching.cancel()
 
