@@ -260,6 +260,18 @@ def test_two_copies_of_a_message_match_although_its_kind_has_changed(pair, rule,
     assert (pair.buffer.size, pair.listener.log.next_offset) == (0, 0)
 
 
+def test_message_that_has_become_awaited_finds_its_copy_among_equal_ones(pair):
+    share_subjects(pair, has_rival=True)
+    for held, recorded in (("abcd", "bd"), ("ef", "e")):
+        pair.buffer.mode = StandbyMode.STANDBY_HOLD_ALL
+        set_awaited(pair.listener.sink, "second stream", False)
+        pair.hear(*map(with_inbox, held))
+        pair.buffer.mode = StandbyMode.STANDBY_RECORD
+        set_awaited(pair.listener.sink, "second stream", True)
+        pair.hear(*map(with_inbox, recorded))
+    assert pair.held == [*map(with_inbox, "acf")]
+
+
 @pytest.mark.parametrize(("held", "recorded"), [("a", "b"), ("a", ""), ("", "a")])
 def test_awaited_message_matches_no_other_one_with_the_same_content(pair, held, recorded):
     for mode, inbox in ((StandbyMode.STANDBY_HOLD_ALL, held), (StandbyMode.STANDBY_RECORD, recorded)):

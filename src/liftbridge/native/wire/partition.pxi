@@ -279,11 +279,14 @@ cdef class PartitionSink(SubscriptionSink):
         return self.store(&message)
 
     cdef bint offer_to_standby(self, IncomingMessage message, const Delivery* delivery) except -1 nogil:
-        """Return whether `standby` has dealt with a message. It is passed by value, because these steps change it."""
+        """Return whether `standby` has dealt with `message`, which is a copy because `validate` modifies it."""
         cdef const ProducerNumber* numbered = &message.envelope.numbered
-        cdef bint is_valid = has_text_subjects(&message) and self.validate(&message).error == ACK_OK
         cdef uint8_t[MAX_KEY_SUBJECT] buffer
         cdef IdFields ids
+        cdef bint is_valid
+        if self.standby.mode == STANDBY_FOLLOW and not message.is_no_ack:
+            return True
+        is_valid = has_text_subjects(&message) and self.validate(&message).error == ACK_OK
         ids.headers = self.headers.data
         ids.length = self.headers.length
         ids.key = message.envelope.key
@@ -389,7 +392,8 @@ cdef class PartitionSink(SubscriptionSink):
             return False
         self.use_key_subject(message, buffer)
         self.add_records(message)
-        message.subject, message.subject_length = subject, length  # for its ack
+        message.subject = subject  # for its ack
+        message.subject_length = length
         if message.envelope.policy == POLICY_LEADER:
             self.push_ack(self.leader_acks, message, message.offset, False, NULL)
         elif message.envelope.policy == POLICY_ALL:

@@ -97,7 +97,7 @@ cdef class StandbyBuffer:
         self, const Delivery* delivery, MessageIdentity identity, const IdFields* ids, int64_t now,
     ) except -1 nogil
     cdef int add_record(self, MessageIdentity identity, int64_t offset) except -1 nogil
-    cdef StandbyEntry* take_match(self, MessageIdentity identity, bint is_record) noexcept nogil
+    cdef StandbyEntry* take_match(self, MessageIdentity identity, bint find_record) noexcept nogil
     cdef StandbyEntry* append(self, EntryList* entries, MessageIdentity identity, size_t length) except? NULL nogil
     cdef bint has_room(self, size_t size) noexcept nogil
     cdef void remove_oldest(self, EntryList* entries) noexcept nogil
@@ -105,6 +105,7 @@ cdef class StandbyBuffer:
     cdef int resize(self, size_t capacity) except -1 nogil
     cdef int index(self, StandbyEntry* entry) except -1 nogil
     cdef StandbyEntry* unindex(self, EqualEntries* slot) noexcept nogil
+    cdef StandbyEntry* unindex_delivery(self, EqualEntries* slot, uint64_t delivery_hash) noexcept nogil
     cdef bint settle(self, StandbyEntry* entry) noexcept nogil
     cdef bytes unmatch(self)
     cdef int rematch(self, bytes records, int64_t first, int64_t end) except -1

@@ -7,13 +7,14 @@
 #
 # A new leader also matches its messages with another server's copies. Awaited ones are equal only if their ack inboxes
 # are, which records lack, so they are identified by the whole delivery. Settings and other streams can change the kind
-# of a message between its two copies, and `take_match` therefore looks for both identities.
+# of a message between its two copies, and `take_match` therefore looks for both identities. A record in the log never
+# cancels an awaited message; the takeover waits for the messages in flight instead (handover/takeover.py).
 #
 # A message is *doubtful* if an equal one may be stored although no record has cancelled it, because listening began in
 # the middle of the traffic. Doubt passes to each equal message that arrives while a doubtful one is unmatched.
 #
 # Invariants:
-# - The table has exactly the unmatched entries. Equal ones leave it in the order of their arrival.
+# - The table has exactly the unmatched entries. It keeps equal ones in the order of their arrival.
 # - A matched message stays until its record is committed, so that a truncation can undo the match.
 # - All buffers of a server together stay within the limit of their `StandbyMemory`.
 #
@@ -24,6 +25,7 @@ cdef enum:
     SETTLED = -1  # the offset of an entry that only waits to be freed
     ENTRY_OVERHEAD = 200  # an entry, the allocator's header, and up to four slots
     NUMBER_BYTES = 16
+    MAX_COMPARED = 1024  # limits the work for an awaited message that has the content of many no-ack ones
     MIN_SLOTS = 8
     KEPT_SLOTS = 4096  # a larger table shrinks when it is nearly empty
 
@@ -135,7 +137,7 @@ cdef class StandbyBuffer:
         if self.mode == STANDBY_RECORD:
             self.add_record(identity, self.record_offset)
             return True
-        return self.hear(delivery, identity, NULL if identity.is_awaited else ids, message.timestamp)
+        return self.hear(delivery, identity, ids, message.timestamp)
 
     cdef uint64_t hash_as_record(self, const IncomingMessage* message, const IdFields* ids) except? 0 nogil:
         cdef const Envelope* envelope = &message.envelope
@@ -153,18 +155,18 @@ cdef class StandbyBuffer:
     cdef bint hear(
         self, const Delivery* delivery, MessageIdentity identity, const IdFields* ids, int64_t now,
     ) except -1 nogil:
-        """Match or hold a message. `ids` is NULL if it is awaited."""
-        cdef StandbyEntry* entry = self.take_match(identity, is_record=True)
+        """Match or hold a message."""
+        cdef StandbyEntry* entry = self.take_match(identity, find_record=True)
         cdef int64_t offset = NO_RECORD
-        cdef size_t encoded = 0 if ids == NULL else ids.length + ids.key_length
-        cdef bint is_numbered = ids != NULL and ids.number[0] != 0
+        cdef size_t encoded = 0 if identity.is_awaited else ids.length + ids.key_length
+        cdef bint is_numbered = not identity.is_awaited and ids.number[0] != 0
         cdef ByteBuffer content
         if entry != NULL:
             offset = entry.offset
             entry.offset = SETTLED
         if self.mode == STANDBY_LEAD:
             return offset != NO_RECORD
-        if offset == NO_RECORD and ids != NULL and ids.has_stored_number:
+        if offset == NO_RECORD and not identity.is_awaited and ids.has_stored_number:
             return True  # it was sent again, and gets no second record
         content.length = 0
         content.capacity = delivery.subject_length + delivery.reply_length + delivery.size + encoded
@@ -177,7 +179,7 @@ cdef class StandbyBuffer:
         entry.header_size = <uint32_t> delivery.header_size
         entry.size = <uint32_t> delivery.size
         entry.timestamp = now
-        entry.is_doubtful = ids != NULL and not self.is_aligned
+        entry.is_doubtful = not (identity.is_awaited or self.is_aligned)
         content.data = <uint8_t*> (entry + 1)
         put(&content, delivery.subject, delivery.subject_length)
         put(&content, delivery.reply, delivery.reply_length)
@@ -200,13 +202,15 @@ cdef class StandbyBuffer:
         cdef const char* data = PyBytes_AS_STRING(fingerprints)
         cdef size_t i, count = len(fingerprints) // sizeof(fingerprint)
         cdef fingerprint record
+        cdef MessageIdentity identity
         for i in range(count):
             memcpy(&record, data + i * sizeof(fingerprint), sizeof(fingerprint))
             if first <= record.offset < end:
-                self.add_record(MessageIdentity(record.hash, 0, False), record.offset)
+                identity = MessageIdentity(record_hash=record.hash, delivery_hash=0, is_awaited=False)
+                self.add_record(identity, record.offset)
 
     cdef int add_record(self, MessageIdentity identity, int64_t offset) except -1 nogil:
-        cdef StandbyEntry* entry = self.take_match(identity, is_record=False)
+        cdef StandbyEntry* entry = self.take_match(identity, find_record=False)
         if entry == NULL:
             entry = self.append(&self.records, identity, 0)
             if entry == NULL:
@@ -216,19 +220,18 @@ cdef class StandbyBuffer:
         entry.offset = offset
         return 0
 
-    cdef StandbyEntry* take_match(self, MessageIdentity identity, bint is_record) noexcept nogil:
+    cdef StandbyEntry* take_match(self, MessageIdentity identity, bint find_record) noexcept nogil:
         """Remove the oldest equal record or message from the table and return it, or return NULL."""
         cdef EqualEntries* slot
         if self.mode != STANDBY_FOLLOW:  # a follower has no awaited entries
             slot = self.slot_of(identity.delivery_hash)
-            if slot.oldest != NULL and slot.oldest.is_record == is_record:
+            if slot.oldest != NULL and slot.oldest.is_record == find_record:
                 return self.unindex(slot)
         slot = self.slot_of(identity.record_hash)
-        if slot.oldest == NULL or slot.oldest.is_record != is_record:
+        if slot.oldest == NULL or slot.oldest.is_record != find_record:
             return NULL
-        if identity.is_awaited and slot.oldest.delivery_hash != identity.delivery_hash:
-            return NULL
-        return self.unindex(slot)
+        # These entries are no-ack ones, so an awaited message may match only its own copy among them.
+        return self.unindex_delivery(slot, identity.delivery_hash) if identity.is_awaited else self.unindex(slot)
 
     # -- matching again
 
@@ -265,7 +268,9 @@ cdef class StandbyBuffer:
             while entry != NULL:
                 if not entry.is_awaited and SETTLED < entry.offset < NO_RECORD:
                     record.offset = entry.offset
-                    record.identity = MessageIdentity(entry.hash, entry.delivery_hash, False)
+                    record.identity = MessageIdentity(
+                        record_hash=entry.hash, delivery_hash=entry.delivery_hash, is_awaited=False,
+                    )
                     found += (<char*> &record)[:sizeof(KnownRecord)]
                     entry.offset = <int64_t> SETTLED if entry.is_record else NO_RECORD
                 if is_unmatched(entry):
@@ -502,6 +507,25 @@ cdef class StandbyBuffer:
                 hole = at
             at = (at + 1) & mask
         return entry
+
+    cdef StandbyEntry* unindex_delivery(self, EqualEntries* slot, uint64_t delivery_hash) noexcept nogil:
+        """Remove and return the oldest entry of a slot that has this delivery hash, or return NULL."""
+        cdef StandbyEntry* previous = slot.oldest
+        cdef StandbyEntry* entry
+        cdef int _
+        if previous.delivery_hash == delivery_hash:
+            return self.unindex(slot)
+        for _ in range(MAX_COMPARED):
+            entry = previous.next_equal
+            if entry == NULL:
+                break
+            if entry.delivery_hash == delivery_hash:
+                previous.next_equal = entry.next_equal
+                if slot.newest == entry:
+                    slot.newest = previous
+                return entry
+            previous = entry
+        return NULL
 
     cdef bint settle(self, StandbyEntry* entry) noexcept nogil:
         """Give up an unmatched entry unless an older equal one remains, and return whether that was done."""
