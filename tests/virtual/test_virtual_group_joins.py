@@ -49,12 +49,14 @@ async def test_last_of_two_replacing_joins_wins(cluster, member):
     await leave(last, instance=last)
 
 
+@pytest.mark.parametrize("kind", ["first", "later"])
 @scenario
-async def test_join_and_its_retry_both_succeed(cluster):
+async def test_join_and_its_retries_succeed_and_take_effect_once(cluster, kind):
     servers = await form(cluster)
     async with trio.open_nursery() as tasks:
         for server in servers * 2:
-            tasks.start_soon(join, server, "same", False)
+            tasks.start_soon(join, server, "same", kind == "first")
+    assert (await join(servers[0], "same")).epoch == 0
     with refused(StatusCode.FAILED_PRECONDITION, "already"):
         await join(servers[0], "other", replace=False)
     await leave(servers[0], "same")

@@ -150,15 +150,23 @@ class ConsumerGroupManager:
         Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
         stream_names = check_join(group_id, consumer_id, streams)
-        expected = 0  # the `joined` index of the member that the last attempt saw, or 0 if there was none
+        seen_join_index = 0  # of the member that the last attempt has found
+
+        def join_index() -> int:
+            member = self._find_member(group_id, consumer_id)
+            return 0 if member is None else member.joined
+
+        def has_joined() -> bool:
+            """Return whether another request of this instance has succeeded, whose response may be lost."""
+            member = self._find_member(group_id, consumer_id)
+            return bool(instance) and member is not None and member.instance == instance
 
         def make() -> JoinGroupOperation:
-            nonlocal expected
+            nonlocal seen_join_index
             state = self._controller.state
             coordinator = choose_coordinator(self._brokers, state.coordinated)
-            member = self._find_member(group_id, consumer_id)
-            expected = 0 if member is None else member.joined
-            replaced = expected if replace else 0
+            seen_join_index = join_index()
+            replaced = seen_join_index if replace and not has_joined() else 0
             basic = group_id, consumer_id, stream_names, coordinator
             versions = (
                 JoinGroupOperation(*basic, instance, replaced, handover_timeout_ms),
@@ -166,11 +174,6 @@ class ConsumerGroupManager:
                 JoinGroupOperation(*basic),  # the oldest servers reject an existing member
             )
             return next(filter(state.permits, versions))
-
-        def has_joined() -> bool:
-            """Return whether another request of this instance has succeeded, whose response may be lost."""
-            member = self._find_member(group_id, consumer_id)
-            return bool(instance) and member is not None and member.instance == instance
 
         if instance:
             check_ids(instance=instance)
@@ -183,8 +186,7 @@ class ConsumerGroupManager:
                     raise
                 # Another join or an expiry of this consumer may have reached the controller first.
                 await self._controller.refresh()
-                member = self._find_member(group_id, consumer_id)
-                if expected == (0 if member is None else member.joined) and not has_joined():
+                if join_index() == seen_join_index and not has_joined():
                     raise
         return self._group(group_id)
 
