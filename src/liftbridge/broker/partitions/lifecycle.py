@@ -37,6 +37,7 @@ from liftbridge.broker.partitions.handover.takeover import Takeover
 from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
 from liftbridge.broker.partitions.maintenance.eraser import LogEraser
 from liftbridge.broker.partitions.maintenance.key_expiry import KeyExpirer
+from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.offline_role import OfflineRole
@@ -241,7 +242,7 @@ class ReplicaLifecycle:
                     # This server has registered with a new epoch, and the controller rejects proposals with
                     # the old one. So repeat the request to leave the ISR.
                     epoch = self._replicator.broker_epoch
-                    partition.withdraw(lost=offline.is_lost)
+                    candidacy.withdraw(partition.replica_log, lost=offline.is_lost)
                 # An offline leader subscribes in order to send negative acks, except in a load-balance group,
                 # where NATS should deliver the messages to another stream of the group.
                 should_receive = partition.is_named_leader and partition.subscribes_to_nats
@@ -272,12 +273,12 @@ class ReplicaLifecycle:
             and not partition.is_named_leader
             and not await self._delete_log(partition, offline)
         ):
-            partition.withdraw(lost=True)
+            candidacy.withdraw(partition.replica_log, lost=True)
             return
         replica_log.outdated = False
         opened = await self._open(partition)
         if not opened and not (await self._delete_log(partition, offline) and await self._open(partition)):
-            partition.withdraw(lost=offline.is_lost)
+            candidacy.withdraw(partition.replica_log, lost=offline.is_lost)
             return
         replica_log.on_messages_changed()
         partition.on_reopened()
@@ -286,7 +287,7 @@ class ReplicaLifecycle:
 
     def _may_be_candidate(self, partition: PartitionReplica) -> bool:
         """Whether an election may rely on the log. Until the server has registered, it cannot tell."""
-        return partition.is_candidate or not self._replicator.broker_epoch
+        return candidacy.is_candidate(partition.replica_log) or not self._replicator.broker_epoch
 
     def _is_replaceable(self, partition: PartitionReplica, offline: OfflineRole) -> bool:
         """Whether the log is damaged or outdated, and another server has all committed messages."""

@@ -57,8 +57,9 @@ from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLoo
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.nats.writable_subjects import WritableSubjects
 from liftbridge.broker.partitions.removal import ReplicaRemover
+from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
-from liftbridge.broker.partitions.replica.partition import LOST, PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.routes import PublishRoutes
 from liftbridge.broker.periodic import next_check
@@ -328,9 +329,9 @@ class ReplicaManager:
         for stream_id, partition_id in replicas:
             partition = self.replica((stream_id, partition_id))
             local = self._local.get(stream_id)
-            position = None if partition is None else partition.position
+            position = None if partition is None else candidacy.position(partition.replica_log)
             if partition is None and (local is None or local.complete.is_set()):
-                position = LOST
+                position = candidacy.LOST
             if position is not None:
                 found[stream_id, partition_id] = position
         return found
@@ -479,9 +480,10 @@ class ReplicaManager:
                 was_paused = partition.state is ReplicaState.PAUSED
                 before = partition.stream
                 purged = partition.metadata.purged
-                partition.apply_metadata(
-                    stream, metadata, self._leads(metadata) or partition.leads_alone(metadata)
+                leads_alone = partition.is_named_leader and candidacy.may_keep_leading(
+                    partition.replica_log, metadata
                 )
+                partition.apply_metadata(stream, metadata, self._leads(metadata) or leads_alone)
                 if (
                     stream.settings != before.settings
                     or stream.key_fence != before.key_fence

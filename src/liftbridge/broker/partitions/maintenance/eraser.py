@@ -33,6 +33,7 @@ from pathlib import Path
 
 import trio
 
+from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.replication.replica import KEPT_ASIDE
 from liftbridge.broker.time_slices import in_slices
@@ -235,7 +236,7 @@ class LogEraser:
             progress.confirmed = await trio.to_thread.run_sync(read_completed, log.directory)
         erasures = partition.metadata.erasures
         if max(progress.confirmed, partition.replica_log.erasures_before) < erasures.forgotten:
-            if partition.successors:
+            if candidacy.successors(partition.replica_log):
                 partition.replica_log.replace_log(OLD_COPY)
             if partition.leader_role is None:
                 return OLD_COPY

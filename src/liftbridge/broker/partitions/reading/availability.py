@@ -11,6 +11,7 @@ import logging
 import trio
 
 from liftbridge.broker.forwarding.errors import CutOffError, not_leader
+from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, LogClosedError
 from liftbridge.native._replication import may_be_read
@@ -98,7 +99,8 @@ def unavailable_error(partition: PartitionReplica) -> RpcFailedError:
         return CutOffError(partition.metadata.leader, f"{name} {partition.cut_off}")
     leader = partition.metadata.leader
     if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
-        partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING) and leader in partition.successors
+        partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING)
+        and leader in candidacy.successors(partition.replica_log)
     ):
         return led_elsewhere_error(leader, name)
     if partition.state is ReplicaState.PAUSED:
@@ -113,7 +115,10 @@ def interruption_error(partition: PartitionReplica) -> RpcFailedError:
     on another server."""
     if not partition.cut_off and (
         partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED)
-        or (partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING) and partition.successors)
+        or (
+            partition.state in (ReplicaState.OFFLINE, ReplicaState.OPENING)
+            and candidacy.successors(partition.replica_log)
+        )
     ):
         name = f"partition {partition.metadata.id} of stream {partition.stream.name!r}"
         return rpc_error(Reason.UNAVAILABLE, f"{name} has another leader now; subscribe again")

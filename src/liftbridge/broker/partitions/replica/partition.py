@@ -42,6 +42,7 @@ from liftbridge.broker.partition_health import (
     log_problem,
     metadata_problem,
 )
+from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.intake import IntakeRegistry, NatsIntake
@@ -53,17 +54,14 @@ from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.partitions.replica.state import ENDED, ReplicaEvent, ReplicaState, after
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.replication.replica import key_of
-from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log import LogError
 from liftbridge.log.log import Log
 from liftbridge.native._wire import ReceiveCounters, message_prefix
 from liftbridge.protocol.reasons import Reason
 
-__all__ = ["LOST", "PartitionReplica", "ReplicaState"]
+__all__ = ["PartitionReplica", "ReplicaState"]
 
-# The position of a replica that may have lost messages.
-LOST = LogEndPosition(0, 0, 0, lost=True)
 NOT_LEADER = "another server leads the partition, or nobody does"
 
 # All ready replicas share this event, to save memory.
@@ -225,17 +223,6 @@ class PartitionReplica:
         return role.fetcher if isinstance(role, FollowerRole) else None
 
     @property
-    def position(self) -> LogEndPosition | None:
-        """The end of the log, which the controller compares in a leader election.
-
-        It is None while the log is being opened or is unreadable, and the election then waits for this
-        replica. It is LOST if the log may have lost messages, and the election then goes ahead without it.
-        """
-        if self.offline_role is not None:
-            return LOST if self.offline_role.is_lost else None
-        return self.replica_log.position
-
-    @property
     def proven(self) -> bool:
         """Whether this replica is safe to elect.
 
@@ -360,16 +347,6 @@ class PartitionReplica:
         """Whether the leader of this partition subscribes to NATS."""
         return not self.replicates_only and self.stream.mirror is None
 
-    @property
-    def successors(self) -> set[str]:
-        """The brokers that could lead instead of this one, according to the metadata."""
-        return {*self.metadata.isr, *self.metadata.elr} - {self._broker}
-
-    @property
-    def is_candidate(self) -> bool:
-        """Whether an automatic election may prefer this replica's log to another one."""
-        return len(self.metadata.replicas) > 1 and self.metadata.is_candidate(self._broker)
-
     def has_contact_since(self, since: float) -> bool:
         """Return whether this replica has been in contact with every possible leader since the time `since`.
 
@@ -431,7 +408,7 @@ class PartitionReplica:
                 self.intake.unsubscribe()
             offline = OfflineRole(problem)
             self.transition(ReplicaEvent.FAILED, offline)
-            self.withdraw(lost=offline.is_lost)
+            candidacy.withdraw(self.replica_log, lost=offline.is_lost)
         self.intake.reject(Reason.UNKNOWN, str(offline.problem))
         self._problem_changed()
 
@@ -439,17 +416,6 @@ class PartitionReplica:
         self.take_offline(
             log_problem(f"the leader epoch cannot begin: {error}", error, PartitionProblemCause.WRITE_FAILED)
         )
-
-    def withdraw(self, *, lost: bool) -> None:
-        """Ask the controller to remove this replica from the ISR. `lost` means that it may have lost
-        messages, so that it must not stay eligible either.
-
-        If nothing was lost, this does nothing when no other replica could lead, because the controller would
-        only elect this one again. A loss is always reported: a replica that is out of sync may have the
-        messages.
-        """
-        if self.is_candidate if lost else (self.successors and self._broker in self.metadata.isr):
-            self._services.replicator.withdraw(self.replica_log, lost=lost)
 
     def _problem_changed(self) -> None:
         self._wake_task()
@@ -635,17 +601,6 @@ class PartitionReplica:
             self._stop_leading(self.leader_role)
         self.transition(ReplicaEvent.MOVED, ReplicaRole())
 
-    def leads_alone(self, metadata: PartitionRecord) -> bool:
-        """Return whether this is the partition's only replica, and may keep leading after the metadata has
-        dropped it as the leader.
-
-        This is safe because no other replica can be elected. It lets a server keep storing incoming messages
-        while it shuts down.
-        """
-        own = self._broker
-        alone = metadata.replicas == (own,) and own in metadata.elr
-        return self.is_named_leader and alone and not metadata.leader and not metadata.paused
-
     def _is_epoch_of(self, metadata: PartitionRecord) -> bool:
         """Return whether the current leader role is still valid under `metadata`. A new leader
         epoch invalidates it only if the partition has followers."""
@@ -667,7 +622,7 @@ class PartitionReplica:
         elif self.offline_role is not None and self.retried_failure is not None:
             self.clear_ready()  # not ready until it has subscribed to send negative acks
             if len(self.metadata.isr) > 1:  # the last ISR member asks to leave only at its next retry
-                self.withdraw(lost=self.offline_role.is_lost)
+                candidacy.withdraw(self.replica_log, lost=self.offline_role.is_lost)
 
     def step_down(self) -> None:
         """Stop leading. Messages that arrive from here on are neither stored nor acked here."""
