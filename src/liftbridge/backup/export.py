@@ -178,7 +178,7 @@ class StreamExporter:
     async def _read_state(self, name: str) -> ExportedStream:
         """Read the state of a stream, and wait for a failover if the server that has it does not respond.
 
-        There is no point in waiting if no leader can be elected, or after another stream has timed out.
+        There is no point in waiting while `__cursors` is offline, or after another stream has timed out.
         """
         until = trio.current_time() + (0 if self.lost_positions else FAILOVER_TIMEOUT)
         while (exported := await export_stream(self._client, name)).problem:
