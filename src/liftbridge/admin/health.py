@@ -229,7 +229,7 @@ def _without_leader(status: ClusterStatus) -> HealthFinding:
         f"Start {listed(waited[:5]) if waited else 'their servers'} again. Only if that is impossible, elect "
         "another leader. Acked messages that the new leader lacks are then lost:",
         CommandLine("cluster elect", (stream,), switch("--unclean")),
-        partitions=_named(partitions),
+        partitions=_partition_keys(partitions),
         summary=_phrase(status.offline, "has", "have", "no leader"),
         pending=status.offline,
     )
@@ -257,7 +257,7 @@ def _replicas_out_of_sync(status: ClusterStatus) -> Iterator[HealthFinding]:
             "Fewer replicas are in sync than the streams require. Publishers with the ack policy ALL wait.",
             "Restart the servers that have the other replicas. This command lists them:",
             CommandLine("cluster status"),
-            partitions=_named(
+            partitions=_partition_keys(
                 each for each in status.troubled if each.leader and len(each.isr) < each.min_isr
             ),
             summary=_phrase(count, "commits nothing", "commit nothing"),
@@ -272,7 +272,7 @@ def _replicas_out_of_sync(status: ClusterStatus) -> Iterator[HealthFinding]:
             "This resolves itself once the replicas catch up. If it persists, this command shows the "
             "affected servers:",
             CommandLine("cluster status"),
-            partitions=_named(filter(_out_of_sync, status.troubled)),
+            partitions=_partition_keys(filter(_out_of_sync, status.troubled)),
             summary=_phrase(count, "lacks", "lack", "a replica in sync"),
             pending=count,
             is_consequence=_only_down_servers_lag(status),
@@ -286,7 +286,7 @@ def _message_problems(reports: Sequence[_Report]) -> Iterator[HealthFinding]:
     for cause, what in _MESSAGE_PROBLEMS.items():
         if group := groups.get(cause):
             # A follower that stores nothing counts as a replica out of sync instead.
-            count = len(_named(partition for partition, problem in group if problem.stores))
+            count = len(_partition_keys(partition for partition, problem in group if problem.stores))
             yield replace(
                 _merged(f"flaw:{cause}", "warn", group, "has", "have", what),
                 summary=_phrase(count, "has", "have", what),
@@ -312,7 +312,7 @@ def _by_cause(reports: Iterable[_Report]) -> dict[str, list[_Report]]:
 
 def _merged(key: str, level: str, reports: Sequence[_Report], *words: str) -> HealthFinding:
     """Return one finding for reports with the same cause. Its title is the `_phrase` of `words`."""
-    partitions = _named(each for each, _ in reports)
+    partitions = _partition_keys(each for each, _ in reports)
     problems = [each for _, each in reports]
     title = _phrase(len(partitions), *words)
     detail = _sentence(problems[0].reason)
@@ -325,7 +325,7 @@ def _phrase(count: int, singular: str, plural: str, *rest: str) -> str:
     return " ".join((counted(count, "partition"), singular if count == 1 else plural, *rest)) if count else ""
 
 
-def _named(partitions: Iterable[PartitionStatus]) -> tuple[tuple[str, int], ...]:
+def _partition_keys(partitions: Iterable[PartitionStatus]) -> tuple[tuple[str, int], ...]:
     return tuple(dict.fromkeys((each.stream, each.partition) for each in partitions))
 
 

@@ -61,7 +61,8 @@ class Utf8Transcoder:
         for mark, encoding in BYTE_ORDER_MARKS:
             if begin.startswith(mark):
                 if encoding != "utf-8":
-                    self._encoding, self._decoder = encoding, codecs.getincrementaldecoder(encoding)()
+                    self._decoder = codecs.getincrementaldecoder(encoding)()
+                    self._encoding = encoding
                 return begin[len(mark) :]
         zeros = [byte == 0 for byte in begin[:4]]
         for encoding, pattern in (("utf-16-le", [False, True]), ("utf-16-be", [True, False])):

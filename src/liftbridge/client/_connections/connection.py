@@ -350,7 +350,8 @@ class GrpcClientCall:
 
     async def _wait_for(self, size: int) -> None:
         self._replenish_early()
-        self._needed, self._arrived = size, self._connection.new_event()
+        self._needed = size
+        self._arrived = self._connection.new_event()
         try:
             await self._arrived.wait()
         finally:

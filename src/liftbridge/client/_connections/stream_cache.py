@@ -94,7 +94,8 @@ class StreamMetadataCache:
             old = entry.info
             if info and old and info.creation_timestamp == old.creation_timestamp:
                 info = replace(info, partitions={**old.partitions, **info.partitions})
-            entry.info, entry.checked_at = info, self._tasks.now()
+            entry.info = info
+            entry.checked_at = self._tasks.now()
 
     def drop(self, name: str) -> None:
         """Discard a stream's metadata, because it is stale."""

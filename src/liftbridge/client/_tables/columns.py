@@ -79,11 +79,13 @@ def is_name(text: str) -> bool:
 def struct(fields: Mapping[str, TableColumnSpec]) -> TableColumnSpec:
     """Return the struct column for a JSON object with these fields."""
     return TableColumnSpec(
-        "struct", children=_named(kind._replace(field=name) for name, kind in fields.items())
+        "struct", children=_with_unique_names(kind._replace(field=name) for name, kind in fields.items())
     )
 
 
-def _named(fields: Iterable[TableColumnSpec], reserved: Iterable[str] = ()) -> tuple[TableColumnSpec, ...]:
+def _with_unique_names(
+    fields: Iterable[TableColumnSpec], reserved: Iterable[str] = ()
+) -> tuple[TableColumnSpec, ...]:
     """Name columns after their JSON fields, prefixing `value_` until each name is unique."""
     fields = tuple(fields)
     taken = {"", *reserved}
@@ -119,7 +121,9 @@ def columns_of(
     if document is None:
         values = [TableColumnSpec(value, "value", "value")]
     elif document.kind == "struct":
-        values = _named(document.children, [*(each.name for each in before), headers.name, RAW_VALUE])
+        values = _with_unique_names(
+            document.children, [*(each.name for each in before), headers.name, RAW_VALUE]
+        )
     else:
         values = [document._replace(name="value", source="document")]
     if flat:

@@ -74,7 +74,7 @@ def lack_of_brokers(broker: str, streams: Iterable[StreamRecord], brokers: Broke
     if not crowded:
         return ""
     name, (partition, possible) = next(iter(crowded.items()))
-    others = f" (also for {_named(list(crowded)[1:])})" if len(crowded) > 1 else ""
+    others = f" (also for {_format_names(list(crowded)[1:])})" if len(crowded) > 1 else ""
     remedies = ["start another server"]
     for each in members:
         if each.id != broker and not each.removing and not each.serves:
@@ -185,14 +185,14 @@ def _partitions(found: Iterable[_Replica]) -> str:
     by_stream: dict[str, list[str]] = {}
     for stream, partition in found:
         by_stream.setdefault(stream.name, []).append(str(partition.id))
-    return _named(
+    return _format_names(
         [
-            f"stream {name!r} (partition{'s' * (len(ids) > 1)} {_named(ids)})"
+            f"stream {name!r} (partition{'s' * (len(ids) > 1)} {_format_names(ids)})"
             for name, ids in by_stream.items()
         ]
     )
 
 
-def _named(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     more = len(names) - MAX_LISTED_NAMES
     return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {more} more" if more > 0 else "")

@@ -256,7 +256,8 @@ class JobLeaseTracker:
         for offset in started:
             job = self._jobs.change(offset)
             if died:
-                job.crashes, job.batch = job.crashes + 1, math.ceil(len(started) / BATCHES)
+                job.crashes += 1
+                job.batch = math.ceil(len(started) / BATCHES)
             if alone or not died:
                 self._fail(offset, reason, None, now)
             else:

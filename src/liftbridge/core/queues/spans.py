@@ -112,7 +112,8 @@ class DelayedJobRangeIndex:
         if due < span.earliest:
             span.earliest = due
             heapq.heappush(self._timers, (due, span.first))
-        span.end, span.latest = offset + 1, max(span.latest, due)
+        span.end = offset + 1
+        span.latest = max(span.latest, due)
         span.count += 1
         self.count += 1
         self.changed_parts.add(_part_of(offset))

@@ -56,7 +56,8 @@ def ranges_of(offsets: Iterable[int]) -> list[int]:
             # Within a range, the difference between an offset and its index is constant.
             stop = bisect_right(range(count), first - index, stop, key=lambda at: rising[at] - at)
         pairs += (first - end, stop - index)
-        index, end = stop, first + stop - index
+        end = first + stop - index
+        index = stop
     return pairs
 
 
