@@ -12,6 +12,9 @@ from liftbridge.client import sync
 BEYOND_RETENTION = lc.Outgoing(b"", headers={"Liftbridge-Delay": b"720h"})
 
 
+pytestmark = pytest.mark.timeout(900)  # the released version may have to be built first
+
+
 @pytest.fixture(scope="module", params=["current", pytest.param("0.6.0", marks=pytest.mark.long)])
 def shared(request, tmp_path_factory):
     server = Server(tmp_path_factory.mktemp("server") / "server")
