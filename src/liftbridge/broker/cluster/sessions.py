@@ -242,7 +242,7 @@ class BrokerSessionManager:
 
     async def force_elections(self, partitions: Collection[PartitionKey]) -> None:
         """Elect the most complete available replica as the leader of partitions without one, even if messages
-        are lost. Returns when they have a leader, or when there is no candidate.
+        are lost. Returns when they have a leader, or when no candidate has appeared in two session timeouts.
 
         Raises MetadataError when there is no controller.
         """
