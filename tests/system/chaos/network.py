@@ -28,7 +28,8 @@ from liftbridge.client import Client, Options, connect, sync, tls_context
 from .changing_values import SHORT_RETENTION
 from .competing_writers import MASTER_KEY
 from .machine import Machine, build
-from .proxy import Address, Proxies
+from .proxy import Address
+from .proxy_process import ProxyProcess
 
 NATS = "nats"
 CLIENT = "client"
@@ -73,7 +74,7 @@ class Network(Servers):
         self.nats_servers = [self.nats, *others]
         for number, nats in enumerate(self.nats_servers):
             nats.config = f"{_users()}\n{joined(number, ports)}"
-        self.proxies = Proxies(self._pids)
+        self.proxies = ProxyProcess(self._pids)
         self.nats_port = 0
         self.held: set[str] = set()
         self._ports: dict[str, int] = {}

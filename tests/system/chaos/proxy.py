@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 import struct
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
+
+from .socket_owners import SocketOwners
 
 Address = tuple[str, int]
 T = TypeVar("T")
@@ -84,7 +85,7 @@ class Proxies:
     """
 
     def __init__(self, pids: Callable[[], dict[str, int]]) -> None:
-        self._pids = pids
+        self._owners = SocketOwners(pids)
         self._ways: dict[tuple[str, str], Way] = {}
         self._connections: set[_Connection] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -198,7 +199,7 @@ class Proxies:
     ) -> None:
         if source is None:
             ports = writer.get_extra_info("peername")[1], writer.get_extra_info("sockname")[1]
-            source = await asyncio.to_thread(owner, *ports, self._pids())
+            source = await self._owners.find(*ports)
         connection = _Connection(source, target, writer)
         self._connections.add(connection)
         there, back = self._way(source, target), self._way(target, source)
@@ -206,7 +207,7 @@ class Proxies:
             # Act like a lost SYN or SYN-ACK: the connection is not established yet.
             await there.open.wait()
             await back.open.wait()
-            address = upstream()
+            address = await asyncio.to_thread(upstream)  # it may ask another process
             if address is None or there.refuses:
                 raise ConnectionRefusedError
             upstream_reader, upstream_writer = await asyncio.open_connection(*address)
@@ -318,31 +319,3 @@ async def _deliver(
         writer.write(data)
         await writer.drain()
         way.passed += len(data)
-
-
-def owner(port: int, peer_port: int, pids: dict[str, int]) -> str:
-    """Return the name of the process that owns the socket with these ports, or "client"."""
-    inode = _inode(port, peer_port)
-    for name, pid in pids.items():
-        if f"socket:[{inode}]" in _open_files(pid):
-            return name
-    return "client"
-
-
-def _inode(port: int, peer_port: int) -> str:
-    with open("/proc/net/tcp") as table:
-        for line in table:
-            fields = line.split()
-            if fields[1].endswith(f":{port:04X}") and fields[2].endswith(f":{peer_port:04X}"):
-                return fields[9]
-    return ""
-
-
-def _open_files(pid: int) -> Iterable[str]:
-    """Return the open files of a process, or nothing if it has exited."""
-    found = set()
-    with contextlib.suppress(OSError):
-        for entry in os.scandir(f"/proc/{pid}/fd"):
-            with contextlib.suppress(OSError):
-                found.add(os.readlink(entry.path))
-    return found
