@@ -1,4 +1,7 @@
-"""Short runs of `make chaos` with real servers and all kinds of faults."""
+"""Short runs of `make chaos` with real servers and all kinds of faults.
+
+Every client has to recover, but only `make chaos` and tests/virtual limit how long that takes.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import sys
 
 import pytest
 from rounds import soak
+from servers import SLOW_FAILOVER
 
 from chaos.chaos import SNAPSHOTS, TIMED, Chaos
 from chaos.network import Network
@@ -13,11 +17,12 @@ from chaos.progress import ACKS
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 
 SECONDS = soak(6.0, 45.0)
+PATIENCE = 180.0
 CONFIG = {"streams.sync.policy": "always", **SNAPSHOTS}
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="the proxies look into /proc"),
-    pytest.mark.timeout(300),
+    pytest.mark.timeout(900),
     pytest.mark.long,
 ]
 
@@ -28,6 +33,7 @@ def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
     with network:
         chaos = Chaos(network, seed=1, profile="everything", pause=soak(0.05, 0.01))
         chaos.first_starts, chaos.trouble.calm = soak(0, 2), soak(0.5, 1)
+        chaos.patience = chaos.timed.patience = PATIENCE
         chaos.run(SECONDS)
         chaos.stop()
     logs = "\n".join(server.log for server in network.all)
@@ -46,9 +52,10 @@ def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
 
 def test_clients_recover_while_the_leader_is_cut_off(tmp_path):
     fault = "only_clients:leader"
-    with Network(tmp_path, 3, CONFIG) as network:
-        chaos = Chaos(network, seed=1, profile=TIMED, pause=0.05, queue=False, timed_faults=[fault])
+    with Network(tmp_path, 3, CONFIG | SLOW_FAILOVER) as network:
+        chaos = Chaos(network, seed=1, profile=TIMED, pause=0.2, queue=False, timed_faults=[fault])
         chaos.first_starts = 0
+        chaos.patience = chaos.timed.patience = PATIENCE
         chaos.run(0)
         chaos.stop()
     assert not chaos.findings, "\n".join(chaos.findings[:20])

@@ -87,6 +87,8 @@ class TimedFaults:
     Attributes:
         done: how often each fault has happened.
         times: the outages that they have caused.
+        patience: if set, outages have no limits, and each client only has to succeed again within this
+            number of seconds. This is for machines of unknown speed.
     """
 
     def __init__(
@@ -94,6 +96,7 @@ class TimedFaults:
     ) -> None:
         self.done: Counter[str] = Counter()
         self.times = RecoveryTimes()
+        self.patience: float | None = None
         self._network = network
         self._chance = chance
         self._note = note
@@ -128,23 +131,23 @@ class TimedFaults:
         limits = LIMITS | {ACKS: fault.ack_seconds}
         if fault.cuts_off:
             limits[subscription_at(victim)] = CUT_OFF_SECONDS
-        _wait_until_working(scene, limits, time.monotonic(), WORKING_SECONDS)
+        self._wait_until_working(scene, limits, time.monotonic(), WORKING_SECONDS)
         self._note(f"{name}: {victim.server_id}")
         begin = time.monotonic()
         with fault.impairment(self._network, victim):
-            working = _wait_until_working(scene, limits, begin, MIN_SECONDS)
+            working = self._wait_until_working(scene, limits, begin, MIN_SECONDS)
             outages = scene.progress.outages(limits, begin, time.monotonic())
             self._note(f"{name} ends; outages: {_listed(outages)}")
         self.times.add(name, {client: outages[client] for client in LIMITS})
-        return _findings(outages, limits, f"during {name} of {victim.server_id}", working=working)
+        return self._findings(outages, limits, f"during {name} of {victim.server_id}", working=working)
 
     def check_recovery(self, name: str, scene: Scene, begin: float) -> list[str]:
         """Wait until all clients work after a fault that ended at `begin`, and return the late ones."""
-        working = _wait_until_working(scene, LIMITS, begin, WORKING_SECONDS)
+        working = self._wait_until_working(scene, LIMITS, begin, WORKING_SECONDS)
         outages = scene.progress.outages(LIMITS, begin, time.monotonic())
         self._note(f"outages after {name}: {_listed(outages)}")
         self.times.add("after a timed fault" if name in FAULTS else f"after {name}", outages)
-        return _findings(outages, LIMITS, f"after {name}", working=working)
+        return self._findings(outages, LIMITS, f"after {name}", working=working)
 
     def _arrange(self, stream: str, role: str) -> Server | None:
         """Return a server in a role, or None after a step towards having one."""
@@ -164,23 +167,30 @@ class TimedFaults:
                 return None
             return self._network.named(controller if role == CONTROLLER else partition.leader)
 
+    def _wait_until_working(
+        self, scene: Scene, clients: Mapping[str, float], begin: float, at_least: float
+    ) -> bool:
+        """Wait until all clients work, and return whether they do in time.
 
-def _wait_until_working(scene: Scene, clients: Mapping[str, float], begin: float, at_least: float) -> bool:
-    """Wait until all clients work at the same time, and return whether they do within `MAX_SECONDS`."""
-    while (now := time.monotonic()) < begin + MAX_SECONDS:
-        if now > begin + at_least and scene.progress.all_succeeded_since(clients, now - WORKING_SECONDS):
-            return True
-        time.sleep(POLL_INTERVAL)
-    return False
+        Without `patience`, they have to work at the same time.
+        """
+        earliest = begin + at_least
+        while (now := time.monotonic()) < begin + (self.patience or MAX_SECONDS):
+            since = earliest if self.patience else now - WORKING_SECONDS
+            if now > earliest and scene.progress.all_succeeded_since(clients, since):
+                return True
+            time.sleep(POLL_INTERVAL)
+        return False
 
-
-def _findings(
-    outages: Mapping[str, float], limits: Mapping[str, float], when: str, *, working: bool
-) -> list[str]:
-    found = check_outages(outages, limits, when)
-    if not found and not working:  # occasional successes keep each outage short
-        found.append(f"{when}: some clients still work only intermittently after {MAX_SECONDS:g} s")
-    return found
+    def _findings(
+        self, outages: Mapping[str, float], limits: Mapping[str, float], when: str, *, working: bool
+    ) -> list[str]:
+        if self.patience:
+            return [] if working else [f"{when}: some clients are stuck; outages: {_listed(outages)}"]
+        found = check_outages(outages, limits, when)
+        if not found and not working:  # occasional successes keep each outage short
+            found.append(f"{when}: some clients still work only intermittently after {MAX_SECONDS:g} s")
+        return found
 
 
 def _listed(outages: Mapping[str, float]) -> str:
