@@ -263,6 +263,26 @@ async def test_nats_server_fails_together_with_a_server(cluster, fault, own_faul
 
 
 @scenario
+async def test_gap_includes_what_only_listeners_had_before_they_lost_nats(cluster):
+    """A NATS server that restarts has no route to a frozen one, so the leader misses its messages."""
+    plain = await flowing(cluster)
+    nats = cluster.nats_cluster
+    nats.kill(cluster.nats_of("s1"))
+    await trio.sleep(2)
+    nats.freeze(cluster.nats_of(LEADER))
+    nats.repair(cluster.nats_of("s1"))
+    await trio.sleep(3.5)
+    nats.repair(cluster.nats_of(LEADER))
+    await trio.sleep(1)
+    for name in cluster.names:
+        cluster.lose_nats(name)
+    await trio.sleep(1)
+    cluster.network.heal()
+    await recover(cluster)
+    assert await plain.finish(allow_gaps=True) == []
+
+
+@scenario
 async def test_machine_of_the_leader_dies_with_its_nats_server(cluster):
     plain = await flowing(cluster)
     FAULTS["power-loss-with-nats"].begin(cluster, LEADER)

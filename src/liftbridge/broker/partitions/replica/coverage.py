@@ -16,6 +16,7 @@ from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder, shown_ga
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.core.metadata.nats_gaps import Gap, GapRecord
 from liftbridge.core.metadata.validation import RESERVED_NAMES
+from liftbridge.core.replication.standby import MAX_SKEW
 
 # Messages and subscriptions need time to cross NATS, so a gap is this many ns wider at both ends.
 GAP_MARGIN = 10**9
@@ -99,10 +100,14 @@ class Coverage:
     def end(self, *, is_reported: bool, skips: bool = False, cause: str = "") -> None:
         """Record the open gap, if any. `cause` says why no standby has filled it.
 
-        `skips` tells the listeners to forget what they hold, which could only be stored out of order.
+        `skips` tells the listeners to forget what they hold, which could only be stored out of order. That
+        includes earlier messages that NATS has delivered only to them, as over a broken route. They would
+        have reported those after `MAX_SKEW`, so the gap then begins that much earlier.
         """
         if self.open is None:
             return
+        if skips:
+            self.begin(self.open.since_ns - int(MAX_SKEW * 1e9), self.open.reason)
         gap = self._until_now(self.open)
         if cause:
             gap = gap._replace(reason=f"{gap.reason}, and {cause}")
