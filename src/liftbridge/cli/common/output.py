@@ -24,6 +24,7 @@ from liftbridge.admin.formatting import as_json, plain
 
 _BOLD = "\x1b[1m"
 _PLAIN = "\x1b[0m"
+_SMALL_WRITE = 4096  # up to this many bytes, a write to a file costs less than a switch to a worker thread
 
 
 class CommandOutput:
@@ -58,8 +59,12 @@ class CommandOutput:
             raise CommandError(f"standard output cannot be written: {error.strerror}") from error
 
     async def stream(self, data: bytes) -> None:
-        """Write `data` in a worker thread, so that a slow reader does not block the event loop."""
-        await anyio.to_thread.run_sync(self.write, data, abandon_on_cancel=True)
+        """Write `data` without letting a slow reader block the event loop."""
+        if len(data) <= _SMALL_WRITE and stat.S_ISREG(os.fstat(self._descriptor).st_mode):
+            await anyio.lowlevel.checkpoint()
+            self.write(data)
+        else:
+            await anyio.to_thread.run_sync(self.write, data, abandon_on_cancel=True)
 
     def line(self, text: str) -> None:
         """Print a line of text, unless --json was given."""
