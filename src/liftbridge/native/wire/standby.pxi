@@ -197,15 +197,15 @@ cdef class StandbyBuffer:
         entry.offset = offset
         return True
 
-    def add_records(self, bytes fingerprints not None, int64_t first=0, int64_t end=NO_RECORD) -> None:
-        """Match those records of `ReceivedBatches.fingerprints` whose offsets are from `first` to below `end`."""
+    def add_records(self, bytes fingerprints not None, int64_t end=NO_RECORD) -> None:
+        """Match those records of `ReceivedBatches.fingerprints` whose offsets are below `end`."""
         cdef const char* data = PyBytes_AS_STRING(fingerprints)
         cdef size_t i, count = len(fingerprints) // sizeof(fingerprint)
         cdef fingerprint record
         cdef MessageIdentity identity
         for i in range(count):
             memcpy(&record, data + i * sizeof(fingerprint), sizeof(fingerprint))
-            if first <= record.offset < end:
+            if record.offset < end:
                 identity = MessageIdentity(record_hash=record.hash, delivery_hash=0, is_awaited=False)
                 self.add_record(identity, record.offset)
 

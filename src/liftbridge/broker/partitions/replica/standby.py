@@ -84,7 +84,7 @@ class Standby:
         has_gaps = any(received[each][1] - received[each][0] > received.records(each) for each in numbers)
         if has_gaps or (fingerprints := log.writer.fingerprints(received, count)) is None:
             return False
-        self.buffer.add_records(fingerprints, 0, log.next_offset)
+        self.buffer.add_records(fingerprints, log.next_offset)
         return True
 
     @property
