@@ -17,6 +17,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property
 
 from liftbridge.admin.deferred import anyio
 from liftbridge.admin.errors import CommandError
@@ -36,6 +37,10 @@ class CommandOutput:
         self.terminal = os.isatty(descriptor)
         # https://no-color.org: any non-empty value disables colour.
         self.color = self.terminal and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+
+    @cached_property
+    def _is_file(self) -> bool:
+        return os.path.isfile(self._descriptor)  # noqa: PTH113
 
     def is_pipe(self) -> bool:
         return stat.S_ISFIFO(os.fstat(self._descriptor).st_mode)
@@ -60,7 +65,7 @@ class CommandOutput:
 
     async def stream(self, data: bytes) -> None:
         """Write `data` without letting a slow reader block the event loop."""
-        if len(data) <= _SMALL_WRITE and stat.S_ISREG(os.fstat(self._descriptor).st_mode):
+        if len(data) <= _SMALL_WRITE and self._is_file:
             await anyio.lowlevel.checkpoint()
             self.write(data)
         else:
