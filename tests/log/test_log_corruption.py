@@ -6,6 +6,7 @@ import shutil
 import uuid
 
 import pytest
+from keyed_helpers import KEYRING
 from log_helpers import (
     BATCH_HEADER,
     PREFIX,
@@ -33,6 +34,7 @@ from liftbridge._log import (
 )
 from liftbridge.log import CorruptBatchError, Log, LogDamagedError, LogIdentityMismatchError, LogOptions
 from liftbridge.log.index import load_index, read_summary
+from liftbridge.log.inspect import InspectionFinding, LogInspector
 
 SEGMENT_MAX = 700  # two batches of three records
 
@@ -505,6 +507,47 @@ def test_search_after_damage_skips_values_that_look_like_headers(tmp_path):
     assert [each.position for each in log.damage] == [bad]
     assert check_past_damage(log, 3) == {1}
     log.close()
+
+
+@pytest.mark.parametrize("close", [False, True], ids=["killed", "closed"])
+@pytest.mark.parametrize("encryption", [False, True], ids=["clear", "encrypted"])
+@pytest.mark.parametrize("compression", ["none", "lz4"])
+def test_damaged_length_costs_only_its_batch(scratch, compression, encryption, close):
+    """No checksum covers the length, so a larger one must not hide the batches that follow."""
+    options = {"compression": compression, "encryption": encryption, "keyring": KEYRING}
+    positions = build(scratch / "log", batches=5, close=close, **options)
+    for bit, directory in enumerate(copies(scratch, scratch / "log", 32)):
+        flip(segments(directory)[0], positions[1] + 4 + bit // 8, 1 << bit % 8)
+        findings = [each for each in LogInspector(directory).items() if isinstance(each, InspectionFinding)]
+        log = open_log(directory, **options)
+        assert (log.next_offset, log.truncated_bytes) == (15, 0), bit
+        assert check_past_damage(log, 15) == {3, 4, 5}, bit
+        assert [(each.first_offset, each.next_offset) for each in findings if each.kind == "hole"] == [(3, 6)]
+        log.close()
+
+
+@pytest.mark.parametrize("options", [{"compression": "lz4"}, {"encryption": True, "keyring": KEYRING}])
+def test_impossible_length_is_ignored_although_the_checksum_is_damaged_too(tmp_path, options):
+    positions = build(tmp_path, batches=5, **options)
+    for byte in (6, 8):
+        flip(segments(tmp_path)[0], positions[1] + byte)
+    log = open_log(tmp_path, **options)
+    assert check_past_damage(log, 15) == {3, 4, 5}
+    log.close()
+
+
+@pytest.mark.parametrize("other", ["header", "batch"])
+def test_bad_last_batch_is_reported_beside_other_damage(tmp_path, other):
+    positions = build(tmp_path, batches=5)
+    (path,) = segments(tmp_path)
+    last_length = path.stat().st_size - positions[-1]
+    flip(path, 20 if other == "header" else positions[1] + BATCH_HEADER)
+    flip(path, positions[-1] + BATCH_HEADER)
+    for truncated in (last_length, 0):
+        log = open_log(tmp_path)
+        assert (log.next_offset, log.truncated_bytes) == (12, truncated)
+        assert check_past_damage(log, 12) == (set() if other == "header" else {3, 4, 5})
+        log.close()
 
 
 def test_reverse_read_returns_records_after_an_undecodable_batch(tmp_path):

@@ -1,6 +1,7 @@
 """The smallest scenarios of the bugs that the matrix and the random runs have found."""
 
 import itertools
+import re
 import shutil
 from datetime import timedelta
 
@@ -21,6 +22,7 @@ from virtual_cluster.servers import (
     leader,
     log_of,
     restart,
+    segments,
     start,
     stop,
     wait_log,
@@ -49,6 +51,7 @@ from liftbridge.broker.datadir.format_version import FORMAT_FILE, read_format_ve
 from liftbridge.broker.datadir.revision import REVISION_FILE
 from liftbridge.client import NotFoundError, StatusCode, UnavailableError
 from liftbridge.core.metadata.features import FEATURE_LEVEL
+from liftbridge.log.layout import BATCH_HEADER, BATCH_MAGIC
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import TRAILER, Reason
@@ -528,3 +531,45 @@ async def test_starting_server_does_not_wait_for_a_stuck_one_to_register_it(clus
     cluster.network.heal()
     with within(DISK_SECONDS, "s3 serves clients"):
         await cluster.wait_serving("s3")
+
+
+@scenario
+@pytest.mark.parametrize("damaged", ["last", "earlier"])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_damaged_batch_length_after_a_kill_loses_nothing(cluster, role, damaged):
+    """The length of an encrypted batch reaches past the end of the file, and the manifest lacks the batch."""
+    await form_quiet(cluster)
+    await prepare(cluster, "s2", encryption=True)
+    victim = "s2" if role == "leader" else "s3"
+    cluster.kill(victim)
+    (path,) = segments(cluster, victim)
+    batches = [match.start() for match in re.finditer(re.escape(BATCH_MAGIC), path.read_bytes())]
+    flip_bit(path, batches[-1 if damaged == "last" else -3] + 6)
+    await start(cluster, victim)
+    await wait_log(victim, "the next offset is 9" if damaged == "last" else "the offsets 7 to 7 are repaired")
+    await wait_healthy(cluster)
+    for name in cluster.names:
+        assert await read_replica(name) == numbers(1, 10)
+
+
+@scenario
+@pytest.mark.parametrize("victim", ["s2", "s3"])
+async def test_replica_with_a_truncated_end_still_waits_after_a_second_restart(cluster, victim):
+    """The first recovery removes the damaged batch, so the files no longer show that the log was longer."""
+    await form_quiet(cluster)
+    await prepare(cluster, "s2")
+    await stop(cluster, "s1")
+    async with cluster.client("s2") as client:
+        await publish(client, [11])
+    cluster.kill("s2", "s3")
+    (path,) = segments(cluster, victim)
+    flip_bit(path, path.read_bytes().rindex(BATCH_MAGIC) + BATCH_HEADER)
+    await start(cluster, "s1", victim)
+    await wait_log(victim, "the next offset is 10")
+    await trio.sleep(10)
+    cluster.kill(victim)
+    await start(cluster, victim)
+    await trio.sleep(10)
+    await start(cluster, "s3" if victim == "s2" else "s2")
+    await wait_healthy(cluster)
+    assert await read_all(cluster) == numbers(1, 11)

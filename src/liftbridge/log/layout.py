@@ -212,6 +212,24 @@ def check_checksum(data: bytes) -> None:
         raise LogFormatError("its checksum does not match")
 
 
+def damaged_batch_length(header: BatchHeader, data: bytes) -> int:
+    """Return the length of a damaged batch. `data` is the batch as its header states it, and four more bytes.
+
+    The checksum does not cover the length. If it matches up to a magic number before the stated end, the
+    length is damaged and the batch ends there.
+    """
+    crc = 0
+    checked = _CRC_FROM
+    length = data.find(BATCH_MAGIC, BATCH_HEADER)
+    while length >= 0:
+        crc = crc32c(data[checked:length], crc)
+        if crc == header.crc:
+            return length
+        checked = length
+        length = data.find(BATCH_MAGIC, length + 1)
+    return header.length
+
+
 def check_batch_header(header: BatchHeader) -> None:
     """Check that the fields of a header are consistent. Raises LogFormatError."""
     body = header.length - BATCH_HEADER

@@ -68,7 +68,7 @@ class ManifestEntry(NamedTuple):
         synced: the same, but only as far as they were on disk. It replaces `committed` after a power failure.
         timestamp: no committed batch has a later timestamp (ns).
         start: the first offset. Only retention, a purge or a reset of the log changes it.
-        trusted: false if an earlier entry may have promised more, because the manifest was damaged.
+        trusted: false if the log may have been longer, because the manifest or the last batch was damaged.
         epochs: the leader epochs of the committed offsets; empty if they are unknown.
         accepted: the lost offsets that an operator has agreed to give up, until the cluster has done that.
     """

@@ -144,6 +144,7 @@ def recover(
     power_lost: bool = False,
     deep: bool = False,
     store_promise: Callable[[], None] = lambda: None,
+    before_truncation: Callable[[], None] | None = None,
 ) -> RecoveredLog:
     """Recover the log in a directory. Blocks.
 
@@ -154,6 +155,7 @@ def recover(
         power_lost: a power failure may have destroyed unsynced data since the log was open.
         deep: also scan segments that have a valid index file, in order to find all damage.
         store_promise: makes `promised` durable. It is called before files below its start are deleted.
+        before_truncation: called before data is truncated, which leaves no evidence in the files.
 
     Raises LogIdentityMismatchError if the files belong to another stream; LogDamagedError if two files have
     the same offsets, or if a newer version has written them; LogError if a key is missing; OSError.
@@ -162,6 +164,7 @@ def recover(
     indexed = dict[int, SegmentSummary]()
     while True:
         recovery = _LogRecovery(directory, stream_id, partition, codecs, deep, store_promise)
+        recovery.before_truncation = before_truncation
         recovery.truncated_bytes = cut
         recovery.indexed = indexed
         found = recovery.run(promised or ManifestEntry(), replicated, create=create, power_lost=power_lost)
@@ -220,6 +223,7 @@ class _LogRecovery:
         self.deep = deep
         self.replicated = False
         self.store_promise = store_promise
+        self.before_truncation: Callable[[], None] | None = None
         self.directory = directory
         self.stream_id = stream_id
         self.partition = partition
@@ -334,11 +338,11 @@ class _LogRecovery:
         for path in reversed(later):
             if not path.exists():  # it was empty and was deleted
                 continue
-            self.truncated_bytes += path.stat().st_size
+            self._announce_truncation(path.stat().st_size)
             self._remove(path)
             sync_directory(self.directory)  # the newest first, so that a crash leaves no gap
         if first.position:
-            self.truncated_bytes += first.path.stat().st_size - first.position
+            self._announce_truncation(first.path.stat().st_size - first.position)
             self._trim(first.path, first.position)
         return True
 
@@ -410,7 +414,7 @@ class _LogRecovery:
             return False
         if self._summary(path) is not None:
             return False  # its index proves that it was once complete
-        self.truncated_bytes += size
+        self._announce_truncation(size)
         return True
 
     def _read_header(self, path: Path) -> SegmentHeader | None:
@@ -582,7 +586,7 @@ class _LogRecovery:
         # truncated offsets as lost.
         index_path(segment.path).unlink(missing_ok=True)
         sync_directory(self.directory)
-        self.truncated_bytes += size - position
+        self._announce_truncation(size - position)
         # If `next_offset` is inside a batch, the whole batch is cut off, so its earlier offsets are lost.
         truncate_segment(segment.path, position, next_offset, lost=lost or start < next_offset)
         cut, size, _ = self._open(segment.path, os.O_RDONLY)
@@ -616,12 +620,21 @@ class _LogRecovery:
         if must_seal or (segment.end < size and find_batch(segment, segment.end, size) >= 0):
             self._seal_last(segment, size, reason, summary, good)
             return None
-        if segment.end < size:
-            if not is_zero(segment, size):
-                self.truncated_bytes += size - segment.end
-            os.ftruncate(segment.fileno(), segment.end)
+        self._truncate_tail(segment, size)
         sync_data(segment.fileno())
         return segment
+
+    def _truncate_tail(self, segment: LogSegment, size: int) -> None:
+        """Remove what follows the last valid batch: an incomplete write, or preallocated zeros."""
+        if segment.end < size:
+            if not is_zero(segment, size):
+                self._announce_truncation(size - segment.end)
+            os.ftruncate(segment.fileno(), segment.end)
+
+    def _announce_truncation(self, length: int) -> None:
+        if length and self.before_truncation is not None:
+            self.before_truncation()
+        self.truncated_bytes += length
 
     def _after_checkpoint(self, segment: LogSegment, summary: SegmentSummary) -> LogSegment | None:
         """Return a copy of the segment with its index file loaded, or None if the index is invalid."""
@@ -648,6 +661,7 @@ class _LogRecovery:
         synced_end, synced_offset = (summary.end, summary.next_offset) if summary is not None else (0, 0)
         found = self._scan_through(segment, size) or reason
         reason = found or "the file is shorter than it was"
+        readable_end = segment.next_offset
         if segment.next_offset < synced_offset:
             add_final_hole(segment, synced_offset, max(size, segment.end), reason)
         if segment.next_offset < self.synced_offset:
@@ -656,10 +670,12 @@ class _LogRecovery:
             add_final_hole(segment, segment.end_offset, max(size, segment.end), reason)
         if segment.next_offset == segment.base_offset and segment.end == SEGMENT_HEADER_BYTES:
             # No header, no batch, and no evidence of any: the power failed while the file was being created.
-            self.truncated_bytes += size
+            self._announce_truncation(size)
             self._remove(segment.path)
             self.damage = [each for each in self.damage if each.path != segment.path]
             return
+        if segment.next_offset == readable_end:  # no hole accounts for the tail
+            self._truncate_tail(segment, size)
         sync_data(segment.fileno())
         self._record_holes(segment)
         self.sealed.append(self._sealed(segment, good))

@@ -349,7 +349,10 @@ class SegmentScan:
             layout.check_batch_header(header)
         except LogFormatError:
             return 1
-        return header.length if header.base_offset == self._expected() else 1
+        if header.base_offset != self._expected():
+            return 1
+        data = self.file.at(self.position, header.length + len(BATCH_MAGIC))
+        return layout.damaged_batch_length(header, data)
 
     def _tail(self, problem: str, expected: int) -> Iterator[InspectionFinding]:
         """Classify invalid bytes at the end of the file as an incomplete write or as damage."""

@@ -104,6 +104,7 @@ def intact_messages(log: Path) -> set[Message]:
         for match in re.finditer(re.escape(layout.BATCH_MAGIC), content):
             with suppress(layout.LogFormatError):
                 header = layout.parse_batch_header(content[match.start() :][: layout.BATCH_HEADER])
+                layout.check_batch_header(header)  # the checksum does not cover the length
                 layout.check_checksum(batch := content[match.start() :][: header.length])
                 records = layout.parse_records(header, batch[layout.BATCH_HEADER :])
                 found.update(Message(record.offset, record.value) for record in records)

@@ -5,6 +5,7 @@ Clients would notice such a truncation only if the other replicas were lost at t
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -12,22 +13,33 @@ from pathlib import Path
 
 from chaos.history import History
 
-from liftbridge.log.layout import HEADER_BLOCK, LogFormatError, check_checksum, parse_batch_header
+from liftbridge.log.layout import (
+    BATCH_HEADER,
+    BATCH_MAGIC,
+    HEADER_BLOCK,
+    LogFormatError,
+    check_checksum,
+    parse_batch_header,
+)
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.world import world
 
 Batch = tuple[int, int]  # the first offset and the leader epoch, which identify a batch on all replicas
 
 
-def _batches(data: bytes) -> Iterator[Batch]:
-    """Yield the batches with messages at the start of `data`, as far as they are intact."""
-    with suppress(LogFormatError):
-        while True:
-            header = parse_batch_header(data)
-            check_checksum(data[: header.length])
-            if not header.control:
-                yield header.base_offset, header.epoch
-            data = data[header.length :]
+def _batches(data: bytes, *, past_damage: bool = True) -> Iterator[Batch]:
+    """Yield the intact batches with messages in `data`. Without `past_damage`, stop at the first bad one."""
+    end = 0
+    for match in re.finditer(re.escape(BATCH_MAGIC), data):
+        if (start := match.start()) > end and not past_damage:
+            return
+        with suppress(LogFormatError):
+            header = parse_batch_header(data[start : start + BATCH_HEADER])
+            check_checksum(batch := data[start : start + header.length])
+            if len(batch) == header.length:  # the checksum does not cover the length
+                end = start + header.length
+                if not header.control:
+                    yield header.base_offset, header.epoch
 
 
 class TruncationWatch:
@@ -41,7 +53,9 @@ class TruncationWatch:
             disk.before_truncation = partial(self._note, name)
 
     def _note(self, name: str, path: Path, length: int) -> None:
-        for offset, epoch in _batches(path.read_bytes()[length:]) if path.match(self._segments) else ():
+        removed = path.read_bytes()[length:] if path.match(self._segments) else b""
+        # A power failure can leave intact batches after a damaged one, and recovery must remove those.
+        for offset, epoch in _batches(removed, past_damage=self._cluster.machines[name].boots == 1):
             if offset <= self._history.newest:
                 self._removed[offset, epoch] = f"{name} at {world.now():.3f} s"
 

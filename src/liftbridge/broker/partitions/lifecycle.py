@@ -157,6 +157,13 @@ class ReplicaLifecycle:
             partition.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
             return False
         partition.was_opened = True
+        if replica_log.log.truncated_bytes:
+            logger.warning(
+                "%s: recovery removed %d unfinished, damaged or outdated bytes; the next offset is %d",
+                partition,
+                replica_log.log.truncated_bytes,
+                replica_log.log.next_offset,
+            )
         if partition.is_named_leader and replica_log.verdict.duty is Duty.STEP_DOWN:
             reason = "the end of its log is damaged, so its leader epoch has to end"
             partition.take_offline(

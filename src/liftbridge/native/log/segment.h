@@ -385,8 +385,33 @@ static int collect_reverse(window *w, uint64_t position, uint64_t stop, int64_t 
 /* Whether the 80 bytes at p are a consistent header for a batch of `length` bytes. */
 static int header_agrees(const uint8_t *p, uint32_t length)
 {
+    uint64_t body = length - BATCH_HEADER, raw_length = load_u32(p + 76);
     return load_u16(p + 14) == BATCH_VERSION &&
-           (load_u32(p + 76) == length - BATCH_HEADER || load_u16(p + 12) & BATCH_CODED);
+           (load_u16(p + 12) & BATCH_CODED ? body <= raw_length + CODED_SLACK : body == raw_length);
+}
+
+/*
+ * Returns the length of the damaged batch at `start`, whose header says `stated`. Sets w->error if it cannot be read.
+ *
+ * The checksum does not cover the length, and `header_agrees` only bounds that of a compressed or encrypted batch. If
+ * the checksum matches up to a magic number before the stated end, the length is damaged and the batch ends there.
+ */
+static uint32_t damaged_batch_length(window *w, uint64_t start, uint32_t stated)
+{
+    size_t size = w->end - start < stated + 4 ? w->end - start : stated + 4; /* includes the next magic number */
+    const uint8_t *p = window_at(w, start, size);
+    uint32_t crc = 0, checked = 12;
+    if (p == NULL)
+        return stated;
+    for (uint32_t length = BATCH_HEADER; length + 4 <= size; length++) {
+        if (load_u32(p + length) != BATCH_MAGIC)
+            continue;
+        crc = crc32c_any(crc, p + checked, length - checked);
+        checked = length;
+        if (crc == load_u32(p + 8))
+            return length;
+    }
+    return stated;
 }
 
 /*
@@ -401,7 +426,7 @@ static uint64_t find_batch_from(window *w, uint64_t start, int64_t next_offset)
     static const uint32_t magic = BATCH_MAGIC;
     batch_info info;
     uint64_t position = start;
-    while (position < w->end && w->end - position >= BATCH_HEADER) {
+    while (!w->error && position < w->end && w->end - position >= BATCH_HEADER) {
         const uint8_t *p = window_at(w, position, BATCH_HEADER);
         if (p == NULL)
             return UINT64_MAX;
@@ -415,7 +440,6 @@ static uint64_t find_batch_from(window *w, uint64_t start, int64_t next_offset)
         uint32_t length = batch_length(hit);
         int plausible = length && header_agrees(hit, length);
         int64_t offset = (int64_t)load_u64(hit + 16);
-        uint64_t skip = position == start && plausible && offset == next_offset ? length : 1;
         /* Check the header first, because a payload may contain many magic numbers. */
         if (plausible && length <= w->end - position && offset >= next_offset) {
             if (window_batch(w, position, &info) != NULL)
@@ -424,7 +448,8 @@ static uint64_t find_batch_from(window *w, uint64_t start, int64_t next_offset)
                 return UINT64_MAX;
             w->reason = NULL;
         }
-        position += skip;
+        int is_damaged_batch = position == start && plausible && offset == next_offset;
+        position += is_damaged_batch ? damaged_batch_length(w, start, length) : 1;
     }
     return UINT64_MAX;
 }

@@ -262,7 +262,8 @@ class ReplicaLog(ReplicaProgress):
         if log is None:
             return verdict_on(LogCondition.UNUSABLE, self.metadata, broker, 0)
         entry = log.promised
-        condition = condition_of(log, trusted=entry.trusted, torn=self._is_torn, accepted=entry.accepted)
+        trusted = entry.trusted or self._is_torn  # see `_mark_torn`
+        condition = condition_of(log, trusted=trusted, torn=self._is_torn, accepted=entry.accepted)
         return verdict_on(condition, self.metadata, broker, log.last_epoch)
 
     @property
@@ -282,6 +283,9 @@ class ReplicaLog(ReplicaProgress):
 
     async def open_log(self, keyring: MasterKeyring | None, *, create: bool, power_lost: bool) -> None:
         """Open the log, in a thread. Raises the errors of `Log.open`."""
+        replicated = len(self.metadata.replicas) > 1
+        # The cluster is told of a power failure, and a process that reopens a log knows what was committed.
+        is_truncation_suspect = replicated and not power_lost and self._last_bounds is None
         self._log = await trio.to_thread.run_sync(
             partial(
                 Log.open,
@@ -290,10 +294,11 @@ class ReplicaLog(ReplicaProgress):
                 partition=self.metadata.id,
                 options=self.settings.log,
                 keyring=keyring,
-                replicated=len(self.metadata.replicas) > 1,
+                replicated=replicated,
                 create=create,
                 power_lost=power_lost,
                 shared=self.services.log_resources,
+                before_truncation=self._mark_torn if is_truncation_suspect else None,
             )
         )
         self._log.configure(self.settings.log)  # the settings may have changed in the meantime
@@ -302,9 +307,19 @@ class ReplicaLog(ReplicaProgress):
         known = max(self.high_watermark + 1, self._log.promised.committed)
         self.high_watermark = min(known, self._log.next_offset) - 1
         self.recorded = None
-        if self._last_bounds is None:  # otherwise this process knows how far the log was committed
-            self._is_torn = self._log.truncated_bytes > 0 and not power_lost
         self.hide_removed()
+
+    def _mark_torn(self) -> None:
+        """Record that recovery is about to remove a batch that may be committed. Blocks. Raises OSError.
+
+        Only this process knows why the entry is untrusted. The next one treats it like a lost entry.
+        """
+        manifest = self.services.log_resources.manifest
+        key = (self.stream.stream_id, self.metadata.id)
+        if (entry := manifest.get(key)) is not None and entry.trusted:
+            self._is_torn = True
+            manifest.put(key, entry._replace(trusted=False))
+        manifest.flush_before_deletion()
 
     def record_commit(self, *, is_complete: bool) -> None:
         """Update the log's entry in the manifest. `is_complete` means that it has every committed message."""
@@ -314,7 +329,7 @@ class ReplicaLog(ReplicaProgress):
         trusted = is_complete or self._log.promised.trusted
         self._is_torn = self._is_torn and not is_complete
         again = self._log.record_commit(self.high_watermark + 1, trusted=trusted)
-        self.recorded = None if again or self._is_torn or not trusted else self.high_watermark
+        self.recorded = None if again or not trusted else self.high_watermark
 
     def _segment_full(self) -> None:
         if self.on_segment_full is not None:
