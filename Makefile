@@ -72,8 +72,9 @@ $(VENV)/.built: $(VENV)/.made $(SOURCES)
 	$(PIP) install --editable .
 	touch $@
 
+# The tests import few of these packages' modules, and compiling all of them would take most of the time.
 $(VENV)/.test: $(VENV)/.built
-	$(PIP) install --quiet --group test --group proto
+	$(PIP) install --quiet --no-compile --group test --group proto
 	touch $@
 
 $(VENV)/.check: $(VENV)/.built

@@ -192,6 +192,7 @@ def test_fixture_works_with_xdist(report):
     assert " 14 passed in " in report, report
 
 
+@pytest.mark.slow
 def test_failed_server_start_is_reported_with_its_reason(tmp_path):
     conftest = CONFTEST.format({"no.such.key": 1})
     words = write_project(tmp_path, conftest=conftest, test_it="def test_settings(liftbridge): pass")

@@ -206,7 +206,6 @@ BUGS = {
         servers=3,
     ),
 }
-QUICK = ("queue-on-commit", "compaction", "append")
 
 
 def failures(cluster, task):
@@ -219,9 +218,7 @@ async def reported():
     return [each.reason for broker in brokers for each in broker.problems if each.cause == "task_failed"]
 
 
-@pytest.mark.parametrize(
-    "kind", [each if each in QUICK else pytest.param(each, marks=pytest.mark.slow) for each in BUGS]
-)
+@pytest.mark.parametrize("kind", BUGS)
 @scenario
 async def test_bug_in_a_task_spares_other_streams(cluster, kind):
     bug = BUGS[kind]
