@@ -7,6 +7,7 @@ import random
 
 import pytest
 from harness import run_command
+from keyed_helpers import KEYRING
 from log_helpers import (
     SEGMENT_HEADER,
     STREAM,
@@ -29,8 +30,8 @@ LIMITS = {"segment_max_bytes": 1500}
 RECORDS = 60
 
 
-def build(directory, *, close=True):
-    log = open_log(directory, **LIMITS)
+def build(directory, *, close=True, **options):
+    log = open_log(directory, **LIMITS, **options)
     for n in range(0, RECORDS, 3):
         log.writer.append(numbered(n, 3))
     log.writer.sync()
@@ -83,6 +84,17 @@ def test_repair_keeps_intact_records_and_skips_lost_ones(scratch, seed):
     log = open_log(scratch, **LIMITS)
     assert log.writer.append(numbered(end, 3)) == end
     assert numbers(read_all(log)) == [*kept, end, end + 1, end + 2]
+    log.close()
+
+
+def test_repair_without_the_master_key_rewrites_only_the_damaged_segment(tmp_path):
+    options = {"encryption": True, "keyring": KEYRING}
+    build(tmp_path, **options)
+    spoil(first := segments(tmp_path)[0], SEGMENT_HEADER + 100)
+    (repaired,) = accept(tmp_path)
+    assert [(each.path, each.first_offset, each.next_offset) for each in repaired.damage] == [(first, 0, 3)]
+    log = open_log(tmp_path, **LIMITS, **options)
+    assert numbers(read_all(log)) == list(range(3, RECORDS))
     log.close()
 
 

@@ -71,6 +71,7 @@ from liftbridge.log.segments import (
     PreviousBatchInfo,
     SealedSegment,
     detached,
+    has_data_key,
     has_valid_header,
     is_zero,
     mark_truncated,
@@ -114,7 +115,7 @@ class RecoveredLog:
 
     Attributes:
         active: the active segment, open for writing.
-        truncated_bytes: how many bytes of an unfinished last write were removed.
+        truncated_bytes: how many unfinished, damaged or outdated bytes were removed.
         damage: all damage that was found, in the order of the offsets.
         promised: the log's entry in the manifest, with what an earlier release has noted. Its start is
             unknown only if the log begins with a doubtful hole (`promise.py`).
@@ -155,7 +156,7 @@ def recover(
         power_lost: a power failure may have destroyed unsynced data since the log was open.
         deep: also scan segments that have a valid index file, in order to find all damage.
         store_promise: makes `promised` durable. It is called before files below its start are deleted.
-        before_truncation: called before data is truncated, which leaves no evidence in the files.
+        before_truncation: lets the caller record each truncation first. An exception prevents it.
 
     Raises LogIdentityMismatchError if the files belong to another stream; LogDamagedError if two files have
     the same offsets, or if a newer version has written them; LogError if a key is missing; OSError.
@@ -454,7 +455,7 @@ class _LogRecovery:
 
         The key has its own sector, so a power failure can lose it and leave the rest of the header intact.
         """
-        if segment.attributes & ENCRYPTED and not (segment.codec is not None and segment.codec.encrypted):
+        if segment.attributes & ENCRYPTED and not has_data_key(segment):
             self._record_bad_header(segment)
             return False
         return True

@@ -29,6 +29,7 @@ from liftbridge._log import (
     truncation_boundary,
 )
 from liftbridge.log.batch_codec import ENCRYPTED
+from liftbridge.log.encryption_keys import DamagedKeyError, key_of
 from liftbridge.log.files import (
     FILE_MODE,
     READ_CHUNK_BYTES,
@@ -219,8 +220,17 @@ def has_valid_header(segment: LogSegment) -> bool:
     block = segment.read(0, SEGMENT_HEADER_BYTES)
     if SegmentHeader.decode(block) is None:
         return False
-    encrypted = segment.codec is not None and segment.codec.encrypted
-    return encrypted or not block[KEY_SLOTS:].strip(b"\0")
+    return has_data_key(segment) or not block[KEY_SLOTS:].strip(b"\0")
+
+
+def has_data_key(segment: LogSegment) -> bool:
+    """Return whether a segment has an intact data key. Raises OSError and LogError."""
+    if segment.codec is not None:
+        return segment.codec.encrypted
+    try:  # a tool without master keys can still verify the checksum of the wrapped key
+        return key_of(segment.read(0, SEGMENT_HEADER_BYTES), segment.path) is not None
+    except DamagedKeyError:
+        return False
 
 
 def key_slots(segment: LogSegment) -> bytes:
