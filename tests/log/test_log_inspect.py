@@ -597,7 +597,7 @@ def test_length_in_a_header_is_checked_before_allocation(tmp_path):
     path.write_bytes(head.ljust(500, b"\1"))
     read = []
     with BufferedFile(path, read.append) as file:
-        with pytest.raises(LogFormatError, match="ends inside"):
+        with pytest.raises(LogFormatError, match="past the end of the file"):
             file.batch(0)
     assert sum(read) == 500
 

@@ -36,7 +36,9 @@ from liftbridge.log.layout import (
 )
 
 READ_AHEAD = 1024 * 1024
-ADVICE_RESTORE = "restore the file from a copy or another replica; until then only these messages are missing"
+ADVICE_RESTORE = (
+    "restore the file from a copy, unless another replica has these messages; the server then copies them"
+)
 ADVICE_NOTHING = "nothing: the next start of the server corrects this"
 ADVICE_REBUILD = "stop the server and delete this index file; the next start rebuilds it"
 
@@ -147,7 +149,7 @@ class BufferedFile:
         header = layout.parse_batch_header(self.at(position, BATCH_HEADER))
         data = b"" if header.length > self.size - position else self.at(position, header.length)
         if len(data) < header.length:
-            raise LogFormatError("the file ends inside the batch")
+            raise LogFormatError("the batch's stated length reaches past the end of the file")
         layout.check_checksum(data)
         layout.check_batch_header(header)
         return header, data[BATCH_HEADER:]
@@ -379,7 +381,7 @@ class SegmentScan:
         else:
             self.totals.tail_bytes += self.file.size - start
             if not self.may_be_growing:
-                text = f"the last write was not finished ({problem}); this is normal after a crash"
+                text = f"the last batch is unfinished, as is normal after a crash, or damaged ({problem})"
                 yield InspectionFinding(
                     "torn-tail",
                     False,

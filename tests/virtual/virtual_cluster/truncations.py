@@ -54,7 +54,7 @@ class TruncationWatch:
 
     def _note(self, name: str, path: Path, length: int) -> None:
         removed = path.read_bytes()[length:] if path.match(self._segments) else b""
-        # A power failure can leave intact batches after a damaged one, and recovery must remove those.
+        # Once a machine has lost power, recovery may have to remove intact batches after a damaged one.
         for offset, epoch in _batches(removed, past_damage=self._cluster.machines[name].boots == 1):
             if offset <= self._history.newest:
                 self._removed[offset, epoch] = f"{name} at {world.now():.3f} s"

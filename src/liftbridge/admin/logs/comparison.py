@@ -18,8 +18,6 @@ from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectionFinding
 from liftbridge.log.layout import ParsedLogRecord
 
-# Matches the damaged offset range in the server's DATA_LOSS error.
-
 
 class OffsetRanges:
     """A set of offsets, stored as ascending inclusive ranges."""

@@ -33,7 +33,7 @@ class LogCondition(Enum):
 
     INTACT_END = "the log ends as the manifest says, or later; it may have holes elsewhere"
     DAMAGED_END = "the end is damaged, so the messages of the last second may be missing without a trace"
-    UNRECORDED = "the manifest was lost, so any number of messages may be missing without a trace"
+    UNRECORDED = "its entry is untrusted, so any number of messages may be missing without a trace"
     UNUSABLE = "the log cannot be opened, or both its files and its entry in the manifest are gone"
 
 
@@ -101,7 +101,7 @@ def condition_of(log: LogView, *, trusted: bool, torn: bool, accepted: OffsetRan
     """Return the condition of an open log.
 
     Arguments:
-        trusted: whether its entry in the manifest is known to be the latest one.
+        trusted: false if the manifest was damaged, or an earlier process truncated the log's last batch.
         torn: whether its last batch was unreadable although no power failure explains that.
         accepted: the lost offsets that an operator has agreed to give up.
     """

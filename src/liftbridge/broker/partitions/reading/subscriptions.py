@@ -426,7 +426,7 @@ async def read_log(partition: PartitionReplica, offset: int, read: Callable[[], 
         except CorruptBatchError as error:  # noqa: PERF203 (retried after a repair)
             damaged = offset if error.first_offset < 0 else error.first_offset
             if not await partition.repaired(damaged, "reader"):
-                raise unreadable_error(partition, f"at offset {offset}", error) from error
+                raise unreadable_error(partition, f"at offset {damaged}", error) from error
         except (OSError, LogError) as error:
             raise unreadable_error(partition, f"at offset {offset}", error) from error
 

@@ -262,7 +262,7 @@ class ReplicaLog(ReplicaProgress):
         if log is None:
             return verdict_on(LogCondition.UNUSABLE, self.metadata, broker, 0)
         entry = log.promised
-        trusted = entry.trusted or self._is_torn  # see `_mark_torn`
+        trusted = entry.trusted or self._is_torn  # after `_mark_torn`, only the end is in doubt
         condition = condition_of(log, trusted=trusted, torn=self._is_torn, accepted=entry.accepted)
         return verdict_on(condition, self.metadata, broker, log.last_epoch)
 
@@ -310,7 +310,7 @@ class ReplicaLog(ReplicaProgress):
         self.hide_removed()
 
     def _mark_torn(self) -> None:
-        """Record that recovery is about to remove a batch that may be committed. Blocks. Raises OSError.
+        """Record that recovery is about to remove what may be a committed batch. Blocks. Raises OSError.
 
         Only this process knows why the entry is untrusted. The next one treats it like a lost entry.
         """
@@ -327,8 +327,8 @@ class ReplicaLog(ReplicaProgress):
             self.recorded = self.high_watermark
             return
         trusted = is_complete or self._log.promised.trusted
-        self._is_torn = self._is_torn and not is_complete
         again = self._log.record_commit(self.high_watermark + 1, trusted=trusted)
+        self._is_torn = self._is_torn and not self._log.promised.trusted
         self.recorded = None if again or not trusted else self.high_watermark
 
     def _segment_full(self) -> None:
@@ -393,6 +393,7 @@ class ReplicaLog(ReplicaProgress):
         """Carry over the offsets and message times from the `ReplicaLog` that this one replaces."""
         self.received = before.received
         self._last_bounds = before.bounds
+        self._is_torn = before._is_torn
 
     def release(self) -> None:
         """Release the log of a paused partition. Its offsets stay available."""
