@@ -30,7 +30,7 @@ from virtual_cluster.steps import STREAM, wait_healthy
 from virtual_cluster.workers import QUEUE, wait_figures, worker_at
 from virtual_cluster.workload import Workload, server_settings
 
-from liftbridge.client import StatusCode
+from liftbridge.client import StatusCode, UnavailableError
 from liftbridge.proto import api_pb2
 
 CURSORS = {"cursors.stream.partitions": 1}
@@ -191,3 +191,19 @@ async def test_any_server_may_die_after_rolling_restarts(cluster):
             await start(cluster, name)
         tasks.cancel_scope.cancel()
     await workload.finish()
+
+
+@scenario
+async def test_checkpoint_reports_an_outage_while_the_positions_have_no_usable_leader(cluster):
+    await form_with_jobs(cluster, 1)
+    await choose_leader(cluster, "s1", "__cursors")
+    await stop(cluster, "s2")  # so that no majority can replace s1
+    async with (
+        cluster.client("s1") as client,
+        client.consumer("g", streams=[STREAM], start="earliest", auto_checkpoint=False) as consumer,
+    ):
+        await consumer.batch()
+        cluster.disks["s1"].fail()
+        with pytest.raises(UnavailableError, match="not partition leader") as outage:
+            await consumer.checkpoint()
+        assert outage.value.code is StatusCode.FAILED_PRECONDITION

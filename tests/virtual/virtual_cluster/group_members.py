@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from liftbridge.client import Consumer, RpcError, StatusCode
+from liftbridge.client import Consumer, DeadlineExceededError, RpcError, StatusCode, UnavailableError
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.reasons import Reason
 from virtual_cluster.balancer import open_balanced_call
@@ -179,7 +179,8 @@ class CommittingMember(PythonMember):
         try:
             await consumer.checkpoint()
         except RpcError as error:
-            if error.code not in (StatusCode.ABORTED, *OUTAGE):
+            is_outage = isinstance(error, (UnavailableError, DeadlineExceededError))
+            if not is_outage and error.code is not StatusCode.ABORTED:
                 raise
             world.log(f"cannot commit: {error}", self.name)
 

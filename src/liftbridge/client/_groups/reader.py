@@ -31,6 +31,7 @@ from liftbridge.client.errors import (
     Reason,
     RpcError,
     StreamDeletedError,
+    UnavailableError,
 )
 from liftbridge.client.values import StartPosition, StopPosition
 from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
@@ -92,6 +93,11 @@ class PartitionReader:
                 )
             except StreamDeletedError:
                 owned.revoke()  # its cursors are gone, and a recreated stream is read from the start
+            except RpcError as error:
+                if error.reason != Reason.NOT_LEADER:
+                    raise
+                # No server took over before the timeout, which for the program is an outage like any other.
+                raise error.reworded(UnavailableError, may_have_run=error.cut_off) from error
             position.stored = handled
 
     async def read(self, owned: OwnedPartition) -> None:
