@@ -164,8 +164,9 @@ def recover(
     cut = 0
     indexed = dict[int, SegmentSummary]()
     while True:
-        recovery = _LogRecovery(directory, stream_id, partition, codecs, deep, store_promise)
-        recovery.before_truncation = before_truncation
+        recovery = _LogRecovery(
+            directory, stream_id, partition, codecs, deep, store_promise, before_truncation
+        )
         recovery.truncated_bytes = cut
         recovery.indexed = indexed
         found = recovery.run(promised or ManifestEntry(), replicated, create=create, power_lost=power_lost)
@@ -220,11 +221,12 @@ class _LogRecovery:
         codecs: CodecFactory,
         deep: bool,
         store_promise: Callable[[], None],
+        before_truncation: Callable[[], None] | None,
     ) -> None:
         self.deep = deep
         self.replicated = False
         self.store_promise = store_promise
-        self.before_truncation: Callable[[], None] | None = None
+        self.before_truncation = before_truncation
         self.directory = directory
         self.stream_id = stream_id
         self.partition = partition
@@ -633,6 +635,7 @@ class _LogRecovery:
             os.ftruncate(segment.fileno(), segment.end)
 
     def _announce_truncation(self, length: int) -> None:
+        """Notify the caller and count the bytes. This must precede their removal."""
         if length and self.before_truncation is not None:
             self.before_truncation()
         self.truncated_bytes += length

@@ -390,7 +390,7 @@ class ReplicaLog(ReplicaProgress):
             await trio.to_thread.run_sync(self._log.close)
 
     def continue_after(self, before: ReplicaLog) -> None:
-        """Carry over the offsets and message times from the `ReplicaLog` that this one replaces."""
+        """Keep the offsets, message times and torn state of the `ReplicaLog` that this one replaces."""
         self.received = before.received
         self._last_bounds = before.bounds
         self._is_torn = before._is_torn
