@@ -870,14 +870,16 @@ class JoinConsumerGroupResponse(_message.Message):
     def __init__(self, coordinator: _Optional[str] = ..., epoch: _Optional[int] = ..., consumerTimeout: _Optional[int] = ..., coordinatorTimeout: _Optional[int] = ..., cooperative: bool = ...) -> None: ...
 
 class LeaveConsumerGroupRequest(_message.Message):
-    __slots__ = ("groupId", "consumerId", "instance")
+    __slots__ = ("groupId", "consumerId", "instance", "cause")
     GROUPID_FIELD_NUMBER: _ClassVar[int]
     CONSUMERID_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
     groupId: str
     consumerId: str
     instance: str
-    def __init__(self, groupId: _Optional[str] = ..., consumerId: _Optional[str] = ..., instance: _Optional[str] = ...) -> None: ...
+    cause: str
+    def __init__(self, groupId: _Optional[str] = ..., consumerId: _Optional[str] = ..., instance: _Optional[str] = ..., cause: _Optional[str] = ...) -> None: ...
 
 class LeaveConsumerGroupResponse(_message.Message):
     __slots__ = ()
@@ -920,18 +922,20 @@ class PartitionAssignment(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class FetchConsumerGroupAssignmentsResponse(_message.Message):
-    __slots__ = ("epoch", "assignments", "revoked", "allCooperative", "incomplete")
+    __slots__ = ("epoch", "assignments", "revoked", "allCooperative", "incomplete", "startsStored")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_FIELD_NUMBER: _ClassVar[int]
     ALLCOOPERATIVE_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    STARTSSTORED_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     assignments: _containers.RepeatedCompositeFieldContainer[PartitionAssignment]
     revoked: _containers.RepeatedCompositeFieldContainer[PartitionAssignment]
     allCooperative: bool
     incomplete: bool
-    def __init__(self, epoch: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., allCooperative: bool = ..., incomplete: bool = ...) -> None: ...
+    startsStored: bool
+    def __init__(self, epoch: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., allCooperative: bool = ..., incomplete: bool = ..., startsStored: bool = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
     __slots__ = ("open", "commit", "starts")
