@@ -139,6 +139,7 @@ class ConsumerGroupManager:
         instance: str = "",
         replace: bool = False,
         handover_timeout_ms: int = 0,
+        work_timeout_ms: int = 0,
     ) -> ConsumerGroupRecord:
         """Add a consumer to a group, which is created if necessary. Returns the group.
 
@@ -146,6 +147,7 @@ class ConsumerGroupManager:
             instance: distinguishes this process from others with the same consumer id.
             replace: whether to replace an existing member with the same consumer id.
             handover_timeout_ms: makes the member cooperative, unless an upgrade is unfinished.
+            work_timeout_ms: how much longer than the consumer timeout a silent member keeps its partitions.
 
         Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
@@ -190,8 +192,8 @@ class ConsumerGroupManager:
                     raise
         return self._group(group_id)
 
-    async def leave(self, group_id: str, consumer_id: str, instance: str = "") -> None:
-        """Remove a consumer from its group.
+    async def leave(self, group_id: str, consumer_id: str, instance: str = "", cause: str = "") -> None:
+        """Remove a consumer from its group. `cause` says why it gives up, unless it ends normally.
 
         Raises MetadataError: INVALID_ARGUMENT, NOT_FOUND, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
