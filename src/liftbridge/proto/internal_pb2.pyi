@@ -34,6 +34,9 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LEAVE_GROUP: _ClassVar[OperationKind]
     CHANGE_GROUP_COORDINATOR: _ClassVar[OperationKind]
     RELEASE_PARTITIONS: _ClassVar[OperationKind]
+    CHANGE_MEMBERS: _ClassVar[OperationKind]
+    SKIP_MESSAGE: _ClassVar[OperationKind]
+    CLEAR_SKIPS: _ClassVar[OperationKind]
     REGISTER_BROKER: _ClassVar[OperationKind]
     FENCE_BROKER: _ClassVar[OperationKind]
     UNFENCE_BROKER: _ClassVar[OperationKind]
@@ -69,6 +72,9 @@ JOIN_GROUP: OperationKind
 LEAVE_GROUP: OperationKind
 CHANGE_GROUP_COORDINATOR: OperationKind
 RELEASE_PARTITIONS: OperationKind
+CHANGE_MEMBERS: OperationKind
+SKIP_MESSAGE: OperationKind
+CLEAR_SKIPS: OperationKind
 REGISTER_BROKER: OperationKind
 FENCE_BROKER: OperationKind
 UNFENCE_BROKER: OperationKind
@@ -337,7 +343,7 @@ class GiveUpOffsets(_message.Message):
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Union[OffsetRange, _Mapping]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class JoinGroup(_message.Message):
-    __slots__ = ("group_id", "consumer_id", "streams", "coordinator", "instance", "replaced", "handover_timeout_ms")
+    __slots__ = ("group_id", "consumer_id", "streams", "coordinator", "instance", "replaced", "handover_timeout_ms", "work_timeout_ms")
     GROUP_ID_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_ID_FIELD_NUMBER: _ClassVar[int]
     STREAMS_FIELD_NUMBER: _ClassVar[int]
@@ -345,6 +351,7 @@ class JoinGroup(_message.Message):
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     REPLACED_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    WORK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     group_id: str
     consumer_id: str
     streams: _containers.RepeatedScalarFieldContainer[str]
@@ -352,7 +359,8 @@ class JoinGroup(_message.Message):
     instance: str
     replaced: int
     handover_timeout_ms: int
-    def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., coordinator: _Optional[str] = ..., instance: _Optional[str] = ..., replaced: _Optional[int] = ..., handover_timeout_ms: _Optional[int] = ...) -> None: ...
+    work_timeout_ms: int
+    def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., coordinator: _Optional[str] = ..., instance: _Optional[str] = ..., replaced: _Optional[int] = ..., handover_timeout_ms: _Optional[int] = ..., work_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class RevokedPartition(_message.Message):
     __slots__ = ("stream", "partition", "epoch")
@@ -363,6 +371,48 @@ class RevokedPartition(_message.Message):
     partition: int
     epoch: int
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., epoch: _Optional[int] = ...) -> None: ...
+
+class ChangeMembers(_message.Message):
+    __slots__ = ("group_id", "changes")
+    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
+    group_id: str
+    changes: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, group_id: _Optional[str] = ..., changes: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class SkippedMessage(_message.Message):
+    __slots__ = ("group_id", "partition", "offset", "leader_epoch")
+    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    group_id: str
+    partition: int
+    offset: int
+    leader_epoch: int
+    def __init__(self, group_id: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+
+class SkipMessage(_message.Message):
+    __slots__ = ("name", "stream_id", "skip")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    SKIP_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    skip: SkippedMessage
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., skip: _Optional[_Union[SkippedMessage, _Mapping]] = ...) -> None: ...
+
+class ClearSkips(_message.Message):
+    __slots__ = ("name", "stream_id", "group_id", "partitions")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    group_id: str
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., group_id: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReleasePartitions(_message.Message):
     __slots__ = ("group_id", "consumer_id", "partitions")
@@ -749,7 +799,7 @@ class PartitionState(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ..., gaps: _Optional[_Union[NatsGaps, _Mapping]] = ...) -> None: ...
 
 class StreamState(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas", "key_fence", "earlier_counts")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas", "key_fence", "earlier_counts", "skips")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -767,6 +817,7 @@ class StreamState(_message.Message):
     WANTED_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     KEY_FENCE_FIELD_NUMBER: _ClassVar[int]
     EARLIER_COUNTS_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     group: str
@@ -784,7 +835,8 @@ class StreamState(_message.Message):
     wanted_replicas: int
     key_fence: int
     earlier_counts: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ..., wanted_replicas: _Optional[int] = ..., key_fence: _Optional[int] = ..., earlier_counts: _Optional[_Iterable[int]] = ...) -> None: ...
+    skips: _containers.RepeatedCompositeFieldContainer[SkippedMessage]
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ..., wanted_replicas: _Optional[int] = ..., key_fence: _Optional[int] = ..., earlier_counts: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[SkippedMessage, _Mapping]]] = ...) -> None: ...
 
 class Mirror(_message.Message):
     __slots__ = ("source", "stream", "creation_ns", "stopped", "checks", "followed")
@@ -918,20 +970,22 @@ class GroupSubscription(_message.Message):
     def __init__(self, stream: _Optional[int] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class GroupMember(_message.Message):
-    __slots__ = ("consumer_id", "joined", "subscriptions", "instance", "handover_timeout_ms", "revoked")
+    __slots__ = ("consumer_id", "joined", "subscriptions", "instance", "handover_timeout_ms", "revoked", "work_timeout_ms")
     CONSUMER_ID_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_FIELD_NUMBER: _ClassVar[int]
+    WORK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     consumer_id: str
     joined: int
     subscriptions: _containers.RepeatedCompositeFieldContainer[GroupSubscription]
     instance: str
     handover_timeout_ms: int
     revoked: _containers.RepeatedCompositeFieldContainer[RevokedPartition]
-    def __init__(self, consumer_id: _Optional[str] = ..., joined: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[GroupSubscription, _Mapping]]] = ..., instance: _Optional[str] = ..., handover_timeout_ms: _Optional[int] = ..., revoked: _Optional[_Iterable[_Union[RevokedPartition, _Mapping]]] = ...) -> None: ...
+    work_timeout_ms: int
+    def __init__(self, consumer_id: _Optional[str] = ..., joined: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[GroupSubscription, _Mapping]]] = ..., instance: _Optional[str] = ..., handover_timeout_ms: _Optional[int] = ..., revoked: _Optional[_Iterable[_Union[RevokedPartition, _Mapping]]] = ..., work_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class GroupState(_message.Message):
     __slots__ = ("group_id", "coordinator", "epoch", "streams", "members")

@@ -36,10 +36,12 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.replica_operations import RebalanceOperation, RecordGapsOperation
 from liftbridge.core.metadata.stream_operations import (
+    ClearSkipsOperation,
     EditStreamOperation,
     EraseMessagesOperation,
     FenceKeysOperation,
     PurgeStreamOperation,
+    SkipMessageOperation,
 )
 from liftbridge.core.raft import NodeId
 from liftbridge.net.rpc import StatusCode
@@ -74,6 +76,8 @@ _REPEATABLE = (
     StopMirrorOperation,
     PromoteMirrorOperation,
     EraseMessagesOperation,
+    SkipMessageOperation,
+    ClearSkipsOperation,
     RegisterBrokerOperation,
     SetMaintenanceFlagOperation,
     RebalanceOperation,

@@ -23,8 +23,9 @@ operations on groups a new layout version.
 from __future__ import annotations
 
 import heapq
+import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 # One group member's assignment: its subscribed streams and their assigned partitions, in ascending order.
@@ -54,6 +55,20 @@ def assign(
     balance.deal()
     while balance.level() and balance.spread():
         pass
+    return balance.shares()
+
+
+def assign_in_bulk(
+    members: Mapping[str, Share], partitions: Mapping[str, int], budget: RebalanceBudget
+) -> dict[str, Share]:
+    """Assign the partitions with the guarantees of `assign`, after any number of members have changed.
+
+    `assign` examines all members for each move, so hundreds of new members would exhaust its budget. This
+    examines them once for all moves of a stream. The results differ, so stored operations need both.
+    """
+    balance = _BulkAssignmentBuilder(members, partitions, budget)
+    balance.deal()
+    balance.even_out()
     return balance.shares()
 
 
@@ -141,15 +156,18 @@ class _AssignmentBuilder:
 
         Return whether any partition moved.
         """
-        alike: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
-        for consumer in self._total:
-            alike[tuple(self._members[consumer])].append(consumer)
         moved = False
-        for streams, consumers in alike.items():
+        for streams, consumers in self._by_subscriptions().items():
             if len(streams) > 1 and len(consumers) > 1:
                 for stream in streams:
                     moved |= self._spread_stream(stream, streams, consumers)
         return moved
+
+    def _by_subscriptions(self) -> Mapping[tuple[str, ...], list[str]]:
+        alike: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
+        for consumer in self._total:
+            alike[tuple(self._members[consumer])].append(consumer)
+        return alike
 
     def _spread_stream(self, stream: str, streams: tuple[str, ...], consumers: list[str]) -> bool:
         held = self._held[stream]
@@ -192,3 +210,58 @@ class _AssignmentBuilder:
             share = {stream: tuple(sorted(self._held[stream][consumer])) for stream in before}
             result[consumer] = before if share == before else share
         return result
+
+
+class _BulkAssignmentBuilder(_AssignmentBuilder):
+    """An assignment that takes the members for each move from heaps."""
+
+    def even_out(self) -> None:
+        """Balance among members with equal subscriptions, and then among all, until nothing moves."""
+        alike = self._by_subscriptions()
+        peers = [(self._held[stream], names) for streams, names in alike.items() for stream in streams]
+        while True:
+            # The totals come second, because the moves within each stream already even out most of them.
+            for held, names in peers:
+                self._transfer(held, names, self._share_first, (2, -math.inf))
+            while sum(self._transfer(held, names, self._share_first, (1, 2)) for held, names in peers):
+                pass
+            if len(alike) == 1 or not sum(
+                self._transfer(held, held, self._total_first, (2, -math.inf)) for held in self._held.values()
+            ):
+                return
+
+    def _share_first(self, held: dict[str, list[int]], consumer: str) -> tuple[int, int]:
+        return len(held[consumer]), self._total[consumer]
+
+    def _total_first(self, held: dict[str, list[int]], consumer: str) -> tuple[int, int]:
+        return self._total[consumer], len(held[consumer])
+
+    def _transfer(
+        self,
+        held: dict[str, list[int]],
+        consumers: Collection[str],
+        load: Callable[[dict[str, list[int]], str], tuple[int, int]],
+        min_difference: tuple[int, float],
+    ) -> int:
+        """Move a stream's partitions from the most to the least loaded consumer. Return how many moved.
+
+        It stops when the difference of their loads, compared as a tuple, is below `min_difference`.
+        """
+        if self._budget.left <= 0:
+            return 0
+        takers = sorted((*load(held, name), name) for name in consumers)
+        givers = sorted((-major, -minor, name) for major, minor, name in takers if held[name])
+        moves = 0
+        while givers:
+            giver, taker = heapq.heappop(givers)[-1], takers[0][-1]
+            most, least = load(held, giver), load(held, taker)
+            if (most[0] - least[0], most[1] - least[1]) < min_difference:
+                break
+            self._move(held, giver, taker)
+            moves += 1
+            heapq.heapreplace(takers, (*load(held, taker), taker))
+            if held[giver]:
+                major, minor = load(held, giver)
+                heapq.heappush(givers, (-major, -minor, giver))
+        self._budget.left -= len(consumers) + moves
+        return moves

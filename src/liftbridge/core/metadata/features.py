@@ -34,6 +34,7 @@ from liftbridge.core.metadata.mirror_operations import (
 )
 from liftbridge.core.metadata.operations import (
     AddPartitionsOperation,
+    ChangeMembersOperation,
     CreateStreamOperation,
     DeleteStreamOperation,
     FinishUpgradeOperation,
@@ -50,18 +51,20 @@ from liftbridge.core.metadata.replica_operations import (
 )
 from liftbridge.core.metadata.stream_operations import (
     AgreeOnDeletionsOperation,
+    ClearSkipsOperation,
     EditStreamOperation,
     EraseMessagesOperation,
     FenceKeysOperation,
     GiveUpOffsetsOperation,
     PurgeStreamOperation,
+    SkipMessageOperation,
 )
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 
 # The feature level of this version.
-FEATURE_LEVEL = 8
+FEATURE_LEVEL = 9
 # Releases below this level have no `FinishUpgradeOperation`. They use a feature as soon as all brokers
 # support it.
 EXPLICIT_UPGRADE_LEVEL = 5
@@ -98,9 +101,11 @@ LANES_LEVEL = 8
 HANDOVER_LEVEL = 8
 # From this level on, the metadata has the gaps of partitions, and leaders also mark what other streams ack.
 GAPS_LEVEL = 8
+# From this level on, consumer groups have work timeouts, batched changes of members, and skipped messages.
+GROUPS_LEVEL = 9
 
 # The first release that supported each feature level.
-_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0"}
+_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0", 9: "0.8.0"}
 
 # What each feature level enables. `_GUARANTEES` require the level to be in effect, whereas `_FEATURES` only
 # require it to be usable (`ClusterState.usable_level`).
@@ -110,6 +115,7 @@ _GUARANTEES = {
     TOPOLOGY_LEVEL: "placement that avoids shared machines and full disks",
     DELETIONS_LEVEL: "the agreed removal of tombstones and expired messages",
     LANES_LEVEL: "producer numbers with PARTITION_BY_KEY, listening for messages that another stream acks",
+    GROUPS_LEVEL: "keeping the partitions of a broken Consume call for its timeout",
 }
 _FEATURES = {
     3: "editing and purging streams",
@@ -119,6 +125,7 @@ _FEATURES = {
     6: "keyed streams",
     7: "giving up lost messages on all replicas, erasing keys, ordered queues",
     8: "the agreed handover in consumer groups, the Consume call",
+    9: "skipping a message for a group",
 }
 
 # The feature level that each operation type needs. Every version supports the types that are not listed.
@@ -130,6 +137,9 @@ _LEVELS: dict[type[object], int] = {
     PurgeStreamOperation: 3,
     EraseMessagesOperation: 4,
     ReleasePartitionsOperation: HANDOVER_LEVEL,
+    ChangeMembersOperation: GROUPS_LEVEL,
+    SkipMessageOperation: GROUPS_LEVEL,
+    ClearSkipsOperation: GROUPS_LEVEL,
     RecordGapsOperation: GAPS_LEVEL,
     FenceKeysOperation: KEY_FENCE_LEVEL,
     GiveUpOffsetsOperation: MANIFEST_LEVEL,
@@ -162,6 +172,8 @@ def level_of(operation: Operation) -> int:
         return MIRRORS_LEVEL
     if isinstance(operation, RegisterBrokerOperation) and operation.returns:
         return 4  # earlier versions do not let a removed broker register again
+    if isinstance(operation, JoinGroupOperation) and operation.work_timeout_ms:
+        return GROUPS_LEVEL
     if isinstance(operation, JoinGroupOperation) and operation.handover_timeout_ms:
         return HANDOVER_LEVEL
     if isinstance(operation, JoinGroupOperation) and (operation.instance or operation.replaced):

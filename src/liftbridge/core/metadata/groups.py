@@ -27,20 +27,24 @@ Invariants:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from types import MappingProxyType
 
-from liftbridge.core.metadata.assignment import RebalanceBudget, Share, assign
+from liftbridge.core.metadata.assignment import RebalanceBudget, Share, assign, assign_in_bulk
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operations import (
+    ChangeCoordinatorOperation,
+    ChangeMembersOperation,
     GroupOperation,
     JoinGroupOperation,
     LeaveGroupOperation,
+    MemberChange,
     OperationError,
     ReleasePartitionsOperation,
     Revocation,
+    member_changes,
 )
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import internal_pb2
@@ -70,6 +74,7 @@ class GroupMemberRecord:
         instance: identifies this run of the consumer. Empty if its client has sent none.
         handover_timeout_ms: how long it may keep a revoked partition; 0 if it is not cooperative.
         revoked: the partitions that it has yet to release, in the order of their epochs.
+        work_timeout_ms: how much longer than `groups.consumer.timeout` it stays a member while silent.
     """
 
     consumer_id: str
@@ -78,6 +83,7 @@ class GroupMemberRecord:
     instance: str = ""
     handover_timeout_ms: int = 0
     revoked: tuple[Revocation, ...] = ()
+    work_timeout_ms: int = 0
 
     @property
     def is_cooperative(self) -> bool:
@@ -206,18 +212,12 @@ class ConsumerGroupTable:
     def check(self, operation: GroupOperation, streams: Mapping[str, StreamRecord]) -> None:
         """Raise MetadataError if a consumer group operation cannot be applied."""
         group = self._groups.get(operation.group_id)
-        if isinstance(operation, JoinGroupOperation):
-            self._check_join(operation, group, streams)
-            return
-        if group is None:
+        if not isinstance(operation, ChangeCoordinatorOperation):
+            changes = member_changes(operation)
+            _check_changes(operation.group_id, changes, group, streams)
+            self._check_limits(operation.group_id, changes, streams)
+        elif group is None:
             raise no_such_group(operation.group_id)
-        if isinstance(operation, LeaveGroupOperation):
-            member = group.members.get(operation.consumer_id)
-            if member is None or member.joined != operation.joined:
-                raise not_a_member(group, operation.consumer_id)
-        elif isinstance(operation, ReleasePartitionsOperation):
-            if operation.consumer_id not in group.members:
-                raise not_a_member(group, operation.consumer_id)
         elif operation.epoch != group.epoch:
             raise refused(
                 Reason.WRONG_GROUP_EPOCH,
@@ -236,20 +236,20 @@ class ConsumerGroupTable:
     ) -> ConsumerGroupRecord:
         """Apply an operation that has passed `check`, and return the updated group."""
         group = self._groups.get(operation.group_id)
-        if group is None:
-            assert isinstance(operation, JoinGroupOperation), operation
-            begun = ConsumerGroupRecord(operation.group_id, operation.coordinator, 0, {})
-            return self._put(_balanced(_joined(begun, operation, index), streams, RebalanceBudget(BALANCING)))
-        if isinstance(operation, JoinGroupOperation):
-            changed = _joined(group, operation, index)
-        elif isinstance(operation, LeaveGroupOperation):
-            left = {name: member for name, member in group.members.items() if name != operation.consumer_id}
-            changed = replace(group, members=left)
-        elif isinstance(operation, ReleasePartitionsOperation):
-            return self._put(replace(_released(group, operation), epoch=index))
-        else:
+        if isinstance(operation, ChangeCoordinatorOperation):
+            assert group is not None, operation
             return self._put(replace(group, coordinator=operation.coordinator, epoch=index))
-        return self._put(_balanced(replace(changed, epoch=index), streams, RebalanceBudget(BALANCING)))
+        changes = member_changes(operation)
+        members = _changed_members({} if group is None else group.members, changes, index)
+        if group is None:
+            assert isinstance(changes[0], JoinGroupOperation), operation
+            group = ConsumerGroupRecord(operation.group_id, changes[0].coordinator, 0, members)
+        else:
+            group = replace(group, epoch=index, members=members)
+        if all(isinstance(change, ReleasePartitionsOperation) for change in changes):
+            return self._put(group)
+        in_bulk = isinstance(operation, ChangeMembersOperation)
+        return self._put(_balanced(group, streams, RebalanceBudget(BALANCING), in_bulk=in_bulk))
 
     def check_stream(self, name: str, partitions: int) -> None:
         """Refuse new partitions if assigning them to the stream's groups would exceed `MAX_ASSIGNED`."""
@@ -281,49 +281,30 @@ class ConsumerGroupTable:
             groups._put(_decode(message))
         return groups
 
-    def _check_join(
-        self,
-        operation: JoinGroupOperation,
-        group: ConsumerGroupRecord | None,
-        streams: Mapping[str, StreamRecord],
+    def _check_limits(
+        self, group_id: str, changes: Sequence[MemberChange], streams: Mapping[str, StreamRecord]
     ) -> None:
-        if check_join(operation.group_id, operation.consumer_id, operation.streams) != operation.streams:
-            raise invalid("the stream names of a joining consumer must be sorted and have no duplicates")
-        member = None if group is None else group.members.get(operation.consumer_id)
-        if operation.replaced and (member is None or member.joined != operation.replaced):
-            raise refused(
-                Reason.NOT_A_MEMBER if member is None else Reason.FAILED_PRECONDITION,
-                f"the membership of consumer {shown(operation.consumer_id)} in group "
-                f"{shown(operation.group_id)} changed while this join was in progress; try again",
-            )
-        if member is not None and not operation.replaced:
-            raise refused(
-                Reason.ALREADY_MEMBER,
-                f"consumer {shown(operation.consumer_id)} is a member of group "
-                f"{shown(operation.group_id)} already; leave first, or choose another consumerId",
-            )
-        if group is None and not operation.coordinator:
-            raise invalid(f"group {shown(operation.group_id)} needs a coordinator")
-        for name in operation.streams:
-            if name not in streams:
-                raise refused(
-                    Reason.STREAM_NOT_FOUND, f"there is no stream {shown(name)} to consume; create it first"
-                )
+        joins = [change for change in changes if isinstance(change, JoinGroupOperation)]
+        if not joins:
+            return
+        group = self._groups.get(group_id)
         if group is None and len(self._groups) >= MAX_GROUPS:
             raise _exhausted(f"there are {MAX_GROUPS} consumer groups already, which is the limit")
-        if group is not None and member is None and len(group.members) >= MAX_MEMBERS:
+        leaving = sum(isinstance(change, LeaveGroupOperation) for change in changes)
+        staying = 0 if group is None else len(group.members) - leaving
+        if staying + sum(not join.replaced for join in joins) > MAX_MEMBERS:
             raise _exhausted(
-                f"group {shown(group.group_id)} has {MAX_MEMBERS} members already; no more can join"
+                f"group {shown(group_id)} has {staying} members already, and can have at most {MAX_MEMBERS}"
             )
-        if self._subscriptions + len(operation.streams) > MAX_SUBSCRIPTIONS:
+        if self._subscriptions + sum(len(join.streams) for join in joins) > MAX_SUBSCRIPTIONS:
             raise _exhausted(
                 f"joining would exceed the limit of {MAX_SUBSCRIPTIONS} stream subscriptions (one per "
                 "consumer and stream) across all consumer groups; stop some consumers first"
             )
         new = sum(
             len(streams[name].partitions)
-            for name in operation.streams
-            if operation.group_id not in self._groups_by_stream.get(name, ())
+            for name in {name for join in joins for name in join.streams}
+            if group_id not in self._groups_by_stream.get(name, ())
         )
         if self._assigned + new > MAX_ASSIGNED:
             raise _exhausted(
@@ -362,6 +343,55 @@ class ConsumerGroupTable:
             self._assigned += sign * sum(map(len, member.share.values()))
 
 
+def _check_changes(
+    group_id: str,
+    changes: Sequence[MemberChange],
+    group: ConsumerGroupRecord | None,
+    streams: Mapping[str, StreamRecord],
+) -> None:
+    consumers = {change.consumer_id for change in changes if change.group_id == group_id}
+    if not changes or len(consumers) != len(changes):
+        raise invalid(f"a batch needs changes of group {shown(group_id)} only, and at most one per consumer")
+    for change in changes:
+        if isinstance(change, JoinGroupOperation):
+            _check_join(change, group, streams)
+            continue
+        if group is None:
+            raise no_such_group(group_id)
+        member = group.members.get(change.consumer_id)
+        if member is None or (isinstance(change, LeaveGroupOperation) and member.joined != change.joined):
+            raise not_a_member(group, change.consumer_id)
+
+
+def _check_join(
+    operation: JoinGroupOperation,
+    group: ConsumerGroupRecord | None,
+    streams: Mapping[str, StreamRecord],
+) -> None:
+    if check_join(operation.group_id, operation.consumer_id, operation.streams) != operation.streams:
+        raise invalid("the stream names of a joining consumer must be sorted and have no duplicates")
+    member = None if group is None else group.members.get(operation.consumer_id)
+    if operation.replaced and (member is None or member.joined != operation.replaced):
+        raise refused(
+            Reason.NOT_A_MEMBER if member is None else Reason.FAILED_PRECONDITION,
+            f"the membership of consumer {shown(operation.consumer_id)} in group "
+            f"{shown(operation.group_id)} changed while this join was in progress; try again",
+        )
+    if member is not None and not operation.replaced:
+        raise refused(
+            Reason.ALREADY_MEMBER,
+            f"consumer {shown(operation.consumer_id)} is a member of group "
+            f"{shown(operation.group_id)} already; leave first, or choose another consumerId",
+        )
+    if group is None and not operation.coordinator:
+        raise invalid(f"group {shown(operation.group_id)} needs a coordinator")
+    for name in operation.streams:
+        if name not in streams:
+            raise refused(
+                Reason.STREAM_NOT_FOUND, f"there is no stream {shown(name)} to consume; create it first"
+            )
+
+
 def _exhausted(text: str) -> MetadataError:
     return MetadataError(Reason.RESOURCE_EXHAUSTED, text)
 
@@ -371,21 +401,30 @@ def _subscribed_streams(group: ConsumerGroupRecord) -> dict[str, None]:
     return dict.fromkeys(stream for member in group.members.values() for stream in member.share)
 
 
-def _joined(group: ConsumerGroupRecord, operation: JoinGroupOperation, index: int) -> ConsumerGroupRecord:
-    others = dict(group.members)
-    before = others.pop(operation.consumer_id, None)  # a replaced member passes on its partitions
-    share = {stream: () if before is None else before.share.get(stream, ()) for stream in operation.streams}
-    member = GroupMemberRecord(
-        operation.consumer_id, index, share, operation.instance, operation.handover_timeout_ms
-    )
-    return replace(group, members={**others, operation.consumer_id: member})
-
-
-def _released(group: ConsumerGroupRecord, operation: ReleasePartitionsOperation) -> ConsumerGroupRecord:
-    member = group.members[operation.consumer_id]
-    released = set(operation.partitions)
-    member = replace(member, revoked=tuple(each for each in member.revoked if each not in released))
-    return replace(group, members={**group.members, member.consumer_id: member})
+def _changed_members(
+    before: Mapping[str, GroupMemberRecord], changes: Sequence[MemberChange], index: int
+) -> dict[str, GroupMemberRecord]:
+    members = dict(before)
+    for change in changes:
+        name = change.consumer_id
+        if isinstance(change, JoinGroupOperation):
+            inherited = members.pop(name).share if change.replaced else {}
+            share = {stream: inherited.get(stream, ()) for stream in change.streams}
+            members[name] = GroupMemberRecord(
+                name,
+                index,
+                share,
+                change.instance,
+                change.handover_timeout_ms,
+                work_timeout_ms=change.work_timeout_ms,
+            )
+        elif isinstance(change, LeaveGroupOperation):
+            del members[name]
+        else:
+            released = set(change.partitions)
+            revoked = tuple(each for each in members[name].revoked if each not in released)
+            members[name] = replace(members[name], revoked=revoked)
+    return members
 
 
 def _partitions_of(share: Share) -> list[tuple[str, int]]:
@@ -402,13 +441,18 @@ def _with_share(group: ConsumerGroupRecord, member: GroupMemberRecord, share: Sh
 
 
 def _balanced(
-    group: ConsumerGroupRecord, streams: Mapping[str, StreamRecord], budget: RebalanceBudget
+    group: ConsumerGroupRecord,
+    streams: Mapping[str, StreamRecord],
+    budget: RebalanceBudget,
+    *,
+    in_bulk: bool = False,
 ) -> ConsumerGroupRecord:
     """Return the group with a new assignment of the partitions."""
     partitions = {
         name: len(streams[name].partitions) for name in _subscribed_streams(group) if name in streams
     }
-    shares = assign({name: member.share for name, member in group.members.items()}, partitions, budget)
+    before = {name: member.share for name, member in group.members.items()}
+    shares = (assign_in_bulk if in_bulk else assign)(before, partitions, budget)
     members = {
         name: member if shares[name] is member.share else _with_share(group, member, shares[name])
         for name, member in group.members.items()
@@ -429,6 +473,7 @@ def _encode(group: ConsumerGroupRecord) -> internal_pb2.GroupState:
                 joined=member.joined,
                 instance=member.instance,
                 handover_timeout_ms=member.handover_timeout_ms,
+                work_timeout_ms=member.work_timeout_ms,
                 revoked=[each._asdict() for each in member.revoked],
                 subscriptions=[
                     internal_pb2.GroupSubscription(stream=places[stream], partitions=share)
@@ -464,6 +509,7 @@ def _decode(message: internal_pb2.GroupState) -> ConsumerGroupRecord:
             stored.instance,
             stored.handover_timeout_ms,
             tuple(map(Revocation.decode, stored.revoked)),
+            stored.work_timeout_ms,
         )
     if len(members) != len(message.members) or not members:
         raise OperationError(f"group {message.group_id!r} has no members, or lists a member twice")

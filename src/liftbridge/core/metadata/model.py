@@ -272,6 +272,15 @@ class MirrorRecord:
         return next(found, MirrorDivergenceResult(partition_id))
 
 
+class SkippedMessage(NamedTuple):
+    """A message that a consumer group does not receive. The fields are those of `SkipMessageOperation`."""
+
+    group_id: str
+    partition: int
+    offset: int
+    leader_epoch: int
+
+
 @dataclass(frozen=True, slots=True)
 class StreamRecord:
     """The metadata of a stream.
@@ -295,7 +304,8 @@ class StreamRecord:
             join; otherwise 0. It only guides the controller, so older releases may ignore it.
         key_fence: while it is about to become keyed, the index of the `FenceKeysOperation`; otherwise 0.
         earlier_counts: the numbers of partitions that it has had since `LANES_LEVEL`, without the current
-        one.
+            one.
+        skips: the messages that were skipped for consumer groups, the oldest skip first (`skips.py`).
     """
 
     name: str
@@ -315,6 +325,7 @@ class StreamRecord:
     wanted_replicas: int = 0
     key_fence: int = 0
     earlier_counts: tuple[int, ...] = ()
+    skips: tuple[SkippedMessage, ...] = ()
 
     @property
     def refuses_misplaced_keys(self) -> bool:

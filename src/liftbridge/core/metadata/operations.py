@@ -12,9 +12,9 @@ broker that skips an operation would differ from all others from then on.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -53,6 +53,7 @@ from liftbridge.proto import internal_pb2
 __all__ = [
     "AddPartitionsOperation",
     "ChangeCoordinatorOperation",
+    "ChangeMembersOperation",
     "ClusterOperation",
     "CreateStreamOperation",
     "DeleteStreamOperation",
@@ -62,6 +63,7 @@ __all__ = [
     "Revocation",
     "JoinGroupOperation",
     "LeaveGroupOperation",
+    "MemberChange",
     "Operation",
     "OperationError",
     "PartitionOperation",
@@ -70,6 +72,7 @@ __all__ = [
     "SetStreamReadonlyOperation",
     "decode",
     "decode_stream_id",
+    "member_changes",
 ]
 
 
@@ -237,6 +240,7 @@ class JoinGroupOperation:
         instance: identifies this run of the consumer. Empty if the client has sent none.
         replaced: the `joined` index of the member that this consumer replaces, or 0.
         handover_timeout_ms: how long it may keep a revoked partition; 0 if it does not release partitions.
+        work_timeout_ms: how much longer than `groups.consumer.timeout` it stays a member while silent.
     """
 
     group_id: str
@@ -246,6 +250,7 @@ class JoinGroupOperation:
     instance: str = ""
     replaced: int = 0
     handover_timeout_ms: int = 0
+    work_timeout_ms: int = 0
 
     def encode(self) -> bytes:
         body = internal_pb2.JoinGroup(
@@ -256,6 +261,7 @@ class JoinGroupOperation:
             instance=self.instance,
             replaced=self.replaced,
             handover_timeout_ms=self.handover_timeout_ms,
+            work_timeout_ms=self.work_timeout_ms,
         )
         return envelope(internal_pb2.JOIN_GROUP, body)
 
@@ -316,6 +322,26 @@ class ReleasePartitionsOperation:
         return envelope(internal_pb2.RELEASE_PARTITIONS, body)
 
 
+MemberChange: TypeAlias = JoinGroupOperation | LeaveGroupOperation | ReleasePartitionsOperation
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeMembersOperation:
+    """The operation that applies several changes of one group, at most one per consumer, with one rebalance.
+
+    Each change is checked against the group as it was before, and the limits against all of them together.
+    If a check fails, nothing changes. The first join names the coordinator of a new group.
+    """
+
+    group_id: str
+    changes: tuple[MemberChange, ...]
+
+    def encode(self) -> bytes:
+        changes = [change.encode() for change in self.changes]
+        body = internal_pb2.ChangeMembers(group_id=self.group_id, changes=changes)
+        return envelope(internal_pb2.CHANGE_MEMBERS, body)
+
+
 @dataclass(frozen=True, slots=True)
 class ChangeCoordinatorOperation:
     """The operation that moves a consumer group to another coordinator.
@@ -345,9 +371,7 @@ class FinishUpgradeOperation:
         return envelope(internal_pb2.FINISH_UPGRADE, internal_pb2.FinishUpgrade(level=self.level))
 
 
-GroupOperation: TypeAlias = (
-    JoinGroupOperation | LeaveGroupOperation | ReleasePartitionsOperation | ChangeCoordinatorOperation
-)
+GroupOperation: TypeAlias = MemberChange | ChangeMembersOperation | ChangeCoordinatorOperation
 PartitionOperation: TypeAlias = PauseStreamOperation | ResumeStreamOperation | SetStreamReadonlyOperation
 ClusterOperation: TypeAlias = ReplicaOperation | BrokerOperation
 Operation: TypeAlias = (
@@ -364,13 +388,27 @@ Operation: TypeAlias = (
 )
 
 
+_Decoded = TypeVar("_Decoded", bound=Operation)
+
+
+def member_changes(operation: Operation) -> tuple[MemberChange, ...]:
+    """Return the joins, leaves and releases that an operation consists of, if any."""
+    if isinstance(operation, ChangeMembersOperation):
+        return operation.changes
+    return (operation,) if isinstance(operation, MemberChange) else ()
+
+
 def decode(data: bytes) -> Operation:
     """Decode the bytes that an operation's `encode` method produced.
 
     Raises OperationError if `data` is damaged or comes from a newer version.
     """
+    return _decode(data, _DECODERS)
+
+
+def _decode(data: bytes, decoders: Mapping[int, Callable[[bytes], _Decoded]]) -> _Decoded:
     envelope = decode_message(internal_pb2.Operation, data, "an operation")
-    decoder = _DECODERS.get(envelope.kind)
+    decoder = decoders.get(envelope.kind)
     if decoder is None:
         raise OperationError(
             f"operation of kind {envelope.kind} is not known to this version of liftbridge; "
@@ -473,6 +511,7 @@ def _decode_join_group(body: bytes) -> JoinGroupOperation:
         message.instance,
         message.replaced,
         message.handover_timeout_ms,
+        message.work_timeout_ms,
     )
 
 
@@ -487,6 +526,12 @@ def _decode_release_partitions(body: bytes) -> ReleasePartitionsOperation:
     return ReleasePartitionsOperation(message.group_id, message.consumer_id, partitions)
 
 
+def _decode_change_members(body: bytes) -> ChangeMembersOperation:
+    message = internal_pb2.ChangeMembers.FromString(body)
+    changes = tuple(_decode(change, _MEMBER_DECODERS) for change in message.changes)
+    return ChangeMembersOperation(message.group_id, changes)
+
+
 def _decode_change_group_coordinator(body: bytes) -> ChangeCoordinatorOperation:
     message = internal_pb2.ChangeGroupCoordinator.FromString(body)
     return ChangeCoordinatorOperation(message.group_id, message.coordinator, message.epoch)
@@ -496,6 +541,11 @@ def _decode_finish_upgrade(body: bytes) -> FinishUpgradeOperation:
     return FinishUpgradeOperation(internal_pb2.FinishUpgrade.FromString(body).level)
 
 
+_MEMBER_DECODERS: dict[int, Callable[[bytes], MemberChange]] = {
+    internal_pb2.JOIN_GROUP: _decode_join_group,
+    internal_pb2.LEAVE_GROUP: _decode_leave_group,
+    internal_pb2.RELEASE_PARTITIONS: _decode_release_partitions,
+}
 _DECODERS: dict[int, Callable[[bytes], Operation]] = {
     internal_pb2.CREATE_STREAM: _decode_create_stream,
     internal_pb2.ADD_PARTITIONS: _decode_add_partitions,
@@ -503,9 +553,8 @@ _DECODERS: dict[int, Callable[[bytes], Operation]] = {
     internal_pb2.PAUSE_STREAM: _decode_pause_stream,
     internal_pb2.RESUME_STREAM: _decode_resume_stream,
     internal_pb2.SET_STREAM_READONLY: _decode_set_stream_readonly,
-    internal_pb2.JOIN_GROUP: _decode_join_group,
-    internal_pb2.LEAVE_GROUP: _decode_leave_group,
-    internal_pb2.RELEASE_PARTITIONS: _decode_release_partitions,
+    **_MEMBER_DECODERS,
+    internal_pb2.CHANGE_MEMBERS: _decode_change_members,
     internal_pb2.CHANGE_GROUP_COORDINATOR: _decode_change_group_coordinator,
     internal_pb2.FINISH_UPGRADE: _decode_finish_upgrade,
     **stream_operations.DECODERS,

@@ -57,6 +57,7 @@ from liftbridge.core.metadata.model import (
     ErasedOffsetList,
     FirstAndLatestChangeTimes,
     PartitionRecord,
+    SkippedMessage,
     StreamRecord,
     decode_agreement,
     decode_guarantees,
@@ -89,6 +90,7 @@ from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement
 from liftbridge.core.metadata.removal import check_removal
 from liftbridge.core.metadata.replica_operations import RebalanceOperation, ReplicaOperation
 from liftbridge.core.metadata.replicas import ClusterOperationResult, PartitionChangeSet
+from liftbridge.core.metadata.skips import skipped_offsets
 from liftbridge.core.metadata.stream_changes import changed as changed_stream
 from liftbridge.core.metadata.stream_changes import check_change
 from liftbridge.core.metadata.stream_operations import StreamOperation
@@ -245,6 +247,11 @@ class ClusterState:
         if not 0 <= partition_id < len(partitions):
             raise no_such_partition(self._streams[name], partition_id)
         return partitions[partition_id]
+
+    def skipped_offsets(self, group_id: str, name: str, partition_id: int) -> tuple[int, ...]:
+        """Return the offsets of a partition that were skipped for a consumer group, in ascending order."""
+        stream = self._streams.get(name)
+        return () if stream is None else skipped_offsets(stream, group_id, partition_id)
 
     def load(self, broker: str) -> BrokerLoad:
         """Return a broker's replica and leader counts, which are zero for an unknown broker."""
@@ -637,6 +644,7 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
         wanted_replicas=stream.wanted_replicas,
         key_fence=stream.key_fence,
         earlier_counts=stream.earlier_counts,
+        skips=[skip._asdict() for skip in stream.skips],
     )
 
 
@@ -686,6 +694,10 @@ def _decode_stream(message: internal_pb2.StreamState) -> StreamRecord:
         wanted_replicas=message.wanted_replicas,
         key_fence=message.key_fence,
         earlier_counts=tuple(message.earlier_counts),
+        skips=tuple(
+            SkippedMessage(skip.group_id, skip.partition, skip.offset, skip.leader_epoch)
+            for skip in message.skips
+        ),
     )
 
 

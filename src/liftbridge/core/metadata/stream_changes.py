@@ -1,4 +1,4 @@
-"""Applies the operations that edit a stream, or purge or erase its messages.
+"""Applies the operations that edit a stream, or purge, erase or skip its messages.
 
 Invariants:
 - A partition's `purged` offset never decreases, so purged messages never reappear.
@@ -13,6 +13,7 @@ from dataclasses import replace
 from liftbridge.core.metadata.deletions import with_agreement
 from liftbridge.core.metadata.elections import set_isr
 from liftbridge.core.metadata.erasures import check_give_up, check_room, with_erased, with_given_up
+from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import (
     DurabilitySettings,
     MirrorRecord,
@@ -21,13 +22,16 @@ from liftbridge.core.metadata.model import (
     StreamSettings,
 )
 from liftbridge.core.metadata.pausing import no_such_partition
+from liftbridge.core.metadata.skips import with_skip, without_skips
 from liftbridge.core.metadata.stream_operations import (
     AgreeOnDeletionsOperation,
+    ClearSkipsOperation,
     EditStreamOperation,
     EraseMessagesOperation,
     FenceKeysOperation,
     GiveUpOffsetsOperation,
     PurgeStreamOperation,
+    SkipMessageOperation,
     StreamOperation,
 )
 from liftbridge.core.metadata.stream_subjects import edited_subjects
@@ -50,7 +54,7 @@ def check_change(stream: StreamRecord, operation: StreamOperation) -> None:
                 "another change came between; repeat the edit",
             )
         return
-    if isinstance(operation, FenceKeysOperation):
+    if isinstance(operation, FenceKeysOperation | ClearSkipsOperation):
         return
     if isinstance(operation, PurgeStreamOperation):
         for purge in operation.partitions:
@@ -61,6 +65,10 @@ def check_change(stream: StreamRecord, operation: StreamOperation) -> None:
         check_room(stream, operation)
     elif isinstance(operation, GiveUpOffsetsOperation):
         check_give_up(stream, operation)
+    elif isinstance(operation, SkipMessageOperation):
+        check_ids(groupId=operation.group_id)
+        if operation.offset < 0:
+            raise invalid(f"offset {operation.offset} cannot be skipped, because offsets start at 0")
 
 
 def _check_offsets_hold(stream: StreamRecord, partition: int, leader_epoch: int) -> None:
@@ -83,6 +91,10 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> Str
         return with_given_up(stream, operation)
     if isinstance(operation, AgreeOnDeletionsOperation):
         return with_agreement(stream, operation)
+    if isinstance(operation, SkipMessageOperation):
+        return with_skip(stream, operation)
+    if isinstance(operation, ClearSkipsOperation):
+        return without_skips(stream, operation)
     if isinstance(operation, PurgeStreamOperation):
         partitions = list(stream.partitions)
         for purge in operation.partitions:

@@ -204,6 +204,50 @@ class AgreeOnDeletionsOperation:
         return envelope(internal_pb2.AGREE_ON_DELETIONS, body)
 
 
+@dataclass(frozen=True, slots=True)
+class SkipMessageOperation:
+    """The operation that omits one message from the subscriptions of a consumer group (`skips.py`).
+
+    The group need not have members. It raises the errors of `PurgeStreamOperation`.
+
+    Attributes:
+        leader_epoch: the partition's leader epoch when the proposer verified that the offset is committed.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    group_id: str
+    partition: int
+    offset: int
+    leader_epoch: int
+
+    def encode(self) -> bytes:
+        skip = internal_pb2.SkippedMessage(
+            group_id=self.group_id,
+            partition=self.partition,
+            offset=self.offset,
+            leader_epoch=self.leader_epoch,
+        )
+        body = internal_pb2.SkipMessage(name=self.name, stream_id=self.stream_id.bytes, skip=skip)
+        return envelope(internal_pb2.SKIP_MESSAGE, body)
+
+
+@dataclass(frozen=True, slots=True)
+class ClearSkipsOperation:
+    """The operation that ends a group's skips in some partitions of a stream, or in all if none is named."""
+
+    name: str
+    stream_id: uuid.UUID
+    group_id: str
+    partitions: tuple[int, ...] = ()
+
+    def encode(self) -> bytes:
+        body = internal_pb2.ClearSkips(
+            name=self.name, stream_id=self.stream_id.bytes, group_id=self.group_id, partitions=self.partitions
+        )
+        return envelope(internal_pb2.CLEAR_SKIPS, body)
+
+
 StreamOperation: TypeAlias = (
     EditStreamOperation
     | FenceKeysOperation
@@ -211,6 +255,8 @@ StreamOperation: TypeAlias = (
     | EraseMessagesOperation
     | GiveUpOffsetsOperation
     | AgreeOnDeletionsOperation
+    | SkipMessageOperation
+    | ClearSkipsOperation
 )
 
 
@@ -282,6 +328,21 @@ def _decode_agree(body: bytes) -> AgreeOnDeletionsOperation:
     )
 
 
+def _decode_skip(body: bytes) -> SkipMessageOperation:
+    message = internal_pb2.SkipMessage.FromString(body)
+    skip = message.skip
+    stream_id = decode_stream_id(message.stream_id)
+    return SkipMessageOperation(
+        message.name, stream_id, skip.group_id, skip.partition, skip.offset, skip.leader_epoch
+    )
+
+
+def _decode_clear_skips(body: bytes) -> ClearSkipsOperation:
+    message = internal_pb2.ClearSkips.FromString(body)
+    stream_id = decode_stream_id(message.stream_id)
+    return ClearSkipsOperation(message.name, stream_id, message.group_id, tuple(message.partitions))
+
+
 DECODERS: dict[int, Callable[[bytes], StreamOperation]] = {
     internal_pb2.AGREE_ON_DELETIONS: _decode_agree,
     internal_pb2.GIVE_UP_OFFSETS: _decode_give_up,
@@ -289,4 +350,6 @@ DECODERS: dict[int, Callable[[bytes], StreamOperation]] = {
     internal_pb2.FENCE_KEYS: _decode_fence,
     internal_pb2.PURGE_STREAM: _decode_purge,
     internal_pb2.ERASE_MESSAGES: _decode_erase,
+    internal_pb2.SKIP_MESSAGE: _decode_skip,
+    internal_pb2.CLEAR_SKIPS: _decode_clear_skips,
 }

@@ -30,6 +30,7 @@ async def resolve(
 ) -> SubscriptionRange:
     """Return the range for a request. Raises RpcFailedError."""
     replica = request.readISRReplica
+    group_id = request.consumer.groupId
     scan = scan_of(request, partition.settings.log, partition.stream)
     try:
         start = await _start(partition, request)
@@ -49,7 +50,7 @@ async def resolve(
             due = min(start, max(0, request.startOffset))
     readonly_end = partition.is_final and request.stopPosition == api_pb2.STOP_ON_CANCEL
     if request.reverse:
-        return replace(_reversed(partition, start, stop), replica=replica, scan=scan)
+        return replace(_reversed(partition, start, stop), replica=replica, scan=scan, group_id=group_id)
     if readonly_end:
         stop = partition.replica_log.newest_offset
         return SubscriptionRange(
@@ -61,6 +62,7 @@ async def resolve(
             replica=replica,
             due=due,
             scan=scan,
+            group_id=group_id,
         )
     if stop is not None and request.forCopy:
         stop = max(stop, partition.log.compacted_end - 1)
@@ -69,7 +71,14 @@ async def resolve(
             Reason.EMPTY_RANGE, f"the subscription would stop at {stop}, before it starts at {start}"
         )
     return SubscriptionRange(
-        start, stop, reverse=False, replica=replica, due=due, scan=scan, for_copy=request.forCopy
+        start,
+        stop,
+        reverse=False,
+        replica=replica,
+        due=due,
+        scan=scan,
+        for_copy=request.forCopy,
+        group_id=group_id,
     )
 
 

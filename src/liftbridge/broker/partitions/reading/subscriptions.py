@@ -12,6 +12,9 @@ by a message that contains only the offset where the subscription continues.
 A subscription with a filter has a `FilteredScan` (`scans.py`). Its reads return only the messages that match,
 and bypass the frame cache. At the end of the log, a filter by key or subject waits in `watchers.py`.
 
+The reads of a consumer group end before each message that was skipped for it (`core/metadata/skips.py`), and
+continue after it.
+
 The first response of a subscription is an empty message, called the handshake. The request is validated
 completely before the handshake is sent.
 
@@ -44,6 +47,7 @@ from liftbridge.broker.partitions.reading.scans import FilteredScan
 from liftbridge.broker.partitions.reading.watchers import Watcher, WatcherRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.deletions import may_have_missed
+from liftbridge.core.metadata.skips import skipped_offsets
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.log.reader import Framing
 from liftbridge.native._replication import TailSender, may_be_read
@@ -91,6 +95,7 @@ class SubscriptionRange:
         scan: the state of the filter, if there is one.
         for_copy: whether it continues past `stop` as far as the log is compacted.
         reader: what the subscriber has read before (`resumption.py`). None in reverse.
+        group_id: the consumer group whose skipped messages it omits, or empty.
         position: how far the delivery has come, which is shown to operators.
     """
 
@@ -104,6 +109,7 @@ class SubscriptionRange:
     scan: FilteredScan | None = None
     for_copy: bool = False
     reader: ReaderState | None = None
+    group_id: str = ""
     position: DeliveryPosition = field(default_factory=DeliveryPosition, compare=False)
 
 
@@ -194,11 +200,15 @@ async def forward(
         limit = partition.replica_log.high_watermark + 1
         if subscription.stop is not None:
             limit = min(limit, subscription.stop + 1)
+        skip = _next_skip(partition, subscription, offset)
         if offset >= limit:
             if partition.is_final and offset > partition.replica_log.written_offset:
                 raise _readonly_end_error()
             if withholds(partition, offset):
                 await wait_established(partition)
+            elif skip is not None:
+                # A new leader's high watermark can be below a skipped message, which `tail` would send.
+                await partition.waiters.wait()
             elif scan is not None and not isinstance(tail, Watcher):
                 offset = await _wait_filtered(partition, scan, tail, offset)
             elif tail is None:
@@ -206,7 +216,11 @@ async def forward(
             else:
                 offset = await tail.follow(offset)
             continue
+        if skip == offset:
+            offset += 1
+            continue
         first = offset
+        limit = limit if skip is None else min(limit, skip)
         messages, offset = await read_messages(partition, first, limit, scan, delivery)
         check_deletions(partition, subscription.reader, first)
         if subscription.due is not None and first < log.start_offset:
@@ -221,6 +235,16 @@ async def forward(
             partition.replica_log.sent.add(offset - first, len(messages.data), time.monotonic())
         if messages.data:
             yield messages
+
+
+def _next_skip(partition: PartitionReplica, subscription: SubscriptionRange, offset: int) -> int | None:
+    """Return the first offset that the subscription must omit, from `offset` on in its direction."""
+    if not (subscription.group_id and partition.stream.skips):
+        return None
+    skips = skipped_offsets(partition.stream, subscription.group_id, partition.metadata.id)
+    if subscription.reverse:
+        return max((skip for skip in skips if skip <= offset), default=None)
+    return min((skip for skip in skips if skip >= offset), default=None)
 
 
 def _tail_of(
@@ -330,8 +354,13 @@ async def _backward(
     # Retention or a purge may advance the log start during the loop. The subscription then ends there.
     while offset >= (floor := max(floor, partition.replica_log.start_offset)):
         check_running(partition, subscription)
+        skip = _next_skip(partition, subscription, offset)
+        if skip == offset:
+            offset -= 1
+            continue
+        bound = floor if skip is None else max(floor, skip + 1)
         last = subscription.position.task_offset = offset
-        messages, offset = await read_messages(partition, offset, floor, scan, delivery, reverse=True)
+        messages, offset = await read_messages(partition, offset, bound, scan, delivery, reverse=True)
         size = len(messages.data)
         if scan is not None and scan.newest_only and size:
             if not scan.only.deleted:
@@ -340,7 +369,7 @@ async def _backward(
             scan.report()  # discard the pending position report, which is older than this message
             return
         if scan is not None:
-            scan.record_read(last, max(offset, floor - 1), size, partition.replica_log.sent)
+            scan.record_read(last, max(offset, bound - 1), size, partition.replica_log.sent)
         elif size:
             partition.replica_log.sent.add(last - offset, size, time.monotonic())
         if size:
