@@ -141,6 +141,40 @@ WORKERS = """
         with liftbridge.worker(in_threads, liftbridge.address, print):
             pass
 
+    READERS = {
+        "member": lambda client: client.consumer("g", streams=["clicks"], start="earliest"),
+        "subscription": lambda client: client.subscribe("clicks", start="earliest"),
+        "queue": lambda client: client.queue("clicks", group="g"),
+    }
+
+    @pytest.mark.parametrize("kind", READERS)
+    def test_waiting_reader_is_stopped_and_cleans_up(liftbridge, kind):
+        def main():
+            with sync.connect(liftbridge.address) as client:
+                try:
+                    with READERS[kind](client) as clicks:
+                        for click in clicks:
+                            client.publish("views", click.value)
+                finally:
+                    client.publish("views", b"stopped")
+
+        liftbridge.client.create_stream("views")
+        liftbridge.publish("clicks", b"one")
+        with liftbridge.worker(main):
+            liftbridge.wait_for("views")
+        assert [view.value for view in liftbridge.wait_for("views", 2)] == [b"one", b"stopped"]
+        if kind == "member":
+            assert liftbridge.client.fetch_cursor("__group:g", "clicks") == 0
+            assert not liftbridge.client.cluster.groups(["g"]).groups["g"].members
+
+    def test_worker_that_never_waits_is_stopped(liftbridge):
+        def main():
+            while True:
+                liftbridge.client.metadata()
+
+        with liftbridge.worker(main, timeout=3):
+            pass
+
     def test_async_worker_awaits_its_cleanup(liftbridge):
         cleaned = []
 
@@ -183,13 +217,13 @@ def test_each_test_gets_an_empty_server(report):
 
 @pytest.mark.slow
 def test_worker_on_three_replicas_is_stopped_cleanly(report):
-    assert report.count("PASSED test_workers.py") == 7, report
+    assert report.count("PASSED test_workers.py") == 11, report
 
 
 @pytest.mark.slow
 def test_fixture_works_with_xdist(report):
     assert set(re.findall(r"\[(gw\d)\].* PASSED", report)) == {"gw0", "gw1"}, report
-    assert " 14 passed in " in report, report
+    assert " 18 passed in " in report, report
 
 
 @pytest.mark.slow

@@ -85,7 +85,9 @@ class Liftbridge:
 
         Each `client.work` of this process then returns as after SIGTERM: running jobs finish, and the others
         stay in the queue. An `async def` runs on asyncio and is cancelled, which also ends subscriptions and
-        members of consumer groups. An exception of `main` is raised at the end of the block.
+        members of consumer groups. A synchronous `main` gets one KeyboardInterrupt from a call of the client
+        that has waited for a second, such as for messages, or from any call after half of `timeout`.
+        Other exceptions of `main` are raised at the end of the block.
 
         Raises:
             AssertionError: `main` has not returned `timeout` seconds after the end of the block.

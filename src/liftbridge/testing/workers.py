@@ -1,4 +1,4 @@
-"""Running an application's worker in a thread during a test, and stopping it as if by SIGTERM."""
+"""Running an application's worker in a thread during a test, and stopping it as if by SIGTERM or Ctrl-C."""
 
 from __future__ import annotations
 
@@ -10,18 +10,23 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from liftbridge.client._queues.sigterm import SIGTERM
+from liftbridge.client._sync.stopping import StopRequest, ThreadStopped, stoppable_by
 
 
 @contextmanager
 def running(main: Callable[[], object], timeout: float) -> Iterator[None]:
     """Run `main` in a thread during the block. See `Liftbridge.worker`."""
     errors: list[BaseException] = []
+    stop = StopRequest()
 
     def run() -> None:
         try:
-            result = main()
+            with stoppable_by(stop):
+                result = main()
             if inspect.iscoroutine(result):
                 asyncio.run(_cancel_on_sigterm(result))
+        except ThreadStopped:
+            pass
         except BaseException as error:  # re-raised in the test's thread
             errors.append(error)
 
@@ -32,7 +37,10 @@ def running(main: Callable[[], object], timeout: float) -> Iterator[None]:
     finally:
         SIGTERM.trigger()
         try:
-            thread.join(timeout)
+            stop.waiting_call = True
+            thread.join(timeout / 2)  # a busy worker may still finish by itself
+            stop.any_call = True
+            thread.join(timeout / 2)
         finally:
             SIGTERM.received = False
         # Raise the worker's error even if the block failed, since it is often the root cause.
@@ -40,8 +48,8 @@ def running(main: Callable[[], object], timeout: float) -> Iterator[None]:
             raise errors[0]
         if thread.is_alive():
             raise AssertionError(
-                f"the worker still runs {timeout:g} s after it was asked to stop; a synchronous worker has "
-                "to return when `client.work` returns"
+                f"the worker still runs {timeout:g} s after it was asked to stop; if it is no `async def`, "
+                "it can be stopped only in `client.work` or while its own thread calls the synchronous client"
             )
 
 

@@ -32,6 +32,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 
+from liftbridge.client._sync.stopping import raise_if_stopped
 from liftbridge.client._tracing.tracing import in_callers_trace
 from liftbridge.client.errors import ClientClosedError
 
@@ -69,6 +70,7 @@ class BackgroundEventLoop:
             raise ClientClosedError(text)
         if threading.get_ident() == worker.thread.ident:
             raise RuntimeError("callbacks, such as partitioners, cannot call the client that runs them")
+        raise_if_stopped(is_waiting=False)
         call = _SubmittedCall(partial(in_callers_trace(function), *args, **kwargs))
         try:
             worker.begin(call)
@@ -76,6 +78,8 @@ class BackgroundEventLoop:
             while not call.future.done():
                 with contextlib.suppress(FutureTimeoutError):
                     call.future.exception(1.0)
+                    break
+                raise_if_stopped(is_waiting=True)
             return call.future.result()
         except CancelledError:
             raise ClientClosedError("the client was closed during the call") from None

@@ -23,6 +23,7 @@ from liftbridge.client._queues.runners import NEEDS_ASYNC, ThreadJobRunner
 from liftbridge.client._queues.sigterm import SIGTERM
 from liftbridge.client._queues.supervisor import JobHandlerSupervisor
 from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
+from liftbridge.client._sync.stopping import stoppable_by
 from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import ClientClosedError
 
@@ -111,7 +112,7 @@ def work(
     methods.check_handler(handler, concurrency, grace, timeout)
     if inspect.iscoroutinefunction(handler):
         raise TypeError(NEEDS_ASYNC)
-    with SIGTERM.caught(), jobs:
+    with SIGTERM.caught(), stoppable_by(None), jobs:
         loop = jobs._loop
         intake = jobs._intake
         intake.timeout = timeout or math.inf
