@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from itertools import chain
 
+from liftbridge.client._publish.failures import UnawaitedFailures
 from liftbridge.client._publish.fire_and_forget import FireAndForgetTracker
 from liftbridge.client._publish.future import BatchAcks, PublishFuture
 from liftbridge.client._publish.producers import PartitionSendQueue
@@ -21,8 +22,6 @@ from liftbridge.client._util.background import current_clock
 from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import LiftbridgeError, RpcError
 from liftbridge.client.values import Ack
-
-_MAX_KEPT_FAILURES = 1000  # failed futures that `flush` may still have to report
 
 
 class Outbox:
@@ -48,7 +47,7 @@ class Outbox:
         self.work = ReusableEvent()  # woken when there is something to send
         self.settled = ReusableEvent()  # woken when messages get their results
         self.refusal = ReusableEvent()  # woken when `has_refused` becomes true
-        self._failed: list[PublishFuture] = []
+        self.failures = UnawaitedFailures(settings.stream)
 
     def count_stranded(self, skipped: set[int]) -> None:
         """Count the messages for offline partitions, so that they leave room for the other partitions."""
@@ -179,10 +178,7 @@ class Outbox:
             self._pass_gap(queue)
         future.settle(ack, error)
         if error is not None:
-            if len(self._failed) >= _MAX_KEPT_FAILURES:
-                self._failed = [failed for failed in self._failed if not failed.seen][:_MAX_KEPT_FAILURES]
-            if len(self._failed) < _MAX_KEPT_FAILURES:
-                self._failed.append(future)
+            self.failures.add(future)
 
     def refuse_all(self, error: RpcError) -> None:
         """Fail all messages after the server has rejected the whole call without storing any of them."""
@@ -208,12 +204,3 @@ class Outbox:
         self.unsent.clear()
         self.refused = []
         self.settled.wake()
-
-    def raise_unseen_failure(self) -> None:
-        """Raise the first error since the last call of a message whose future was not awaited."""
-        failed = self._failed
-        self._failed = []
-        for future in failed:
-            if not future.seen and future.error is not None:
-                future.seen = True
-                raise future.error

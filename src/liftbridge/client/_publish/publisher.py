@@ -18,6 +18,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 
+import anyio
+
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.future import PublishFuture
@@ -27,6 +29,7 @@ from liftbridge.client._publish.partition_choice import PartitionChooser
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.pipeline import PublishPipeline
 from liftbridge.client._publish.state import PublisherSettings
+from liftbridge.client._util.background import protected
 from liftbridge.client.errors import ClientClosedError, Reason, UnknownOutcomeError
 from liftbridge.client.options import Options
 from liftbridge.client.values import AckPolicy, Outgoing
@@ -87,7 +90,7 @@ class Publisher:
             expected_offset: The offset that the message must get, or -1 for any, as in `Client.publish`.
 
         Returns:
-            A future for the ack.
+            A future for the ack. If it fails and is not awaited, a warning is logged, and `flush` raises.
 
         Raises:
             NotFoundError: The partitioner needs the number of partitions, and the stream does not exist.
@@ -156,7 +159,7 @@ class Publisher:
             # too.
             if not self.outstanding and not self._outbox.fire_and_forget.unconfirmed:
                 break
-        self._outbox.raise_unseen_failure()
+        self._outbox.failures.raise_first()
 
     @property
     def outstanding(self) -> int:
@@ -197,13 +200,16 @@ class Publisher:
     async def run(self) -> None:
         """Send queued messages until cancelled. `Client.publisher` runs this; applications do not."""
         try:
-            await self._pipeline.run()
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(protected(self._outbox.failures.log_forever))
+                await self._pipeline.run()
         finally:
             self.close("the publisher has ended")
 
     def close(self, reason: str) -> None:
         """Stop accepting messages and fail the outstanding ones. Leaving the block calls this."""
         self._closed = True
+        self._outbox.failures.stop_logging()
         self._outbox.fire_and_forget.call_broke(reason)
         if self._outbox.last_refusal:
             reason += f" while the server refused them ({self._outbox.last_refusal})"

@@ -77,6 +77,7 @@ async def _publish_pipelined(
     )
     with tally.interruptible():
         async with publishing as publisher, settled, anyio.create_task_group() as tasks:
+            publisher._outbox.failures.stop_logging()  # the tally reports them, in the order of the input
             tasks.start_soon(tally.settle, settled)
             async with sent, aclosing(input_batches(options)) as batches:
                 while batch := await tally.next_batch(batches):
