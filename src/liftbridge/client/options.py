@@ -13,6 +13,13 @@ KIB = 1024
 MIB = 1024 * KIB
 
 
+class DefaultSeconds(float):
+    """The default of an option that has a further effect if the program sets it, even to the same value."""
+
+
+_BLOCKED_TIMEOUT = DefaultSeconds(300)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Options:
     """Timeouts and limits for `connect`. Times are in seconds, and sizes in bytes.
@@ -48,8 +55,11 @@ class Options:
     """The HTTP/2 flow control window of each call, which bounds the buffer of a slow subscription."""
     max_message_bytes: int = 72 * MIB
     """The largest message accepted from a server. The default covers the NATS maximum of 64 MiB."""
-    blocked_timeout: float = 300.0
-    """How long a consumer keeps its group membership while the program blocks the event loop."""
+    blocked_timeout: float = _BLOCKED_TIMEOUT
+    """How long the handler of a consumer may hold its messages, before the client logs that.
+
+    If you set this option, or if the handler blocks the event loop, other members then get its partitions.
+    """
     write_buffer: int = 1 * MIB
     """The size of each connection's send buffer. Senders wait while it is full."""
     tracing: bool = True

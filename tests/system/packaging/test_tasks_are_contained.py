@@ -33,7 +33,6 @@ UNGUARDED = {
         "net/sockets.py": ["_run_read_cycle"],
     },
     "passes its exception to a replica or a call": {
-        "broker/forwarding/local_calls.py": ["self._run_handler"],
         "broker/partitions/replica/role.py": ["task"],
         "broker/queues/loading.py": ["self._run"],
     },

@@ -30,7 +30,8 @@ from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
-from liftbridge.broker.groups.consume_call import consume
+from liftbridge.broker.groups.consume.cluster_calls import LocalReader
+from liftbridge.broker.groups.consume.handler import ConsumeHandler
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.partitions.reading import key_reads
@@ -54,7 +55,6 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica, Rep
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.client._groups.assignments import decode_assignments, encode_assignments
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import PartitionRecord, settings_of_request, subjects_of_request
@@ -63,6 +63,7 @@ from liftbridge.log import LogError
 from liftbridge.log.reader import Framing
 from liftbridge.net.rpc import (
     AdmissionPendingException,
+    CallContext,
     EncodedGrpcMessages,
     InlineUnaryCall,
     RpcRequest,
@@ -71,6 +72,7 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.net.rpc.call import Guard
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.group_assignments import decode_assignments, encode_assignments
 from liftbridge.protocol.keys import MAX_KEY_BYTES, partition_of_key
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GAPS_HEADER
@@ -100,7 +102,7 @@ class ApiServicer(PublishServicer):
         forwarder: RpcForwarder,
     ) -> None:
         super().__init__(services)
-        self._services = services
+        self.consume_calls = ConsumeHandler(services, groups, self)
         self._config = config = services.config
         self._controller = services[ClusterService].controller
         self._streams = services[PartitionService].streams
@@ -256,13 +258,23 @@ class ApiServicer(PublishServicer):
 
     async def Subscribe(self, input_message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
         where = input_message.stream, input_message.partition
-        local = partial(self._subscribe, input_message, request)
+        local = partial(self.read, input_message, request)
         await self.forwarder.subscription(request, input_message, local, where)
 
     async def SubscribeBatches(self, input_message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
         await self.Subscribe(input_message, request)
 
-    async def _subscribe(self, input_message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
+    async def read(
+        self,
+        input_message: api_pb2.SubscribeRequest,
+        request: RpcRequest,
+        reader: LocalReader | None = None,
+        context: CallContext | None = None,
+    ) -> None:
+        """Serve a subscription from this server's log.
+
+        A `reader` gets its batches instead of the client, and is shown to operators as `context`.
+        """
         consumer = input_message.consumer
         if consumer.groupId:
             check_ids(groupId=consumer.groupId, consumerId=consumer.consumerId)
@@ -277,11 +289,20 @@ class ApiServicer(PublishServicer):
             partition = self._find(input_message.stream, input_message.partition)
             await self._wait_until_current(partition, input_message)
             if partition.state is ReplicaState.PAUSED and not (keeps_paused and partition.serves_as_leader):
+                if reader is not None:
+                    raise unavailable_error(partition)
                 async for frames in refuse_paused(partition):
                     await request.send(frames)
             self._check_reader(partition, input_message)
-            subscription = await _resolve_range(partition, input_message, request)
-            await self._send_range(partition, subscription, input_message, request)
+            report_gaps = reader is not None or metadata_value(request.context, GAPS_HEADER) is not None
+            subscription = await _resolve_range(partition, input_message, report_gaps=report_gaps)
+            with self._subscriptions.listed(partition, subscription, consumer, context or request.context):
+                if reader is None:
+                    await self._send_range(partition, subscription, input_message, request)
+                    return
+                batches = self._responses(partition, subscription, input_message, request, is_direct=False)
+                async with aclosing(batches):
+                    await reader(response_headers(partition, input_message, subscription), batches)
 
     async def _wait_until_current(
         self, partition: PartitionReplica, input_message: api_pb2.SubscribeRequest
@@ -327,13 +348,9 @@ class ApiServicer(PublishServicer):
             + response_headers(partition, input_message, subscription)
         ):
             request.begin_response(headers)
-        consumer = input_message.consumer
         async with aclosing(self._responses(partition, subscription, input_message, request)) as responses:
             try:
-                with (
-                    heartbeats,
-                    self._subscriptions.listed(partition, subscription, consumer, request.context),
-                ):
+                with heartbeats:
                     async for frames in responses:
                         await request.send(frames)
             finally:
@@ -347,14 +364,20 @@ class ApiServicer(PublishServicer):
         subscription: SubscriptionRange,
         input_message: api_pb2.SubscribeRequest,
         request: RpcRequest,
+        *,
+        is_direct: bool = True,
     ) -> AsyncGenerator[EncodedGrpcMessages, None]:
-        """Return the responses for a range, subject to the client's quota and its consumer group."""
+        """Return the responses for a range, subject to the client's quota and its consumer group.
+
+        With `is_direct`, they go to the client unchanged, so commits may send them inline.
+        """
         throttle = self._quotas.reader(request)
         framing: Framing = partition.prefix
-        if request.context.method == SUBSCRIBE_BATCHES:
+        if request.context.method == SUBSCRIBE_BATCHES or not is_direct:
             limit = max_batch_bytes(input_message.maxBatchBytes)
             framing = limit if throttle is None else min(limit, throttle.slice_bytes)
-        delivery = Delivery(framing, throttle or request.outlet, self._frame_cache, self._watchers)
+        outlet = (throttle or request.outlet) if is_direct else _NoInlineSends()
+        delivery = Delivery(framing, outlet, self._frame_cache, self._watchers)
         is_per_key = input_message.startPosition == api_pb2.LATEST_PER_KEY
         values = current_values(partition, input_message, subscription, delivery) if is_per_key else None
         responses = deliver(partition, subscription, delivery, values)
@@ -456,13 +479,18 @@ class ApiServicer(PublishServicer):
     async def SetCursor(
         self, input_message: api_pb2.SetCursorRequest, request: RpcRequest
     ) -> api_pb2.SetCursorResponse:
+        return await self.set_cursor(input_message, request.context)
+
+    async def set_cursor(
+        self, input_message: api_pb2.SetCursorRequest, context: CallContext
+    ) -> api_pb2.SetCursorResponse:
         await self._cursors.set(
             input_message.stream,
             input_message.partition,
             input_message.cursorId,
             input_message.offset,
-            deadline=request.context.has_deadline,
-            metadata=request.context.metadata,
+            deadline=context.has_deadline,
+            metadata=context.metadata,
             instance=input_message.instance,
             as_owner=input_message.asOwner,
         )
@@ -472,12 +500,17 @@ class ApiServicer(PublishServicer):
     async def FetchCursor(
         self, input_message: api_pb2.FetchCursorRequest, request: RpcRequest
     ) -> api_pb2.FetchCursorResponse:
+        return await self.fetch_cursor(input_message, request.context)
+
+    async def fetch_cursor(
+        self, input_message: api_pb2.FetchCursorRequest, context: CallContext
+    ) -> api_pb2.FetchCursorResponse:
         self._refuse_if_cut_off()
         offset = await self._cursors.fetch(
             input_message.stream,
             input_message.partition,
             input_message.cursorId,
-            deadline=request.context.has_deadline,
+            deadline=context.has_deadline,
         )
         return api_pb2.FetchCursorResponse(offset=offset)
 
@@ -547,7 +580,7 @@ class ApiServicer(PublishServicer):
     async def Consume(
         self, input_messages: AsyncIterator[api_pb2.ConsumeRequest], request: RpcRequest
     ) -> None:
-        await consume(self._services, self, input_messages, request)
+        await self.consume_calls.serve(input_messages, request)
 
     async def ReportConsumerGroupCoordinator(
         self, input_message: api_pb2.ReportConsumerGroupCoordinatorRequest, request: RpcRequest
@@ -561,11 +594,19 @@ class ApiServicer(PublishServicer):
         return api_pb2.ReportConsumerGroupCoordinatorResponse()
 
 
+class _NoInlineSends:
+    """The outlet of a subscription whose task has to see every message."""
+
+    room = 0
+
+    def send_at_once(self, data: bytes) -> bool:
+        return False
+
+
 async def _resolve_range(
-    partition: PartitionReplica, input_message: api_pb2.SubscribeRequest, request: RpcRequest
+    partition: PartitionReplica, input_message: api_pb2.SubscribeRequest, *, report_gaps: bool
 ) -> SubscriptionRange:
     """Return the offsets that a subscription delivers. Raises RpcFailedError."""
-    report_gaps = any(name == GAPS_HEADER for name, _ in request.context.metadata)
     if input_message.startPosition == api_pb2.LATEST_PER_KEY:
         subscription = resolve_current(partition, input_message, report_gaps=report_gaps)
     else:

@@ -201,6 +201,7 @@ class ApiService(BaseServerService):
         health = self._connections.health
         health.notify()
         assert self._forwarder is not None, "only a started service is stopped"
+        await self._clients.consume_calls.drain()
         self._forwarder.go_subscriptions.before_leaving()
         if self._queues is not None:
             await self._queues.stop()

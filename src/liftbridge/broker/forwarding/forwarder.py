@@ -63,6 +63,7 @@ MAX_BACKOFF = 0.5
 LEADER_WAIT_FRACTION = 0.8
 
 T = TypeVar("T")
+Response = TypeVar("Response", bound=Message)
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Message | EncodedGrpcMessages]])
 
 
@@ -103,7 +104,9 @@ class RpcForwarder:
 
         If that server is down and `waits` is true, the call waits until another server has taken over.
         """
-        return await self._serve(request, local, partial(_relay_unary, request, message), waits=waits)
+        return await self._serve(
+            self.identify(request), request, local, partial(_relay_unary, request, message), waits=waits
+        )
 
     async def subscription(
         self,
@@ -126,7 +129,7 @@ class RpcForwarder:
         # A context manager would cost each open subscription nearly a kilobyte.
         await self.go_subscriptions.admit(request)
         try:
-            await self._serve(request, local, relay, partition)
+            await self._serve(self.identify(request), request, local, relay, partition)
         finally:
             self.go_subscriptions.release(request)
 
@@ -142,18 +145,57 @@ class RpcForwarder:
         `later` yields the requests after the first. `local` must not consume any of them if it raises
         WrongServerError, because they still have to be relayed.
         """
-        await self._serve(request, local, partial(_relay_bidirectional, request, first, later))
+        await self._serve(
+            self.identify(request), request, local, partial(_relay_bidirectional, request, first, later)
+        )
+
+    async def own_call(
+        self,
+        context: CallContext,
+        message: Message,
+        local: Callable[[], Awaitable[Response]],
+        response_type: type[Response],
+    ) -> Response:
+        """Like `unary`, for a call whose response this server needs itself."""
+
+        async def relay(call: GrpcClientCall) -> Response:
+            await call.send(message_frame(message.SerializeToString()), last=True)
+            response = response_type()
+            while received := await call.receive():  # up to the status, or the call would count as cancelled
+                response.ParseFromString(received[0])
+            return response
+
+        return await self._serve(context, None, local, relay)
+
+    async def own_subscription(
+        self,
+        request: RpcRequest,
+        context: CallContext,
+        message: api_pb2.SubscribeRequest,
+        local: Callable[[], Awaitable[None]],
+        read_remote: Callable[[ResponseRelay], Awaitable[None]],
+    ) -> None:
+        """Make one attempt at a subscription that this server reads itself, in order to serve `request`."""
+
+        async def relay(call: GrpcClientCall) -> None:
+            with ResponseRelay(request, call) as responses:
+                await call.send(message_frame(message.SerializeToString()), last=True)
+                await responses.receive()
+                await read_remote(responses)
+
+        await self._serve(context, None, local, relay, waits=False)
 
     async def _serve(
         self,
-        request: RpcRequest,
+        context: CallContext,
+        request: RpcRequest | None,
         local: Callable[[], Awaitable[T]],
-        relay: Callable[[GrpcClientCall], Awaitable[T | EncodedGrpcMessages]],
+        relay: Callable[[GrpcClientCall], Awaitable[T]],
         partition: Hashable = None,
         *,
         waits: bool = True,
-    ) -> T | EncodedGrpcMessages:
-        context = self.identify(request)
+    ) -> T:
+        """Run `local` or `relay`. `request` is the call that gets their responses directly, if any."""
         backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
         began = math.inf
         while True:
@@ -164,7 +206,7 @@ class RpcForwarder:
             # Count from the first refusal. The call may have waited here until the election that causes it.
             began = min(began, trio.current_time())
             hop = self._next_hop(context, refusal.server)
-            if request.outlet.responding or not self._may_forward(context, refusal, hop):
+            if _has_responded(request) or not self._may_forward(context, refusal, hop):
                 raise refusal
             self.redirects.check(context, refusal, partition)
             failure: RpcFailedError = refusal
@@ -173,7 +215,7 @@ class RpcForwarder:
                     return await self._forward(hop, refusal.server, context, relay)
                 except RpcError as error:
                     failure = self._status_of(error, hop)
-                    if request.outlet.responding or not _is_temporary(error):
+                    if _has_responded(request) or not _is_temporary(error):
                         raise failure from error
             delay = backoff.next_delay()
             if not waits or trio.current_time() + delay > began + self._leader_timeout(context, began):
@@ -255,6 +297,10 @@ def forwarded(handler: Handler) -> Handler:
         return await forwarder.unary(request, input_message, local)
 
     return cast("Handler", serve)
+
+
+def _has_responded(request: RpcRequest | None) -> bool:
+    return request is not None and request.outlet.responding
 
 
 def _is_temporary(error: RpcError) -> bool:

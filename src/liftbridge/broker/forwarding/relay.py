@@ -16,6 +16,7 @@ Tests: tests/system/clustering/test_forwarded_calls.py, tests/system/server/test
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Protocol
 
 from liftbridge.broker.forwarding.older_leaders import as_batches
 from liftbridge.broker.forwarding.upstreams import INITIAL_WINDOW
@@ -28,6 +29,12 @@ MAX_WINDOW = 2 * 1024 * 1024
 # A call that receives this much at once is busy. It is also the smallest update of a window.
 _BUSY_BYTES = INITIAL_WINDOW // 4
 _LARGEST_MESSAGE = (1 << 32) - 1
+
+
+class ResponseSink(Protocol):
+    """Takes bytes whose memory the relay accounts for. With `is_complete`, a message ends there."""
+
+    async def __call__(self, data: memoryview, *, is_complete: bool) -> None: ...
 
 
 class ResponseRelay:
@@ -57,24 +64,33 @@ class ResponseRelay:
 
     async def unary(self) -> EncodedGrpcMessages:
         """Relay the only response, and return what the handler has yet to send of it."""
+        sink = self._request.outlet.send_reserved
         while await self.receive():
             if len(self._buffer) >= self._window:
-                await self._send_buffer()
+                await self._send_buffer(sink)
         self._request.trailing = _own_metadata(self._call.trailing)
         if self._message_rest or len(self._buffer) > self._request.outlet.room:
-            await self._send_buffer()  # wait for the client here, while the bytes are reserved
+            await self._send_buffer(sink)  # wait for the client here, while the bytes are reserved
         return EncodedGrpcMessages(self._buffer)
+
+    @property
+    def headers(self) -> Metadata:
+        return _own_metadata(self._call.leading)
 
     async def stream(self) -> None:
         """Relay all responses. `receive` must have been called once."""
-        self._request.begin_response(_own_metadata(self._call.leading))
-        await self._send_buffer()
+        self._request.begin_response(self.headers)
+        await self.pass_to(self._request.outlet.send_reserved)
+
+    async def pass_to(self, sink: ResponseSink) -> None:
+        """Like `stream`, but give the responses to `sink` instead of the client."""
+        await self._send_buffer(sink)
         while await self.receive():
-            await self._send_buffer()
+            await self._send_buffer(sink)
 
     async def stream_as_batches(self, max_bytes: int) -> None:
         """Like `stream`, but convert the messages of an older leader. Each is buffered whole."""
-        self._request.begin_response(_own_metadata(self._call.leading))
+        self._request.begin_response(self.headers)
         pending = bytearray()
         while self._buffer or await self.receive():
             pending += self._buffer
@@ -110,7 +126,7 @@ class ResponseRelay:
             self._call.grant_window(free)
             self._credit += free
 
-    async def _send_buffer(self) -> None:
+    async def _send_buffer(self, sink: ResponseSink) -> None:
         """Send the whole messages in the buffer, or a part of one that is too large for it."""
         buffer = memoryview(self._buffer)
         end = min(self._message_rest, len(buffer))
@@ -121,7 +137,7 @@ class ResponseRelay:
             end = len(buffer)
             self._message_rest = PREFIX_SIZE + next_length - end
         if end:
-            await self._request.outlet.send_reserved(buffer[:end], is_complete=not self._message_rest)
+            await sink(buffer[:end], is_complete=not self._message_rest)
             self._buffer = self._buffer[end:]
 
 

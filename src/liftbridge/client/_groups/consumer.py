@@ -1,4 +1,4 @@
-"""`Consumer`, through which a program takes the messages of a group member (`member.py`).
+"""`Consumer`, through which a program takes the messages of a group member (`driver.py`).
 
 Invariant: messages count as handled only when the program requests more or calls `checkpoint`. An exception,
 a cancellation or a rebalance stores no more than that.
@@ -17,12 +17,11 @@ from functools import partial
 import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._groups.assignments import encode_assignments
+from liftbridge.client._groups.driver import MemberDriver
 from liftbridge.client._groups.ends import StreamEnds
 from liftbridge.client._groups.heartbeats import HeartbeatThread
 from liftbridge.client._groups.inbox import Inbox, Notice, PartitionCallback
-from liftbridge.client._groups.member import Member
-from liftbridge.client._groups.partitions import CursorFetcher, CursorSetter, MemberSettings
+from liftbridge.client._groups.settings import CursorFetcher, CursorSetter, MemberSettings
 from liftbridge.client._subscribe.subscription import OnGap
 from liftbridge.client._tracing.tracing import reading_of, receiving
 from liftbridge.client._util.background import protected
@@ -32,6 +31,8 @@ from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.options import Options
 from liftbridge.client.values import Message, StartPosition, names_of
 from liftbridge.protocol.filters import SubscriptionFilter
+from liftbridge.protocol.group_assignments import encode_assignments
+from liftbridge.protocol.group_window import MAX_BATCH_RECORDS, WorkWindow
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -97,11 +98,13 @@ class Consumer:
         self._inbox = Inbox(
             automatic=auto_checkpoint, on_assign=on_assign, on_revoke=on_revoke, on_gap=on_gap
         )
-        self._member = Member(self._settings, self._inbox)
+        self._driver = MemberDriver(self._settings, self._inbox)
         self._time_slice = TimeSliceTimer()
         self._spans = reading_of(options, group, consumer)
         self._running = anyio.CancelScope()
         self._in_batches = False
+        self._window = WorkWindow()
+        self._last_batch = 0, 0.0  # its length, and when it was returned
         self._ended = False
         self._closed = False
 
@@ -112,11 +115,11 @@ class Consumer:
         It is empty while the coordinator has been unreachable for so long that others may have them. If a
         partition of the current batch was lost and has returned, it is omitted until the next batch.
         """
-        if not (self._member.has_lease or self._closed):
+        if not (self._driver.has_lease or self._closed):
             return {}
-        granted = self._member.membership.assignment.granted
+        granted = self._driver.member.assignment.granted
         if self._in_batches:
-            granted -= {key for key, owned in self._member.owned.items() if owned.revoked}
+            granted -= {key for key, owned in self._driver.member.owned.items() if owned.revoked}
         entries = encode_assignments(sorted(granted))
         return {entry.stream: tuple(entry.partitions) for entry in entries}
 
@@ -132,11 +135,11 @@ class Consumer:
     @property
     def deletions_removed(self) -> bool:
         """Whether compaction had removed deletions after the position of the group in some partition."""
-        return self._member.reader.deletions_removed
+        return self._driver.reader.deletions_removed
 
     @deletions_removed.setter
     def deletions_removed(self, removed: bool) -> None:
-        self._member.reader.deletions_removed = removed
+        self._driver.reader.deletions_removed = removed
 
     def __aiter__(self) -> AsyncIterator[Message]:
         return self
@@ -153,13 +156,15 @@ class Consumer:
             message = messages[0]
         return message if spans is None else spans.begin(message)
 
-    async def batch(self, max_messages: int = 1000, max_wait: float = 0.0) -> list[Message]:
+    async def batch(self, max_messages: int | None = None, max_wait: float = 0.0) -> list[Message]:
         """Wait for at least one message, and return up to `max_messages`, possibly of several partitions.
 
         The batch counts as handled when the next one is requested, or at `checkpoint`.
 
         Args:
-            max_messages: The size of a full batch.
+            max_messages: The size of a full batch. By default it starts at 1, and follows the speed of the
+                handler up to 1000, so that a batch is about a second of work. With `max_wait`, the default
+                is 1000.
             max_wait: Seconds to wait for a full batch once there is a message.
 
         Raises:
@@ -169,7 +174,7 @@ class Consumer:
         received = receiving(self._spans)
         return received(await self._take(max_messages, max_wait))
 
-    def batches(self, max_messages: int = 1000, max_wait: float = 0.0) -> AsyncIterator[list[Message]]:
+    def batches(self, max_messages: int | None = None, max_wait: float = 0.0) -> AsyncIterator[list[Message]]:
         """Iterate over the results of `batch`: `async for batch in consumer.batches()`."""
         return _Batches(partial(self.batch, max_messages, max_wait))
 
@@ -183,55 +188,74 @@ class Consumer:
             RpcError: A position cannot be stored. With the code ABORTED, this member has lost the partition.
         """
         committed = self._inbox.commit() if self._in_batches or not self._inbox.automatic else []
-        await self._member.checkpoint(committed)
+        await self._driver.checkpoint(committed)
 
-    def _begin_batch(self, max_messages: int, max_wait: float) -> None:
+    def _retry_later(self, message: Message, delay: float) -> None:
+        """Give back a message of the current batch and the later ones of its partition, for `delay` seconds.
+
+        The earlier ones count as handled, and the other partitions continue.
+        """
+        key = message.stream, message.partition
+        self._driver.reader.delayed_until[key] = self._settings.router.tasks.now() + delay
+        self._inbox.give_back(message)
+
+    def _begin_batch(self, max_messages: int | None, max_wait: float) -> None:
         check_seconds("max_wait", max_wait)
-        if not isinstance(max_messages, int) or max_messages < 1:
+        if max_messages is not None and (not isinstance(max_messages, int) or max_messages < 1):
             raise ValueError(f"max_messages must be an integer of at least 1, not {max_messages!r}")
         self._in_batches = True
 
-    async def _take(self, most: int, max_wait: float) -> list[Message]:
+    async def _take(self, most: int | None, max_wait: float) -> list[Message]:
         while isinstance(found := await self._next(most, max_wait), Notice):
             result = found.callback(*found.owned.key)
             self._inbox.complete(found, await result if inspect.isawaitable(result) else result)
         return found
 
-    async def _next(self, most: int, max_wait: float) -> list[Message] | Notice:
+    async def _next(self, most: int | None, max_wait: float) -> list[Message] | Notice:
         """Return a callback that is due, or messages. The list is empty if no more will come."""
         if self._closed:
             raise ClientClosedError("a consumer must be read inside its `async with` block")
         inbox = self._inbox
-        member = self._member
+        driver = self._driver
         now = self._settings.router.tasks.now
         deadline = math.inf
-        inbox.request(most)
+        size = most or (MAX_BATCH_RECORDS if max_wait else self._adapt_batch_size())
+        inbox.request(size)
         if self._time_slice.expired():
             await self._time_slice.checkpoint()
         while True:
-            inbox.request(most)
+            inbox.request(size)
             if (notice := inbox.next_notice()) is not None:
                 return notice
-            if not (inbox.count and member.has_lease):
-                if member.failure is not None and (self._ended or not inbox.count):
+            if not (inbox.count and driver.has_lease):
+                if driver.failure is not None and (self._ended or not inbox.count):
                     self._running.cancel()  # so that it expires even if the program stays in the block
-                    raise member.failure
-                if self._ended or member.has_finished:
+                    raise driver.failure
+                if self._ended or driver.has_finished:
                     return []
-                await inbox.changed.wait()
+                await inbox.wait_for_change()
                 self._time_slice.begin()
                 continue
             deadline = min(deadline, now() + max_wait)
-            if inbox.is_full or member.failure is not None or now() >= deadline or member.has_finished:
-                return inbox.take(most)
+            if inbox.is_full or driver.failure is not None or now() >= deadline or driver.has_finished:
+                messages = inbox.take(size)
+                if most is None:
+                    self._last_batch = len(messages), now()
+                return messages
             with anyio.CancelScope(deadline=deadline):
-                await inbox.changed.wait()
+                await inbox.wait_for_change()
+
+    def _adapt_batch_size(self) -> int:
+        length, returned_at = self._last_batch
+        self._last_batch = 0, 0.0
+        self._window.on_commit(length, 1, self._settings.router.tasks.now() - returned_at)
+        return self._window.batch_records
 
     # `Client.consumer` calls the remaining methods.
 
     async def join(self) -> None:
         """Join the group. `Client.consumer` calls this; applications do not."""
-        await self._member.join()
+        await self._driver.join()
 
     async def begun(self) -> None:
         """Wait for the first assignment poll. `Client.consumer` calls this; applications do not.
@@ -239,24 +263,24 @@ class Consumer:
         The coordinator has then stored the group's start position, so with `start="new"` the group receives
         every message that is published from now on.
         """
-        await self._member.polled.wait()
+        await self._driver.polled.wait()
 
     async def leave(self) -> None:
         """Store the final positions and leave the group, logging any errors. Leaving the block calls this."""
         self._closed = True
-        await self._member.leave()
+        await self._driver.leave()
 
     async def run(self) -> None:
         """Send heartbeats and read partitions until cancelled. `Client.consumer` runs this."""
         settings = self._settings
         heartbeats = HeartbeatThread(
-            self._member.membership, settings.router.another, settings.options.blocked_timeout
+            self._driver.membership, settings.router.another, settings.options.blocked_timeout
         )
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(protected(heartbeats.tick_forever))
                 with self._running:
-                    await self._member.run()
+                    await self._driver.run()
                 tasks.cancel_scope.cancel()
         finally:
             self._ended = True
@@ -268,7 +292,7 @@ class Consumer:
         """Warn a program that seems to expect that an error stores no positions."""
         if self._settings.checkpoint_interval or self._in_batches or not self._inbox.automatic:
             return
-        if any(owned.position.is_newer for owned in self._member.owned.values()):
+        if any(owned.position.is_newer for owned in self._driver.member.owned.values()):
             logger.warning(
                 "consumer %s: despite checkpoint_interval=0 and an exception, group %s stores the positions "
                 "of all messages before the current one. If they may be unwritten, use `consumer.batches()`, "

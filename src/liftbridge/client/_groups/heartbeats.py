@@ -23,15 +23,15 @@ from dataclasses import replace
 import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._groups.membership import GroupMembershipClient, GroupMemberStatus
+from liftbridge.client._groups.membership import GroupMembershipClient
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import LiftbridgeError, RpcError
+from liftbridge.protocol.group_member import HEARTBEAT_FRACTION, Recovery
 
 logger = logging.getLogger("liftbridge.client")
 
 _POLLS_PER_TIMEOUT = 10  # checks of the event loop per consumer timeout
 _TAKEOVER_FRACTION = 0.5  # fraction of the consumer timeout after which the thread takes over
-_HEARTBEAT_FRACTION = 0.3  # fraction of the consumer timeout between the thread's heartbeats
 _STOP_POLL_INTERVAL = 0.05  # seconds between checks for a stop request while sending heartbeats
 
 
@@ -46,7 +46,7 @@ class HeartbeatThread:
     ) -> None:
         self._membership = membership
         self._open_router = open_router
-        self._timeout = membership.consumer_timeout
+        self._timeout = membership.member.consumer_timeout
         self._interval = self._timeout / _POLLS_PER_TIMEOUT
         self._blocked_timeout = blocked_timeout
         self._max_stalled_polls = max(1, round(blocked_timeout / self._interval))
@@ -55,7 +55,7 @@ class HeartbeatThread:
         self._ticks = 0  # incremented by the event loop while it is running
         self._seen_ticks = 0
         self._stalled_polls = 0  # consecutive polls in which the event loop made no progress
-        name = f"heartbeats of {membership.consumer}"
+        name = f"heartbeats of {membership.member.consumer}"
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -88,9 +88,9 @@ class HeartbeatThread:
                 "consumer %s: the program has blocked the event loop for longer than the %g s after which "
                 "group %s removes silent members, %s; a thread keeps the membership. Run blocking code with "
                 "`await anyio.to_thread.run_sync(...)`",
-                self._membership.consumer,
+                self._membership.member.consumer,
                 self._timeout,
-                self._membership.group,
+                self._membership.member.group,
                 _location_of(self._loop_thread),
             )
         if self._stalled_polls >= self._max_stalled_polls:
@@ -98,13 +98,13 @@ class HeartbeatThread:
                 logger.error(
                     "consumer %s: the program has blocked the event loop for %g s (blocked_timeout), %s; "
                     "group %s gives its partitions to others",
-                    self._membership.consumer,
+                    self._membership.member.consumer,
                     self._blocked_timeout,
                     _location_of(self._loop_thread),
-                    self._membership.group,
+                    self._membership.member.group,
                 )
             return False
-        return self._membership.silence > _TAKEOVER_FRACTION * self._timeout
+        return not self._membership.has_left and self._membership.silence > _TAKEOVER_FRACTION * self._timeout
 
     async def _take_over(self) -> None:
         """Send heartbeats until the event loop recovers or the thread is stopped."""
@@ -126,20 +126,23 @@ class HeartbeatThread:
                     await router.discover()
                     await self._send_through(router)
             except LiftbridgeError as error:
-                logger.info("consumer %s: no heartbeat could be sent: %s", self._membership.consumer, error)
+                logger.info(
+                    "consumer %s: no heartbeat could be sent: %s", self._membership.member.consumer, error
+                )
             await anyio.sleep(self._interval)
 
     async def _send_through(self, router: RpcRouter) -> None:
-        own = replace(self._membership, router=router)
+        # A copy without partitions, because those belong to the thread of the event loop.
+        own = replace(self._membership, router=router, member=replace(self._membership.member, owned={}))
         while True:
             try:
-                await own.heartbeat()
+                await own.heartbeat(own.member.plain_heartbeat())
             except RpcError as error:
-                if await own.standing(error) is GroupMemberStatus.MOVED:
+                if await own.diagnose(error) is Recovery.RETRY_NOW:
                     continue
                 await anyio.sleep(self._interval)
             else:
-                await anyio.sleep(self._timeout * _HEARTBEAT_FRACTION)
+                await anyio.sleep(self._timeout * HEARTBEAT_FRACTION)
 
 
 def _location_of(thread: int) -> str:

@@ -16,14 +16,15 @@ from typing import Any
 
 import anyio
 
-from liftbridge.client._groups.partitions import OwnedPartition, Position
 from liftbridge.client._subscribe.responses import Response, decoded
 from liftbridge.client._subscribe.subscription import OnGap
 from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.values import Gap, Message
+from liftbridge.protocol.group_partitions import OwnedPartition, Position, Tenure, cursor_before
 
 _MAX_BYTES = 64 << 20  # a batch does not wait for more messages than fit into this
 _OVERHEAD_BYTES = 256  # of a delivery, so that the reports of a filter fill the inbox too
+_GRANTED = Tenure.GRANTED  # looking it up would slow down the fast path
 
 PartitionCallback = Callable[[str, int], Any]
 """A function or coroutine function that is called with a stream and a partition."""
@@ -55,10 +56,11 @@ class _Delivery:
 
 
 class Inbox:
-    """The `MemberHandler` of a `Consumer`.
+    """The buffer between the tasks of a member and its program.
 
     Attributes:
         count: How many messages it has.
+        steps: Increases whenever the program requests or commits messages.
     """
 
     def __init__(
@@ -72,7 +74,9 @@ class Inbox:
         self.automatic = automatic
         self.missing = 0
         self.count = 0
-        self.changed = ReusableEvent()
+        self.steps = 0
+        self._program_waits = False
+        self._changed = ReusableEvent()
         self._notices: dict[OwnedPartition, Notice] = {}
         # The position and last offset of each partition with returned messages that are not handled.
         self._returned: dict[OwnedPartition, tuple[Position, int]] = {}
@@ -86,21 +90,24 @@ class Inbox:
         self._is_busy = False  # the program is working on what was returned
         self._announced: set[OwnedPartition] = set()
         self._unhandled: set[OwnedPartition] = set()  # those in `_returned` with more than skipped offsets
-        self._room = ReusableEvent()
-        self._finished = ReusableEvent()
+        self._waiting_readers: dict[OwnedPartition, ReusableEvent] = {}
+        self._first_at_rotation: OwnedPartition | None = None
+        self.progressed = ReusableEvent()
 
     # The member's side.
 
     async def assign(self, owned: OwnedPartition) -> int | None:
+        """Return the first offset to read, or None for the group's position."""
         if self._on_assign is None:
             self._announced.add(owned)
             return None
         notice = self._notices[owned] = Notice(self._on_assign, owned, is_assignment=True)
-        self.changed.wake()
+        self._changed.wake()
         await notice.done.wait()
         return notice.start
 
     async def deliver(self, owned: OwnedPartition, responses: list[Response], end: int) -> None:
+        """Take messages, and wait until there is room for more. A filter has skipped the rest up to `end`."""
         count = sum(1 if isinstance(each, bytes) else each.count for each in responses)
         size = (
             sum(len(each if isinstance(each, bytes) else each.data) for each in responses) + _OVERHEAD_BYTES
@@ -108,13 +115,34 @@ class Inbox:
         self._deliveries.append(_Delivery(owned, owned.position, responses, end, size, count))
         self.count += count
         self._size += size
-        self.changed.wake()
+        self._changed.wake()
         if self.is_full:
-            await self._room.wait()  # all readers then continue, so the partitions take turns
+            room = self._waiting_readers[owned] = ReusableEvent()
+            await room.wait()
+
+    def rotate(self) -> None:
+        """Move a partition to the back if it was first at the last call too, so that the others advance."""
+        if self._deliveries and (first := self._deliveries[0].owned) is self._first_at_rotation:
+            self._deliveries = deque(sorted(self._deliveries, key=lambda delivery: delivery.owned is first))
+        self._first_at_rotation = self._deliveries[0].owned if self._deliveries else None
+
+    @property
+    def awaits_program(self) -> bool:
+        """Whether there is work for the program, which is busy elsewhere."""
+        return not self._program_waits and bool(self._unhandled or self.count or self._notices)
+
+    def describe_held(self) -> str:
+        for owned, (_, offset) in self._returned.items():
+            if owned in self._unhandled:
+                partition = f"partition {owned.partition} of stream {owned.stream!r}"
+                return f"messages up to offset {offset} of {partition}"
+        return "its partitions"
 
     async def revoke(self, owned: OwnedPartition) -> None:
+        """Wait until the program has finished with a partition. `assign` may not have been called."""
+        self._waiting_readers.pop(owned, None)
         self._has_revoked = True
-        self.changed.wake()
+        self._changed.wake()
         if (notice := self._notices.get(owned)) is not None:
             if notice.has_begun or not notice.is_assignment:
                 await notice.done.wait()
@@ -123,7 +151,7 @@ class Inbox:
             self._announced.remove(owned)
             if self._on_revoke is not None:
                 notice = self._notices[owned] = Notice(self._on_revoke, owned, is_assignment=False)
-                self.changed.wake()
+                self._changed.wake()
                 await notice.done.wait()
         await self._wait_until_unused(owned)
 
@@ -131,7 +159,7 @@ class Inbox:
         # A program that commits by itself may have collected messages, and without a callback it is not told.
         may_collect = not self.automatic and self._on_revoke is None
         while owned in self._unhandled and (self._is_busy or (may_collect and not owned.lost)):
-            await self._finished.wait()
+            await self.progressed.wait()
         if not (may_collect and owned in self._unhandled):  # otherwise the next checkpoint reports the loss
             self._forget(owned)
 
@@ -145,14 +173,21 @@ class Inbox:
             self._on_gap(gap)
 
     def on_change(self) -> None:
-        self._finished.wake()
-        self.changed.wake()
+        self.progressed.wake()
+        self._changed.wake()
 
     # The program's side.
 
     @property
     def is_full(self) -> bool:
         return self.count >= self._capacity or self._size >= _MAX_BYTES
+
+    async def wait_for_change(self) -> None:
+        self._program_waits = True
+        try:
+            await self._changed.wait()
+        finally:
+            self._program_waits = False
 
     def commit(self) -> list[OwnedPartition]:
         """Count what was returned as handled, and return the partitions with such messages.
@@ -169,8 +204,19 @@ class Inbox:
             if owned in self._unhandled:
                 self._unhandled.remove(owned)
                 committed.append(owned)
-        self._finished.wake()
+        self.steps += len(committed)
+        self.progressed.wake()
         return committed
+
+    def give_back(self, message: Message) -> None:
+        """Count a partition as handled up to just before a returned message, and stop reading it."""
+        for owned, (position, _) in list(self._returned.items()):
+            if owned.key == (message.stream, message.partition):
+                position.handled = cursor_before(message.offset)
+                self._forget(owned)
+                self._has_revoked = True
+                owned.revoke()
+        self.progressed.wake()
 
     def next_notice(self) -> Notice | None:
         """Return the oldest notice, which stays until `complete`."""
@@ -196,13 +242,14 @@ class Inbox:
     def request(self, capacity: int) -> None:
         """Make room for this many messages. With automatic checkpoints, all earlier ones are now handled."""
         self._capacity = capacity
+        self.steps += 1
         if self._has_revoked:
             self._has_revoked = False
             self._deliveries = deque(each for each in self._deliveries if not each.owned.revoked)
             self.count = sum(each.left for each in self._deliveries)
             self._size = sum(each.size for each in self._deliveries)
         self.take(0)  # passes the deliveries without messages
-        self._finished.wake()
+        self.progressed.wake()
         if self.automatic:
             self.commit()
 
@@ -211,10 +258,11 @@ class Inbox:
         taken: list[Message] = []
         while self._deliveries:
             delivery = self._deliveries[0]
-            count = delivery.left if delivery.owned.revoked else min(delivery.left, most - len(taken))
+            is_revoked = delivery.owned.tenure is not _GRANTED
+            count = delivery.left if is_revoked else min(delivery.left, most - len(taken))
             if delivery.left and not count:
                 break
-            if not delivery.owned.revoked:
+            if not is_revoked:
                 delivery.messages = delivery.messages or decoded(delivery.responses)
                 first = len(delivery.messages) - delivery.left
                 taken += delivery.messages[first : first + count]
@@ -226,9 +274,11 @@ class Inbox:
             self.count -= count
             if not delivery.left:
                 self._size -= self._deliveries.popleft().size
+                if (room := self._waiting_readers.pop(delivery.owned, None)) is not None:
+                    room.wake()
         self._is_busy = bool(taken)
-        if not self.is_full:
-            self._room.wake()
+        while self._waiting_readers and not self.is_full:
+            self._waiting_readers.popitem()[1].wake()
         return taken
 
     def advance(self) -> Message | None:
@@ -237,8 +287,14 @@ class Inbox:
             return None
         delivery = self._deliveries[0]
         previous = self._returned.get(delivery.owned)
-        if previous is None or delivery.left < 2 or delivery.owned.revoked or not delivery.messages:
+        if (
+            previous is None
+            or delivery.left < 2
+            or delivery.owned.tenure is not _GRANTED
+            or not delivery.messages
+        ):
             return None
+        self.steps += 1
         previous[0].handled = previous[1]
         message = delivery.messages[-delivery.left]
         self._returned[delivery.owned] = delivery.position, message.offset

@@ -3,9 +3,6 @@
 A stream may be deleted and recreated under the same name, which invalidates its positions. The stream's
 creation time is therefore sent with each position, and reading starts over if the stream was recreated.
 
-A member that is not cooperative stores its position only when the next owner's subscription has ended its
-own. If the group has such members, a reader subscribes, waits for `handover`, and fetches the cursor again.
-
 A read-only partition stays assigned, and is read again once it is writable. A partition that was read to
 `MemberSettings.ends` also stays assigned, and delivers nothing more.
 """
@@ -13,15 +10,16 @@ A read-only partition stays assigned, and is read again once it is writable. A p
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from collections import defaultdict
+from collections.abc import Collection
 from contextlib import AsyncExitStack, suppress
 
 import anyio
 
 from liftbridge.client._groups.creation_times import StreamCreationTimeLookup
 from liftbridge.client._groups.ends import fetch_end
-from liftbridge.client._groups.membership import GroupMembershipClient
-from liftbridge.client._groups.partitions import MemberHandler, MemberSettings, OwnedPartition, Position
+from liftbridge.client._groups.inbox import Inbox
+from liftbridge.client._groups.settings import MemberSettings
 from liftbridge.client._subscribe.responses import record_at
 from liftbridge.client._subscribe.subscription import GroupMember, Subscription, SubscriptionSpec
 from liftbridge.client.errors import (
@@ -34,41 +32,36 @@ from liftbridge.client.errors import (
     UnavailableError,
 )
 from liftbridge.client.values import StartPosition, StopPosition
-from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
+from liftbridge.protocol.group_member import BATCH_BYTES, MAX_CONCURRENT_PARTITIONS, RETRY_DELAY, Member
+from liftbridge.protocol.group_partitions import OwnedPartition, cursor_before
+from liftbridge.protocol.names import FROM_OLDEST
 
 logger = logging.getLogger("liftbridge.client")
 
-# Limits concurrent subscribes and cursor calls. Thousands at once would queue up until they time out.
-_MAX_CONCURRENT_PARTITIONS = 64
-BATCH_BYTES = 256 * 1024
-
 
 class PartitionReader:
-    """The reader of all partitions in `owned`, a live view of those that the member has.
+    """The reader of all partitions of a member.
 
     Attributes:
         failure: Why the member cannot continue. Once it is set, nothing more is delivered.
+        finished: The partitions that have delivered everything up to `MemberSettings.ends`.
+        delayed_until: When reading continues in the partitions whose messages the program has given back.
     """
 
-    def __init__(
-        self,
-        settings: MemberSettings,
-        membership: GroupMembershipClient,
-        handler: MemberHandler,
-        owned: Mapping[tuple[str, int], OwnedPartition],
-    ) -> None:
+    def __init__(self, settings: MemberSettings, member: Member, inbox: Inbox) -> None:
+        self.finished: set[OwnedPartition] = set()
+        self.delayed_until: dict[tuple[str, int], float] = {}
         self.deletions_removed = False
         self.failure: LiftbridgeError | None = None
         self._settings = settings
-        self._membership = membership
-        self._handler = handler
-        self._owned = owned
+        self._member = member
+        self._inbox = inbox
         self._start: StartPosition = "new" if settings.start is None else settings.start
-        self._cursor_id = GROUP_CURSORS + settings.group
         self._created = StreamCreationTimeLookup(settings.router)
-        self._opening = anyio.CapacityLimiter(_MAX_CONCURRENT_PARTITIONS)
-        self._storing = anyio.CapacityLimiter(_MAX_CONCURRENT_PARTITIONS)
-        self._positions: dict[tuple[str, int], Position] = {}
+        self._opening = anyio.CapacityLimiter(MAX_CONCURRENT_PARTITIONS)
+        self._storing = anyio.CapacityLimiter(MAX_CONCURRENT_PARTITIONS)
+        # An older position must not overwrite a newer one.
+        self._store_locks: defaultdict[tuple[str, int], anyio.Lock] = defaultdict(anyio.Lock)
         # State for `_warn_of_skipped`: the streams in which the group had no stored position, and those of
         # their partitions that were in this member's first assignment. Partitions that are assigned later
         # cause no warning, because other members may have read them.
@@ -77,19 +70,19 @@ class PartitionReader:
 
     async def store(self, owned: OwnedPartition) -> None:
         """Store the position of a partition if it has changed. Raises RpcError."""
-        async with owned.storing, self._storing:
+        async with self._store_locks[owned.key], self._storing:
             position = owned.position
             if not position.is_newer:
                 return
             handled = position.handled
             try:
                 await self._settings.set_cursor(
-                    self._cursor_id,
+                    self._member.cursor_id,
                     *owned.key,
                     handled,
                     created=position.created,
-                    instance=self._membership.instance,
-                    as_owner=self._membership.cooperative,
+                    instance=self._member.instance,
+                    as_owner=self._member.cooperative,
                 )
             except StreamDeletedError:
                 owned.revoke()  # its cursors are gone, and a recreated stream is read from the start
@@ -102,32 +95,27 @@ class PartitionReader:
 
     async def read(self, owned: OwnedPartition) -> None:
         """Deliver the messages of a partition until cancelled. Raises LiftbridgeError."""
+        if owned.key in self.delayed_until:
+            await anyio.sleep_until(self.delayed_until.pop(owned.key))
         created = await self._created.of(owned.stream)
-        position = self._positions.get(owned.key)
-        if position is None or position.created != created:
-            position = self._positions[owned.key] = Position(created)
-        # Until the cursor is fetched, a checkpoint must not store what is left from an earlier assignment.
-        last = position.adopt(await self._fetch(owned))
-        owned.position = position
-        # At epoch 0 this is the first member, so there is no previous owner.
-        if self._membership.epoch and not self._membership.assignment.all_cooperative:
+        last = await self._open(owned, created)
+        if self._member.may_overlap:
             with suppress(PartitionReadonlyError):
                 async with AsyncExitStack() as stack:
                     subscription = await self._subscribe(stack, owned, last)
                     await anyio.sleep(self._settings.handover)
-                    last = position.adopt(await self._fetch(owned))
+                    last = await self._open(owned, created)
                     last = await self._store_start(owned, last, subscription)
-        if (start := await self._handler.assign(owned)) is not None:
-            last = position.handled = _cursor_before(start)
-            owned.has_own_start = True
+        if (start := await self._inbox.assign(owned)) is not None:
+            last = owned.start_at(start)
             self._unread.discard(owned.key)
         stop = None if self._settings.ends is None else self._settings.ends.of(owned.partition, created)
         if isinstance(stop, int) and last > stop:
             last = await self._rewind_if_beyond_end(owned, last)
-        while not (owned.is_finished or self._starts_beyond(last, stop)):
+        while not (owned in self.finished or self._starts_beyond(last, stop)):
             last = await self._read_after(owned, last, stop)
-        owned.is_finished = True
-        self._handler.on_change()
+        self.finished.add(owned)
+        self._inbox.on_change()
         await anyio.sleep_forever()
 
     async def _rewind_if_beyond_end(self, owned: OwnedPartition, last: int) -> int:
@@ -143,15 +131,20 @@ class PartitionReader:
         start = self._start_after(last)
         return isinstance(stop, int) and stop < (start if isinstance(start, int) else 0)
 
-    async def _fetch(self, owned: OwnedPartition) -> int:
-        async with self._opening:
-            return await self._settings.fetch_cursor(self._cursor_id, *owned.key)
+    async def _open(self, owned: OwnedPartition, created: int) -> int:
+        """Return the position after which to read, once the group has one."""
+        while True:
+            async with self._opening:
+                cursor = await self._settings.fetch_cursor(self._member.cursor_id, *owned.key)
+            if (last := self._member.open(owned, created, cursor)) is not None:
+                return last
+            await anyio.sleep(RETRY_DELAY)
 
     async def _subscribe(
         self, stack: AsyncExitStack, owned: OwnedPartition, last: int, stop: StopPosition = None
     ) -> Subscription:
         settings = self._settings
-        member = GroupMember(settings.group, settings.consumer, self._membership.epoch)
+        member = GroupMember(settings.group, settings.consumer, self._member.epoch)
         start = self._start_after(last)
         spec = SubscriptionSpec(
             *owned.key,
@@ -162,7 +155,7 @@ class PartitionReader:
             filter=settings.filter,
             batch_bytes=BATCH_BYTES,
         )
-        subscription = Subscription(settings.router, spec, settings.options, self._handler.on_gap)
+        subscription = Subscription(settings.router, spec, settings.options, self._inbox.on_gap)
         async with self._opening:
             await stack.enter_async_context(subscription)
         await self._check_not_recreated(owned)
@@ -175,7 +168,7 @@ class PartitionReader:
         servers store the start before they assign a partition.
         """
         if last == -1 and subscription.begin >= 0:
-            last = owned.position.handled = _cursor_before(subscription.begin)
+            last = owned.position.handled = cursor_before(subscription.begin)
             await self.store(owned)
         return last
 
@@ -201,7 +194,7 @@ class PartitionReader:
                         return await self._rewind(owned, first)
                     if self.failure is not None:
                         await anyio.sleep_forever()
-                    await self._handler.deliver(owned, responses, end)
+                    await self._inbox.deliver(owned, responses, end)
                     del responses  # an idle partition must not keep its last batch in memory
                     last = end
                 await self._finish(owned, last, stop)
@@ -215,8 +208,8 @@ class PartitionReader:
     async def _finish(self, owned: OwnedPartition, last: int, stop: StopPosition) -> None:
         """Advance the position to `stop`, past messages at the end that were compacted, erased or expired."""
         if isinstance(stop, int) and stop > last:
-            await self._handler.deliver(owned, [], stop)
-        owned.is_finished = True
+            await self._inbox.deliver(owned, [], stop)
+        self.finished.add(owned)
 
     async def _rewind(self, owned: OwnedPartition, next_offset: int) -> int:
         """Rewind the group's cursor to the offset at which a truncated log continues.
@@ -224,26 +217,11 @@ class PartitionReader:
         Returns the offset after which reading continues, or FROM_OLDEST.
         """
         await self._check_not_recreated(owned)
-        # A new object, so that messages which were delivered earlier do not advance it.
-        owned.position = Position(owned.position.created, handled=_cursor_before(next_offset))
-        self._positions[owned.key] = owned.position
+        explanation = self._member.rewind(owned, next_offset)
         await self.store(owned)
-        if owned.has_own_start:  # the program would take the next messages for duplicates
-            text = (
-                f"partition {owned.partition} of stream {owned.stream!r} continues at offset {next_offset}, "
-                "before the position that this program keeps. The stream was recreated or has lost messages; "
-                "correct that position, and join again"
-            )
-            raise RpcError.of(Reason.OFFSETS_REUSED, text)
-        logger.warning(
-            "consumer %s: partition %d of stream %r has lost messages, as after an unclean election; group "
-            "%s continues at offset %d, before its stored position",
-            self._settings.consumer,
-            owned.partition,
-            owned.stream,
-            self._settings.group,
-            next_offset,
-        )
+        if owned.has_own_start:
+            raise RpcError.of(Reason.OFFSETS_REUSED, explanation)
+        logger.warning("consumer %s: %s", self._settings.consumer, explanation)
         return owned.position.stored
 
     async def _check_not_recreated(self, owned: OwnedPartition) -> None:
@@ -260,20 +238,15 @@ class PartitionReader:
     async def _wait_until_writable(self, owned: OwnedPartition) -> bool:
         """Wait at the end of a read-only partition. Return False if no partition can deliver any more."""
         owned.at_end = True
-        if self._has_read_all():
+        if self._member.has_read_all:
             self._settings.router.forget(owned.stream)  # it may have become read-only just now
         while owned.at_end:
-            if self._has_read_all() and await self._are_all_readonly() and self._has_read_all():
+            if self._member.has_read_all and await self._are_all_readonly() and self._member.has_read_all:
                 return False
             await anyio.sleep(self._settings.options.metadata_interval)
             partition = (await self._settings.router.stream(owned.stream)).partitions.get(owned.partition)
             owned.at_end = partition is not None and partition.readonly
         return True
-
-    def _has_read_all(self) -> bool:
-        return not self._membership.assignment.incomplete and all(
-            each.at_end for each in self._owned.values()
-        )
 
     async def _are_all_readonly(self) -> bool:
         streams = [await self._settings.router.stream(name) for name in self._settings.streams]
@@ -288,7 +261,7 @@ class PartitionReader:
         """
         with suppress(LiftbridgeError):  # a lasting error is reported later, when the partitions are read
             for stream in self._settings.streams:
-                if await self._settings.fetch_cursor(self._cursor_id, stream, 0) == -1:
+                if await self._settings.fetch_cursor(self._member.cursor_id, stream, 0) == -1:
                     self._unread_streams.add(stream)
 
     def _warn_of_skipped(self, owned: OwnedPartition, last: int) -> None:
@@ -310,7 +283,3 @@ class PartitionReader:
     def on_assignment(self, assigned: Collection[tuple[str, int]]) -> None:
         self._unread = {key for key in assigned if key in self._unread or key[0] in self._unread_streams}
         self._unread_streams.clear()
-
-
-def _cursor_before(offset: int) -> int:
-    return offset - 1 if offset else FROM_OLDEST

@@ -310,7 +310,7 @@ class Consumer(_SyncWrapper[groups.Consumer]):
     """An iterator over the messages assigned to a consumer group member, created by `Client.consumer`.
 
     Messages are ordered within each partition. A message counts as handled when the next one is requested.
-    The client's thread keeps sending heartbeats, however long the handling takes.
+    The client's thread keeps sending heartbeats during a long handler; see `Options.blocked_timeout`.
     """
 
     def __init__(self, loop: BackgroundEventLoop, original: groups.Consumer) -> None:
@@ -336,30 +336,30 @@ class Consumer(_SyncWrapper[groups.Consumer]):
             raise StopIteration
         return messages[0] if self._spans is None else self._spans.begin(messages[0])
 
-    def batch(self, max_messages: int = 1000, max_wait: float = 0.0) -> list[Message]:
+    def batch(self, max_messages: int | None = None, max_wait: float = 0.0) -> list[Message]:
         self._original._begin_batch(max_messages, max_wait)
         received = receiving(self._spans)
         return received(self._take(max_messages, max_wait))
 
-    def batches(self, max_messages: int = 1000, max_wait: float = 0.0) -> Iterator[list[Message]]:
+    def batches(self, max_messages: int | None = None, max_wait: float = 0.0) -> Iterator[list[Message]]:
         """Iterate over the results of `batch`: `for batch in consumer.batches()`."""
         return iter(functools.partial(self.batch, max_messages, max_wait), [])
 
     def checkpoint(self) -> None:
         # Messages that were fetched but never returned must not count as handled.
-        self._loop.run(self._original._member.checkpoint if self._fetched else self._original.checkpoint)
+        self._loop.run(self._original._driver.checkpoint if self._fetched else self._original.checkpoint)
 
     batch.__doc__ = groups.Consumer.batch.__doc__
     checkpoint.__doc__ = groups.Consumer.checkpoint.__doc__
 
-    def _take(self, most: int, max_wait: float) -> list[Message]:
+    def _take(self, most: int | None, max_wait: float) -> list[Message]:
         while not self._fetched and (notice := self._loop.run(self._fetch, most, max_wait)):
             self._loop.call(self._original._inbox.complete, notice, notice.callback(*notice.owned.key))
         messages = self._fetched[:most]
         del self._fetched[:most]
         return messages
 
-    async def _fetch(self, most: int, max_wait: float) -> Notice | None:
+    async def _fetch(self, most: int | None, max_wait: float) -> Notice | None:
         found = await self._original._next(most, max_wait)
         if isinstance(found, Notice):
             return found

@@ -1,12 +1,6 @@
-"""A member of a consumer group: it sends heartbeats, and takes each partition from assignment to release.
+"""Drives a group member (`protocol/group_member.py`) for a `Consumer`, with a task for each partition.
 
-The Python `Consumer` and the server's `Consume` call both run this, each as a `MemberHandler`. The rules of
-a handover are in `core/metadata/groups.py`.
-
-Invariants:
-- A partition is released, or read again, only after the handler has finished with it.
-- A cooperative member's lease ends before the coordinator can take a partition without its knowledge. A
-  handler passes on no messages without the lease.
+Invariant: a partition is released, or read again, only after the program has finished with it.
 
 Tests: tests/client/groups, tests/virtual/test_virtual_handovers.py.
 """
@@ -15,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+import secrets
 from collections.abc import Iterable
 from datetime import datetime
 
@@ -22,9 +17,10 @@ import anyio
 import anyio.abc
 
 from liftbridge.client._connections.retries import TRANSIENT
-from liftbridge.client._groups.membership import Assignment, GroupMembershipClient, GroupMemberStatus
-from liftbridge.client._groups.partitions import MemberHandler, MemberSettings, OwnedPartition
+from liftbridge.client._groups.inbox import Inbox
+from liftbridge.client._groups.membership import GroupMembershipClient
 from liftbridge.client._groups.reader import PartitionReader
+from liftbridge.client._groups.settings import MemberSettings
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import (
     ConsumerFencedError,
@@ -37,45 +33,38 @@ from liftbridge.client.errors import (
     RpcError,
     StatusCode,
 )
+from liftbridge.client.options import DefaultSeconds
 from liftbridge.client.values import StartPosition, Timestamp, nanoseconds_of
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.group_member import MIN_HEARTBEAT_INTERVAL, RETRY_DELAY, Member, Recovery
+from liftbridge.protocol.group_partitions import OwnedPartition, Tenure
 
 logger = logging.getLogger("liftbridge.client")
 
-_POLL_FRACTION = 0.3  # the interval of heartbeats as a fraction of the lease
-_LEASE_FRACTION = 2 / 3  # the rest of the timeout lets the program finish what it has received
-_MIN_POLL_INTERVAL = 0.01
-_RETRY_DELAY = 2.0
 
-
-class Member:
+class MemberDriver:
     """A member between `join` and `leave`, which works while `run` does.
 
     Attributes:
-        owned: The partitions that it has not released.
-        polled: Set after the first heartbeat, by which the coordinator has stored the group's start.
+        polled: Set after the first heartbeat, by which the coordinator has fixed the group's start.
     """
 
-    def __init__(self, settings: MemberSettings, handler: MemberHandler) -> None:
+    def __init__(self, settings: MemberSettings, inbox: Inbox) -> None:
         self._settings = settings
-        self._handler = handler
-        self.membership = GroupMembershipClient(
-            settings.router,
-            settings.options.timeout,
-            settings.group,
-            settings.consumer,
-            settings.streams,
-            start=_encoded("new" if settings.start is None else settings.start),
-            handover_timeout=settings.handover_timeout,
+        self._inbox = inbox
+        start = _encoded("new" if settings.start is None else settings.start)
+        self.member = Member(
+            settings.group, settings.consumer, secrets.token_urlsafe(12), start, settings.handover_timeout
         )
-        self.owned: dict[tuple[str, int], OwnedPartition] = {}
-        self.reader = PartitionReader(settings, self.membership, handler, self.owned)
+        self.membership = GroupMembershipClient(
+            settings.router, settings.options.timeout, self.member, settings.streams
+        )
+        self.reader = PartitionReader(settings, self.member, inbox)
         self.polled = anyio.Event()
         self._now = settings.router.tasks.now
-        self._lease_end = -math.inf
-        self._informed_until = -math.inf  # no partition can move without its knowledge before then
-        self._poll_now = False  # a partition has ended since the last heartbeat was sent
         self._waiting = anyio.CancelScope()
+        self._seen_steps = -1  # the last value of `Inbox.steps`
+        self._blocked_deadline = math.inf
 
     @property
     def failure(self) -> LiftbridgeError | None:
@@ -83,18 +72,17 @@ class Member:
 
     @property
     def has_lease(self) -> bool:
-        return self._now() < self._lease_end
+        return self.member.has_lease(self._now())
 
     @property
     def has_finished(self) -> bool:
         """Whether it has delivered its whole share of partitions up to `MemberSettings.ends`."""
-        membership = self.membership
-        # After a failed heartbeat, the assignment may be the empty one of a member that is joining again.
-        if self._settings.ends is None or not self.has_lease or membership.failed_heartbeats:
+        member = self.member
+        if self._settings.ends is None or not self.has_lease or member.failed_heartbeats:
             return False
-        return not membership.assignment.incomplete and all(
-            (owned := self.owned.get(key)) is not None and owned.is_finished and not owned.revoked
-            for key in membership.assignment.granted
+        return not member.assignment.incomplete and all(
+            (owned := member.owned.get(key)) in self.reader.finished and not owned.revoked
+            for key in member.assignment.granted
         )
 
     async def join(self) -> None:
@@ -118,27 +106,25 @@ class Member:
                 await self._poll(tasks)
                 tasks.cancel_scope.cancel()
         finally:
-            self._lease_end = -math.inf
+            self.member.lease_end = -math.inf
             self.polled.set()
-            self._handler.on_change()
+            self._inbox.on_change()
 
-    async def leave(self, *, keep_partitions: bool = False) -> LiftbridgeError | None:
-        """Store the final positions, and leave unless `keep_partitions`. Return why they are not stored."""
-        if isinstance(self.failure, ConsumerFencedError):
-            return self.failure
+    async def leave(self, cause: str = "") -> None:
+        """Store the final positions, and leave the group. Errors are logged."""
+        if isinstance(self.failure, ConsumerFencedError) or self.membership.has_left:
+            return
         settings = self._settings
-        failure = None
         try:
             await self.checkpoint()
         except LiftbridgeError as error:
             logger.warning("consumer %s: the last positions are not stored: %s", settings.consumer, error)
-            failure = error
+        if cause:
+            self.member.on_removed()  # the program may still request messages
         try:
-            if not keep_partitions:
-                await self.membership.leave()
+            await self.membership.leave(cause)
         except LiftbridgeError as error:
             logger.warning("consumer %s: cannot leave group %s: %s", settings.consumer, settings.group, error)
-        return failure
 
     # Positions.
 
@@ -156,8 +142,8 @@ class Member:
                 errors.append(error)
 
         async with anyio.create_task_group() as tasks:
-            for owned in self.owned.values():
-                if owned.position.is_newer and not owned.lost:
+            for owned in self.member.owned.values():
+                if owned.needs_storing:
                     tasks.start_soon(protected(store), owned)
         if errors:
             raise errors[0]
@@ -175,118 +161,99 @@ class Member:
     # Membership.
 
     async def _poll(self, tasks: anyio.abc.TaskGroup) -> None:
-        membership = self.membership
         while True:
+            self._inbox.rotate()
+            await self._check_program()
+            retries_now = False
             try:
                 await self._heartbeat(tasks)
             except ConsumerFencedError as error:
                 self.reader.failure = error
                 return
             except RpcError as error:
-                is_changed = await self._on_heartbeat_error(error)
-                pause = 0.0 if is_changed else min(_RETRY_DELAY, membership.consumer_timeout * _POLL_FRACTION)
-            else:
-                is_changed = False
-                pause = 0.0 if membership.cooperative else membership.consumer_timeout * _POLL_FRACTION
-            if not is_changed:
+                retries_now = await self._recover(error)
+            if not retries_now:
                 self.polled.set()
-            await anyio.sleep(_MIN_POLL_INTERVAL)
-            if not self._poll_now:
+            await anyio.sleep(MIN_HEARTBEAT_INTERVAL)
+            if not (retries_now or self.member.has_released):
                 with anyio.CancelScope() as self._waiting:
-                    await anyio.sleep(pause)
+                    await anyio.sleep(self.member.heartbeat_pause)
 
     async def _heartbeat(self, tasks: anyio.abc.TaskGroup) -> None:
-        """Release finished partitions, or else wait for a change, and apply the answer. Raises RpcError."""
-        membership = self.membership
-        lease = _LEASE_FRACTION * min(membership.consumer_timeout, membership.handover_timeout)
-        released = sorted(membership.assignment.revoked - self.owned.keys())
-        # Behind a proxy, a longer wait would look like a frozen server.
-        wait = min(lease * _POLL_FRACTION, self._settings.options.keepalive_timeout / 4)
+        """Send a heartbeat, and apply the answer. Raises RpcError."""
         sent = self._now()
-        epoch = membership.assignment.epoch
-        is_urgent = self._poll_now or released or sent + 2 * wait > self._lease_end
-        self._poll_now = False
-        if is_urgent or membership.failed_heartbeats or not membership.cooperative:
-            await membership.heartbeat(released)
-        else:
-            with anyio.CancelScope() as self._waiting:
-                await membership.heartbeat(wait=wait)
-            if self._waiting.cancelled_caught:
-                return
-        if (
-            membership.cooperative
-            and epoch != membership.assignment.epoch
-            and self._now() >= self._informed_until
-        ):
-            # A whole handover may have passed unseen, and the partition may have come back since.
-            for owned in self.owned.values():
-                owned.lost = True
-                owned.revoke()
-        self._informed_until = sent + membership.handover_timeout
-        self._lease_end = sent + lease if membership.cooperative else math.inf
-        self._revoke_unassigned()
-        self.reader.on_assignment(membership.assignment.granted)
-        for key in sorted(membership.assignment.granted - self.owned.keys()):
-            self.owned[key] = OwnedPartition(*key)
-            tasks.start_soon(protected(self._own), self.owned[key])
-        self._handler.on_change()
+        # Behind a proxy, a longer wait would look like a frozen server.
+        request = self.member.next_heartbeat(sent, self._settings.options.keepalive_timeout / 4)
+        with anyio.CancelScope() as scope:
+            if request.waitMs:
+                self._waiting = scope
+            response = await self.membership.heartbeat(request)
+            for owned in self.member.on_assignment(response, sent, self._now()):
+                reading = anyio.CancelScope()
+                owned.stop_reading = reading.cancel
+                tasks.start_soon(protected(self._own), owned, reading)
+            self.reader.on_assignment(self.member.assignment.granted)
+            self._inbox.on_change()
 
-    def _revoke_unassigned(self) -> None:
-        assignment = self.membership.assignment
-        for key, owned in self.owned.items():
-            if key not in assignment.granted:
-                owned.lost |= self.membership.cooperative and key not in assignment.revoked
-                owned.revoke()
-
-    async def _on_heartbeat_error(self, error: RpcError) -> bool:
-        """Refresh the group's state after a failed heartbeat, and return whether it had changed."""
-        silence = self.membership.silence
+    async def _recover(self, error: RpcError) -> bool:
+        """Handle a failed heartbeat, and return whether to send the next one at once."""
+        member = self.member
         try:
-            standing = await self.membership.standing(error)
-            if standing is GroupMemberStatus.GONE:
-                logger.warning(
-                    "consumer %s: group %s has removed this member, whose last heartbeat was answered %.1f s "
-                    "ago; joining it again",
-                    self._settings.consumer,
-                    self._settings.group,
-                    silence,
-                )
-                self.membership.assignment = Assignment()
-                self._revoke_unassigned()
+            recovery = await self.membership.diagnose(error)
+            if recovery is Recovery.JOIN_AGAIN:
+                text = "consumer %s: group %s has removed this member, which joins again: %s"
+                logger.warning(text, member.consumer, member.group, error.message)
                 await self.join()
-            elif standing is GroupMemberStatus.SAME and silence > self.membership.coordinator_timeout:
+            elif recovery is Recovery.REPORT_COORDINATOR:
                 await self.membership.report_coordinator()
         except RpcError as second:
-            logger.info(
-                "consumer %s: group %s does not answer: %s",
-                self._settings.consumer,
-                self._settings.group,
-                second,
-            )
+            logger.info("consumer %s: group %s does not answer: %s", member.consumer, member.group, second)
             return False
-        return standing is not GroupMemberStatus.SAME
+        return recovery in (Recovery.RETRY_NOW, Recovery.JOIN_AGAIN)
+
+    async def _check_program(self) -> None:
+        """Report a handler that exceeds `blocked_timeout`. If the program has set that, leave meanwhile."""
+        inbox = self._inbox
+        member = self.member
+        timeout = self._settings.options.blocked_timeout
+        if inbox.steps != self._seen_steps or not inbox.awaits_program:
+            self._seen_steps = inbox.steps if inbox.awaits_program else -1
+            self._blocked_deadline = self._now() + timeout
+        if self._now() < self._blocked_deadline:
+            return
+        self._blocked_deadline = math.inf
+        cause = f"the handler has held {inbox.describe_held()} for more than {timeout:g} s (blocked_timeout)"
+        if isinstance(timeout, DefaultSeconds):
+            text = "consumer %s: %s; set Options.blocked_timeout to let other members of group %s take over"
+            logger.warning(text, member.consumer, cause, member.group)
+            return
+        text = "consumer %s: %s; leaving group %s until the program requests more"
+        logger.error(text, member.consumer, cause, member.group)
+        await self.leave(cause)
+        while inbox.steps == self._seen_steps:
+            await inbox.progressed.wait()
 
     # Partitions.
 
-    async def _own(self, owned: OwnedPartition) -> None:
+    async def _own(self, owned: OwnedPartition, reading: anyio.CancelScope) -> None:
         """Read a partition until it is revoked, and hand it over. If it stays assigned, it starts again."""
-        with owned.scope:
+        with reading:
             await self._read(owned)
         owned.revoke()
-        if self.membership.cooperative:
-            await self._handler.revoke(owned)
+        if self.member.cooperative:
+            await self._inbox.revoke(owned)
             while not owned.lost and not await self._store_last(owned):  # noqa: ASYNC110 (a retry)
-                await anyio.sleep(_RETRY_DELAY)
+                await anyio.sleep(RETRY_DELAY)
         else:
             # The next owner does not wait for a release, so a late position would overwrite a newer one.
             with anyio.move_on_after(self._settings.handover / 2):
-                await self._handler.revoke(owned)
+                await self._inbox.revoke(owned)
             with anyio.move_on_after(self._settings.handover / 2):
                 await self._store_last(owned)
-            owned.lost = True
-            await self._handler.revoke(owned)
-        del self.owned[owned.key]
-        self._poll_now = True
+            owned.revoke(Tenure.LOST)
+            await self._inbox.revoke(owned)
+        self.reader.finished.discard(owned)
+        self.member.release(owned)
         self._waiting.cancel()
 
     async def _read(self, owned: OwnedPartition) -> None:
@@ -294,16 +261,16 @@ class Member:
             await self.reader.read(owned)
         except LiftbridgeError as error:
             if _is_fenced(error):
-                if self.membership.cooperative:  # a revocation ends this early
-                    await anyio.sleep(_RETRY_DELAY)
+                if self.member.cooperative:  # a revocation ends this early
+                    await anyio.sleep(RETRY_DELAY)
                 return
             if _is_temporary(error):  # the stream or its leader is gone
                 cause = error.message if isinstance(error, RpcError) else error  # without its advice
                 logger.warning("consumer %s: %s; trying again", self._settings.consumer, cause)
-                await anyio.sleep(_RETRY_DELAY)
+                await anyio.sleep(RETRY_DELAY)
                 return
             self.reader.failure = self.failure or error
-            self._handler.on_change()
+            self._inbox.on_change()
             await anyio.sleep_forever()  # the program may still handle what was delivered
 
     async def _store_last(self, owned: OwnedPartition) -> bool:

@@ -1,0 +1,8 @@
+"""The `Consume` call, in which this server acts as a member of a consumer group for its client.
+
+`handler.py` admits calls, and `call.py` drives the member (`protocol/group_member.py`) of one. Each of its
+partitions has a `PartitionFeed` (`feed.py`), which passes records to the client's `ResponseQueue`
+(`responses.py`). `cluster_calls.py` reaches the coordinator, the cursors and the leaders.
+
+Tests: tests/virtual/test_virtual_handovers.py.
+"""

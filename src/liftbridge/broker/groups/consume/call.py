@@ -1,0 +1,336 @@
+"""Drives the member of one `Consume` call: its heartbeats, handovers and checkpoints, and its end.
+
+The client may work on its records for `timeoutMs` after its last commit, and may not notice before then that
+the call has ended. The member therefore leaves its group only if the client has no records or has exceeded
+that time. Otherwise the coordinator keeps the partitions for that long, or until the client calls again.
+
+Invariant: a revoked partition is released only when the client has committed the revocation, and its position
+is stored.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import defaultdict
+from collections.abc import AsyncIterator
+
+import trio
+
+from liftbridge.broker.events import AutoResetEvent
+from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temporary
+from liftbridge.broker.groups.consume.feed import PartitionFeed
+from liftbridge.broker.groups.consume.responses import ResponseQueue
+from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
+from liftbridge.core.metadata.validation import shown
+from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc.errors import reason_of
+from liftbridge.proto import api_pb2
+from liftbridge.proto.api_pb2 import ConsumeRequest, ConsumeResponse
+from liftbridge.protocol.filters import SubscriptionFilter
+from liftbridge.protocol.group_member import MIN_HEARTBEAT_INTERVAL, RETRY_DELAY, Recovery
+from liftbridge.protocol.group_partitions import OwnedPartition, Tenure
+from liftbridge.protocol.group_window import WorkWindow
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
+
+DEFAULT_TIMEOUT = 60.0
+# The coordinator need not limit a handover, because this server ends a call that makes no progress.
+HANDOVER_TIMEOUT_MS = 0xFFFFFFFF
+HEARTBEAT_INTERVAL = 5.0
+CHECKPOINT_INTERVAL = 1.0
+# The timeout for storing the positions of a broken call. A shutdown may be delayed by this much.
+_CLEANUP_TIMEOUT = 2.0
+# A status cannot follow half of a response, so a client that has stopped reading gets this long to continue.
+_STATUS_TIMEOUT = 600.0
+
+logger = logging.getLogger("liftbridge.groups")
+
+
+def stopping_error() -> RpcFailedError:
+    return rpc_error(Reason.UNAVAILABLE, "the server is stopping; call again with the same consumerId")
+
+
+class ConsumeCall:
+    """One call.
+
+    Attributes:
+        ended: set when the last positions are stored, or cannot be.
+    """
+
+    def __init__(
+        self,
+        settings: api_pb2.ConsumeOpen,
+        only: SubscriptionFilter,
+        groups: ConsumerGroupManager,
+        cluster: ClusterCalls,
+    ) -> None:
+        self.ended = trio.Event()
+        self._settings = settings
+        self._filter = only
+        self._groups = groups
+        self._cluster = cluster
+        self._member = cluster.member
+        self._timeout = settings.timeoutMs / 1000 or DEFAULT_TIMEOUT
+        window = WorkWindow(self._timeout, settings.maxUncommitted)
+        self._responses = ResponseQueue(cluster.request, self._member, window)
+        # An older position must not overwrite a newer one.
+        self._store_locks: defaultdict[tuple[str, int], trio.Lock] = defaultdict(trio.Lock)
+        self._failure: RpcFailedError | None = None
+        self._drain_deadline = math.inf
+        self._awaits_reconnect = False
+        self._changed = AutoResetEvent()
+        self._waiting_heartbeat = trio.CancelScope()
+
+    def drain(self, timeout: float) -> None:
+        """End the call because the server stops, after waiting up to `timeout` for the client's commits."""
+        self._awaits_reconnect = self._failure is None and bool(self._settings.consumerId)
+        self._fail(stopping_error(), timeout)
+
+    def _fail(self, error: RpcFailedError, drain_timeout: float = math.inf) -> None:
+        """Send no more records, and end the call when the others are committed or the timeout has passed."""
+        self._failure = self._failure or error
+        self._drain_deadline = min(self._drain_deadline, trio.current_time() + drain_timeout)
+        self._responses.is_draining = True
+        self._changed.set()
+
+    async def run(self, requests: AsyncIterator[ConsumeRequest]) -> None:
+        """Act as a member until the client closes its side. Raises RpcFailedError and MetadataError."""
+        async with trio.open_nursery() as sending:
+            sending.start_soon(self._responses.send_all)
+            try:
+                await self._join()
+                await self._run_member(requests)
+            finally:
+                self.ended.set()
+            self._responses.close()
+            # Clients take the reset of a call for UNAVAILABLE anyway.
+            is_outage = (
+                self._failure is not None and self._failure.status.status_code is StatusCode.UNAVAILABLE
+            )
+            sending.cancel_scope.deadline = trio.current_time() + (0 if is_outage else _STATUS_TIMEOUT)
+        if self._failure is not None:
+            raise self._failure
+
+    async def _join(self) -> None:
+        member = self._member
+        groups = self._groups
+        try:
+            group = await groups.join(
+                member.group,
+                member.consumer,
+                self._settings.streams,
+                instance=member.instance,
+                replace=True,
+                handover_timeout_ms=HANDOVER_TIMEOUT_MS,
+                work_timeout_ms=round(self._timeout * 1000),
+            )
+        except MetadataError as error:
+            if error.code is Reason.INTERNAL:  # there is no controller, or the outcome is unknown
+                raise rpc_error(Reason.UNAVAILABLE, f"{error.text}; call again") from error
+            raise
+        response = api_pb2.JoinConsumerGroupResponse(
+            coordinator=group.coordinator,
+            epoch=group.epoch,
+            consumerTimeout=groups.consumer_timeout,
+            coordinatorTimeout=groups.coordinator_timeout,
+            cooperative=True,
+        )
+        member.on_joined(response, trio.current_time())
+
+    async def _run_member(self, requests: AsyncIterator[ConsumeRequest]) -> None:
+        has_closed = False
+        try:
+            async with trio.open_nursery() as tasks:
+                tasks.start_soon(self._send_heartbeats)
+                tasks.start_soon(self._store_checkpoints)
+                tasks.start_soon(self._watch, tasks.cancel_scope)
+                async for request in requests:
+                    self._responses.commit(request)
+                    if self._failure is not None:
+                        self._changed.set()
+                has_closed = True
+                tasks.cancel_scope.cancel()
+        finally:
+            if not has_closed:
+                await self._abandon()
+        if has_closed:
+            self._failure = self._failure if self._is_replaced else await self._store_all()
+            await self._leave()
+
+    # The end of the call.
+
+    async def _watch(self, member_tasks: trio.CancelScope) -> None:
+        """Send heartbeats to the client, and cancel the member when the call has to end."""
+        responses = self._responses
+        with trio.move_on_after(self._member.lease_duration):
+            await self._changed.wait()  # for the first assignment
+        heartbeat_at = 0.0
+        while True:
+            now = trio.current_time()
+            if self._is_overdue:
+                self._failure = rpc_error(
+                    Reason.DEADLINE_EXCEEDED,
+                    f"nothing was committed for {self._timeout:g} s while the client had "
+                    f"{responses.describe_oldest()}, so the member has left its group; commit every "
+                    "response, or raise timeoutMs",
+                )
+                break
+            if not self._member.has_lease(now):
+                text = "this server cannot reach the group's coordinator; call again"
+                self._fail(rpc_error(Reason.UNAVAILABLE, text), 0)
+                break
+            if self._failure is not None and (not responses.records or now >= self._drain_deadline):
+                break
+            if now >= heartbeat_at:
+                heartbeat_at = now + HEARTBEAT_INTERVAL
+                if responses.waiting_since is None:
+                    responses.add(ConsumeResponse(kind=ConsumeResponse.HEARTBEAT))
+            commit_deadline = (responses.waiting_since or now) + self._timeout
+            with trio.move_on_at(min(commit_deadline, heartbeat_at, self._drain_deadline)):
+                await self._changed.wait()
+        member_tasks.cancel()
+
+    @property
+    def _is_overdue(self) -> bool:
+        since = self._responses.waiting_since
+        return since is not None and trio.current_time() >= since + self._timeout
+
+    @property
+    def _is_replaced(self) -> bool:
+        return self._failure is not None and reason_of(self._failure.status) == Reason.MEMBER_REPLACED
+
+    async def _abandon(self) -> None:
+        """Store the commits of a call that its client has not closed, and leave if that is safe."""
+        if self._is_replaced:
+            return
+        member = self._member
+        cause = "its call has broken" if self._failure is None else self._failure.status.status_message
+        with trio.CancelScope(deadline=trio.current_time() + _CLEANUP_TIMEOUT, shield=True):
+            await self._store_all()
+        if self._is_overdue or not (self._responses.records or self._awaits_reconnect):
+            with trio.CancelScope(deadline=trio.current_time() + _CLEANUP_TIMEOUT, shield=True):
+                await self._leave(cause)
+        elif self._responses.records:
+            logger.warning(
+                "consumer %s of group %s has %d uncommitted records, and keeps its partitions until it calls "
+                "again or expires: %s",
+                shown(member.consumer),
+                shown(member.group),
+                self._responses.records,
+                cause,
+            )
+
+    async def _leave(self, cause: str = "") -> None:
+        member = self._member
+        try:
+            await self._groups.leave(member.group, member.consumer, member.instance, cause=cause)
+        except MetadataError as error:
+            text = "consumer %s cannot leave group %s: %s"
+            logger.info(text, shown(member.consumer), shown(member.group), error)
+
+    # Membership.
+
+    async def _send_heartbeats(self) -> None:
+        async with trio.open_nursery() as partitions:
+            while True:
+                pause = 0.0
+                try:
+                    for owned in await self._heartbeat():
+                        reading = trio.CancelScope()
+                        owned.stop_reading = reading.cancel
+                        partitions.start_soon(self._own, owned, reading)
+                except RpcFailedError as error:
+                    pause = await self._recover(error)
+                await trio.sleep(MIN_HEARTBEAT_INTERVAL + pause)
+
+    async def _heartbeat(self) -> list[OwnedPartition]:
+        member = self._member
+        sent = trio.current_time()
+        request = member.next_heartbeat(sent)
+        with trio.CancelScope() as scope:
+            if request.waitMs:
+                self._waiting_heartbeat = scope
+            response = await self._cluster.heartbeat(request)
+            if not member.has_lease(sent):
+                self._changed.set()
+            return member.on_assignment(response, sent, trio.current_time())
+        return []
+
+    async def _recover(self, error: RpcFailedError) -> float:
+        """Handle a failed heartbeat, and return the pause before the next one."""
+        member = self._member
+        if reason_of(error.status) in (Reason.NOT_A_MEMBER, Reason.GROUP_NOT_FOUND):
+            # The client joins again, and so learns why it has lost its partitions.
+            member.on_removed()
+            self._fail(rpc_error(Reason.UNAVAILABLE, error.status.status_message), 0)
+        elif not is_temporary(error):
+            self._fail(error, 0)
+        elif (group := self._cluster.controller.state.groups.get(member.group)) is not None:
+            # This server's metadata may be older than the member's last assignment.
+            known = group.coordinator, max(group.epoch, member.epoch)
+            if member.on_heartbeat_failed(known, trio.current_time(), is_refused=False) is Recovery.RETRY_NOW:
+                return 0.0
+            return member.heartbeat_pause
+        return RETRY_DELAY
+
+    # Partitions.
+
+    async def _own(self, owned: OwnedPartition, reading: trio.CancelScope) -> None:
+        """Read a partition until it is revoked, and hand it over. If it stays assigned, it starts again."""
+        feed = PartitionFeed(owned, self._cluster, self._responses, self._settings.streams, self._filter)
+        with reading:
+            try:
+                await feed.run()
+            except RpcFailedError as error:
+                self._fail(error)
+                await trio.sleep_forever()
+            await trio.sleep(RETRY_DELAY)  # a revocation usually follows, and ends this early
+        owned.revoke()
+        if feed.is_announced:
+            await self._responses.announce(ConsumeResponse.REVOKED, owned)
+        while await self._store(owned) is not None and owned.needs_storing:  # noqa: ASYNC110 (a retry)
+            await trio.sleep(CHECKPOINT_INTERVAL)
+        self._member.release(owned)
+        self._waiting_heartbeat.cancel()
+
+    async def _store_checkpoints(self) -> None:
+        was_failing = False
+        while True:
+            if not was_failing:
+                await self._responses.advanced.wait()
+            if (error := await self._store_all()) is not None and not was_failing:
+                text = "positions of group %s are not stored yet: %s"
+                logger.warning(text, shown(self._member.group), error.status.status_message)
+            was_failing = error is not None
+            await trio.sleep(CHECKPOINT_INTERVAL)
+
+    async def _store_all(self) -> RpcFailedError | None:
+        """Store all positions concurrently, and return the first error."""
+        errors: list[RpcFailedError | None] = []
+
+        async def store(owned: OwnedPartition) -> None:
+            errors.append(await self._store(owned))
+
+        async with trio.open_nursery() as tasks:
+            for owned in self._member.owned.values():
+                if owned.needs_storing:
+                    tasks.start_soon(store, owned)
+        return next(filter(None, errors), None)
+
+    async def _store(self, owned: OwnedPartition) -> RpcFailedError | None:
+        """Store a position if it has changed. Return the status that tells a client why that has failed."""
+        try:
+            async with self._store_locks[owned.key]:
+                if owned.needs_storing:
+                    await self._cluster.store_position(owned)
+        except RpcFailedError as error:
+            if is_temporary(error):
+                return rpc_error(Reason.UNAVAILABLE, f"{error.status.status_message}; call again")
+            reason = reason_of(error.status)
+            if reason in (Reason.STREAM_DELETED, Reason.ABORTED):
+                owned.revoke(Tenure.LOST)
+            else:
+                self._fail(error, 0)
+            return None if reason == Reason.STREAM_DELETED else error
+        return None

@@ -1,0 +1,182 @@
+"""The requests that the member of a `Consume` call makes to the coordinator, the cursors and the leaders.
+
+Each is served by this server's own handler, or else forwarded in the name of the call's client. Only
+forwarded requests are authorized again, so the client must be allowed to make all of them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Protocol, TypeVar
+
+import trio
+from google.protobuf.message import Message
+
+from liftbridge.broker.forwarding.callers import USER_AGENT
+from liftbridge.broker.forwarding.forwarder import RpcForwarder
+from liftbridge.broker.forwarding.relay import ResponseRelay
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.net.rpc import (
+    CallContext,
+    EncodedGrpcMessages,
+    Metadata,
+    RpcFailedError,
+    RpcRequest,
+    rpc_error,
+)
+from liftbridge.net.rpc.errors import reason_of
+from liftbridge.proto import api_pb2
+from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
+from liftbridge.protocol.group_member import MAX_CONCURRENT_PARTITIONS, Member
+from liftbridge.protocol.group_partitions import OwnedPartition
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import API_SERVICE, GAPS_HEADER, STREAM_CREATED_HEADER
+from liftbridge.protocol.reasons import Reason
+
+TIMEOUT = 10.0
+_TEMPORARY_CODES = (
+    Reason.UNAVAILABLE,
+    Reason.DEADLINE_EXCEEDED,
+    Reason.CANCELLED,
+    Reason.INTERNAL,  # an unknown outcome, or an offline partition
+    Reason.FAILED_PRECONDITION,  # another leader or epoch, or a pause
+    Reason.RESOURCE_EXHAUSTED,
+)
+
+Response = TypeVar("Response", bound=Message)
+LocalReader = Callable[[Metadata, AsyncIterator[EncodedGrpcMessages]], Awaitable[None]]
+"""Takes the response headers and the responses of a subscription."""
+
+
+class LocalHandlers(Protocol):
+    """This server's own handlers. They raise WrongServerError if another server is responsible."""
+
+    forwarder: RpcForwarder
+
+    async def _assignments(
+        self, message: api_pb2.FetchConsumerGroupAssignmentsRequest, /
+    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse: ...
+
+    async def fetch_cursor(
+        self, message: api_pb2.FetchCursorRequest, context: CallContext, /
+    ) -> api_pb2.FetchCursorResponse: ...
+
+    async def set_cursor(
+        self, message: api_pb2.SetCursorRequest, context: CallContext, /
+    ) -> api_pb2.SetCursorResponse: ...
+
+    async def read(
+        self,
+        message: api_pb2.SubscribeRequest,
+        request: RpcRequest,
+        reader: LocalReader,
+        context: CallContext,
+        /,
+    ) -> None: ...
+
+
+class ClusterCalls:
+    """The requests of one member. Its methods raise RpcFailedError."""
+
+    def __init__(
+        self, controller: MetadataController, local: LocalHandlers, request: RpcRequest, member: Member
+    ) -> None:
+        self.controller = controller
+        self.request = request
+        self.member = member
+        self._local = local
+        self._cursor_calls = trio.CapacityLimiter(MAX_CONCURRENT_PARTITIONS)
+
+    async def heartbeat(
+        self, message: api_pb2.FetchConsumerGroupAssignmentsRequest
+    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse:
+        # A silent coordinator must leave time to ask its successor within the lease.
+        timeout = message.waitMs / 1000 + self.member.lease_duration / 3
+        context = self._context("FetchConsumerGroupAssignments", timeout)
+        response_type = api_pb2.FetchConsumerGroupAssignmentsResponse
+        return await self._unary(context, message, partial(self._local._assignments, message), response_type)
+
+    async def fetch_position(self, owned: OwnedPartition) -> int:
+        message = api_pb2.FetchCursorRequest(
+            stream=owned.stream, partition=owned.partition, cursorId=self.member.cursor_id
+        )
+        async with self._cursor_calls:
+            context = self._context("FetchCursor", TIMEOUT)
+            response = await self._unary(
+                context,
+                message,
+                partial(self._local.fetch_cursor, message, context),
+                api_pb2.FetchCursorResponse,
+            )
+        return response.offset
+
+    async def store_position(self, owned: OwnedPartition) -> None:
+        """Store a position. The caller must not store the same one concurrently."""
+        async with self._cursor_calls:
+            position = owned.position
+            message = api_pb2.SetCursorRequest(
+                stream=owned.stream,
+                partition=owned.partition,
+                cursorId=self.member.cursor_id,
+                offset=position.handled,
+                instance=self.member.instance,
+                asOwner=True,
+            )
+            context = self._context("SetCursor", TIMEOUT, (STREAM_CREATED_HEADER, str(position.created)))
+            await self._unary(
+                context, message, partial(self._local.set_cursor, message, context), api_pb2.SetCursorResponse
+            )
+        position.stored = message.offset
+
+    async def subscribe(
+        self,
+        message: api_pb2.SubscribeRequest,
+        read_local: LocalReader,
+        read_remote: Callable[[ResponseRelay], Awaitable[None]],
+    ) -> None:
+        """Make one attempt to read a partition, with the function that suits its leader."""
+        context = self._context("SubscribeBatches", math.inf, (GAPS_HEADER, "1"))
+        local = partial(self._local.read, message, self.request, read_local, context)
+        with _as_rpc_errors():
+            await self._local.forwarder.own_subscription(self.request, context, message, local, read_remote)
+
+    async def _unary(
+        self,
+        context: CallContext,
+        message: Message,
+        local: Callable[[], Awaitable[Response]],
+        response_type: type[Response],
+    ) -> Response:
+        with trio.move_on_at(context.deadline), _as_rpc_errors():
+            return await self._local.forwarder.own_call(context, message, local, response_type)
+        raise rpc_error(Reason.DEADLINE_EXCEEDED, f"{context.method} got no answer in time")
+
+    def _context(self, method: str, timeout: float, *headers: tuple[str, str]) -> CallContext:
+        caller = self.request.context
+        tokens = (header for header in caller.metadata if header[0] == AUTHORIZATION)
+        return replace(
+            caller,
+            method=API_SERVICE + method,
+            deadline=trio.current_time() + timeout,
+            metadata=(*tokens, (USER_AGENT, "Consume"), *headers),
+            authority="",
+        )
+
+
+def is_temporary(error: RpcFailedError) -> bool:
+    """Return whether a member's request may succeed if it is repeated."""
+    is_final = reason_of(error.status) in (Reason.CURSORS_DISABLED, Reason.END_OF_READONLY)
+    return not is_final and error.status.status_code.name in _TEMPORARY_CODES
+
+
+@contextmanager
+def _as_rpc_errors() -> Iterator[None]:
+    """Convert a MetadataError, so that local and forwarded requests fail alike."""
+    try:
+        yield
+    except MetadataError as error:
+        raise rpc_error(error.reason, error.text, error.code) from error

@@ -1,0 +1,266 @@
+"""Reads one partition for a `Consume` call, from this server's log or from its leader.
+
+Invariants:
+- A new subscription continues after the last record that was sent, so the client notices no leader change.
+- Records wait for their turn within the server's budget. The exception is a relayed message that exceeds its
+  window, of which a call has one at a time.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+
+import trio
+
+from liftbridge.broker.forwarding.errors import WrongServerError
+from liftbridge.broker.forwarding.relay import ResponseRelay
+from liftbridge.broker.groups.consume.batches import BatchCutter, EncodedRecords
+from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temporary
+from liftbridge.broker.groups.consume.responses import ResponseQueue, header_of
+from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.core.metadata.validation import shown
+from liftbridge.net.rpc import EncodedGrpcMessages, Metadata, RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc.errors import reason_of
+from liftbridge.proto import api_pb2
+from liftbridge.proto.api_pb2 import ConsumeResponse
+from liftbridge.protocol.filters import SubscriptionFilter
+from liftbridge.protocol.group_member import BATCH_BYTES, RETRY_DELAY
+from liftbridge.protocol.group_partitions import OwnedPartition
+from liftbridge.protocol.names import FROM_OLDEST
+from liftbridge.protocol.reader_state import STATE_HEADER, ReaderState
+from liftbridge.protocol.reasons import Reason
+from liftbridge.util.backoff import ExponentialBackoff
+
+_OVERLAP_DELAY = 0.5  # see `Member.may_overlap`
+_READONLY_POLL_INTERVAL = 5.0
+_FAILURES_BEFORE_WARNING = 20  # about 15 s of retries, which is longer than a failover
+
+logger = logging.getLogger("liftbridge.groups")
+
+
+class PartitionFeed:
+    """The reader of one `OwnedPartition` of a member of `streams`.
+
+    Attributes:
+        is_announced: whether the client was told of the assignment.
+    """
+
+    _stream: StreamRecord
+
+    def __init__(
+        self,
+        owned: OwnedPartition,
+        cluster: ClusterCalls,
+        responses: ResponseQueue,
+        streams: Sequence[str],
+        only: SubscriptionFilter,
+    ) -> None:
+        self.is_announced = False
+        self._owned = owned
+        self._member = cluster.member
+        self._cluster = cluster
+        self._responses = responses
+        self._streams = streams
+        self._filter = only
+        self._last = FROM_OLDEST  # the offset after which reading continues
+        self._reader_state = ""
+        self._failures = 0
+        self._backoff = ExponentialBackoff(0.02, 1.0)
+
+    async def run(self) -> None:
+        """Deliver records until the stream is deleted or another subscription of the group takes over.
+
+        Raises RpcFailedError if the member cannot continue.
+        """
+        while True:
+            try:
+                if not self.is_announced:
+                    await self._open()
+                await self._subscribe()
+            except RpcFailedError as error:
+                failure = error.with_traceback(None)  # which would keep records in memory
+            else:
+                return
+            if failure.status.status_code is StatusCode.NOT_FOUND:
+                return
+            await self._recover(failure)
+
+    async def _open(self) -> None:
+        owned = self._owned
+        await self._cluster.controller.wait_current()
+        if (stream := self._cluster.controller.state.streams.get(owned.stream)) is None:
+            raise _deleted_error(owned)
+        self._stream = stream
+        await self._fetch_position()
+        if self._member.may_overlap:
+            await self._subscribe()
+            await trio.sleep(_OVERLAP_DELAY)
+            await self._fetch_position()
+        self.is_announced = True
+        if (start := await self._responses.announce(ConsumeResponse.ASSIGNED, owned)) is not None:
+            self._last = owned.start_at(start)
+            self._responses.advanced.set()
+
+    async def _fetch_position(self) -> None:
+        while True:
+            cursor = await self._cluster.fetch_position(self._owned)
+            if (last := self._member.open(self._owned, self._stream.creation_ns, cursor)) is not None:
+                self._last = last
+                return
+            await trio.sleep(RETRY_DELAY)
+
+    async def _recover(self, error: RpcFailedError) -> None:
+        """Prepare the next subscription, or raise an error that is permanent."""
+        reason = reason_of(error.status)
+        if reason == Reason.END_OF_READONLY:
+            await self._wait_until_writable()
+        elif reason == Reason.OFFSETS_REUSED and error.status.damaged_offsets is not None:
+            self._rewind(error.status.damaged_offsets[0])
+            self._reader_state = ""
+        elif is_temporary(error):
+            self._failures += 1
+            if self._failures == _FAILURES_BEFORE_WARNING:
+                text = "group %s cannot read %s/%d, and keeps trying: %s"
+                logger.warning(text, shown(self._member.group), *self._owned.key, error.status.status_message)
+            await trio.sleep(self._backoff.next_delay())
+        else:
+            raise error
+
+    def _rewind(self, next_offset: int) -> None:
+        explanation = self._member.rewind(self._owned, next_offset)
+        if self._owned.has_own_start:
+            raise rpc_error(Reason.OFFSETS_REUSED, explanation)
+        logger.warning("%s", explanation)
+        self._last = self._owned.position.handled
+        self._responses.advanced.set()
+
+    async def _wait_until_writable(self) -> None:
+        """Wait at the end of a read-only partition. Raises END_OF_READONLY if no partition has more."""
+        owned = self._owned
+        controller = self._cluster.controller
+        await controller.wait_current()
+        owned.at_end = True
+        while owned.at_end:
+            if self._member.has_read_all and all(map(self._is_final, self._streams)):
+                text = "all streams of this member are read-only, and were read to their end"
+                raise rpc_error(Reason.END_OF_READONLY, text)
+            await trio.sleep(_READONLY_POLL_INTERVAL)
+            stream = controller.state.streams.get(owned.stream)
+            owned.at_end = (
+                stream is not None
+                and stream.stream_id == self._stream.stream_id
+                and stream.partitions[owned.partition].readonly
+            )
+
+    def _is_final(self, name: str) -> bool:
+        stream = self._cluster.controller.state.streams.get(name)
+        return stream is not None and not stream.mirror and all(each.readonly for each in stream.partitions)
+
+    # One subscription.
+
+    async def _subscribe(self) -> None:
+        """Read from the leader. Before the announcement, this only ends the earlier owner's subscription."""
+        member = self._member
+        request = api_pb2.SubscribeRequest(
+            stream=self._owned.stream,
+            partition=self._owned.partition,
+            startPosition=api_pb2.EARLIEST if self._last < 0 else api_pb2.OFFSET,
+            startOffset=max(self._last + 1, 0),
+            resume=True,
+            readerState=self._reader_state,
+            maxBatchBytes=BATCH_BYTES,
+            consumer=api_pb2.Consumer(
+                groupId=member.group, consumerId=member.consumer, groupEpoch=member.epoch
+            ),
+            reportSkipped=bool(self._filter),
+        )
+        self._filter.fill(request)
+        await self._cluster.subscribe(request, self._read_local, self._read_remote)
+
+    def _on_headers(self, headers: Metadata) -> None:
+        self._reader_state = str(dict(headers).get(STATE_HEADER, ""))
+        state = ReaderState.decode(self._reader_state)
+        if state is not None and state.stream_id != self._stream.stream_id.int:
+            raise _deleted_error(self._owned)
+
+    async def _read_local(self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages]) -> None:
+        await anext(batches)  # the handshake
+        if not self.is_announced:
+            return
+        self._on_headers(headers)
+        try:
+            async for frames in batches:
+                with self._cluster.request.outlet.hold(frames) as held:
+                    await self._deliver(held.load, held.size)
+        except WrongServerError as error:
+            # The forwarder must not repeat the request, whose start is outdated by now.
+            raise RpcFailedError(error.status) from error
+
+    async def _read_remote(self, relay: ResponseRelay) -> None:
+        if not self.is_announced:
+            return
+        self._on_headers(relay.headers)
+        parts: list[bytes] = []
+
+        async def receive(data: memoryview, *, is_complete: bool) -> None:
+            if not is_complete:
+                if not parts:
+                    await assembly.enter_async_context(self._responses.assembly)
+                parts.append(bytes(data))
+                return
+            frames = memoryview(b"".join([*parts, data])) if parts else data
+            parts.clear()
+
+            async def load() -> memoryview:
+                return frames
+
+            await self._deliver(load, len(frames))
+            await assembly.aclose()
+
+        async with AsyncExitStack() as assembly:
+            await relay.pass_to(receive)
+
+    async def _deliver(self, load: Callable[[], Awaitable[memoryview]], size: int) -> None:
+        """Send whole messages of the subscription, one response in each turn."""
+        responses = self._responses
+        cutter = BatchCutter()
+        while cutter.position < size:
+            async with responses.turn:
+                max_records = await responses.wait_for_room()
+                self._send_next(cutter, await load(), max_records)
+
+    def _send_next(self, cutter: BatchCutter, frames: memoryview, max_records: int) -> None:
+        owned = self._owned
+        responses = self._responses
+        if owned.revoked or not responses.has_room:  # either can change while the frames are loaded
+            return
+        batch = cutter.take(frames, max_records)
+        if isinstance(batch, EncodedRecords):
+            self._check_continues(batch.first_offset)
+            responses.add(header_of(ConsumeResponse.RECORDS, owned), batch.pieces, batch.record_count)
+            self._advance(batch.last_offset)
+        elif batch.skipped:
+            self._check_continues(batch.offset)
+            self._advance(batch.offset)
+        elif batch.offset > (first_missing := max(self._last + 1, 0)):
+            gap = header_of(ConsumeResponse.GAP, owned)
+            gap.gapFirst = first_missing
+            gap.gapNext = batch.offset
+            responses.add(gap)
+            self._last = batch.offset - 1
+
+    def _check_continues(self, offset: int) -> None:
+        if offset <= self._last:
+            self._rewind(offset)
+
+    def _advance(self, offset: int) -> None:
+        self._last = offset
+        self._responses.advance(self._owned.position, offset)
+        self._failures = 0
+        self._backoff.reset()
+
+
+def _deleted_error(owned: OwnedPartition) -> RpcFailedError:
+    return rpc_error(Reason.STREAM_DELETED, f"stream {shown(owned.stream)} was deleted")

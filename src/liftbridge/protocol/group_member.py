@@ -1,0 +1,267 @@
+"""A member of a consumer group, as a state machine without I/O.
+
+The Python `Consumer` and the server's `Consume` call each drive it with their own calls and clock:
+
+    member.on_joined(join(...))
+    while True:
+        request = member.next_heartbeat(now, max_wait)
+        for owned in member.on_assignment(send(request), sent, now):   # or member.on_heartbeat_failed(...)
+            start a task that does this:
+                last = member.open(owned, created, fetch_cursor(...))
+                deliver the messages after `last` while member.has_lease(now), until owned.stop_reading()
+                wait until the program has finished, and store the position if owned.needs_storing
+                member.release(owned)
+
+The coordinator's rules for a handover are in `core/metadata/groups.py`.
+
+Invariants:
+- A partition is reported as released, or granted again, only after `release`.
+- A cooperative member's lease ends before the coordinator can take a partition without its knowledge.
+- A cooperative member never resolves the group's start by itself, because "new" would by then be later.
+
+Tests: tests/protocol/test_group_member.py, tests/virtual/test_virtual_handovers.py.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from dataclasses import dataclass, field
+
+from liftbridge.proto import api_pb2
+from liftbridge.protocol.group_assignments import decode_assignments, encode_assignments
+from liftbridge.protocol.group_partitions import OwnedPartition, Position, Tenure, cursor_before
+from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
+
+HEARTBEAT_FRACTION = 0.3  # the interval of heartbeats as a fraction of the time for which they are valid
+MIN_HEARTBEAT_INTERVAL = 0.01
+RETRY_DELAY = 2.0
+BATCH_BYTES = 256 * 1024
+# Limits concurrent subscribes and cursor calls. Thousands at once would queue up until they time out.
+MAX_CONCURRENT_PARTITIONS = 64
+_LEASE_FRACTION = 2 / 3  # the rest of the timeout lets the program finish what it has received
+
+
+class Recovery(enum.Enum):
+    """What a member has to do after a failed heartbeat."""
+
+    RETRY_NOW = enum.auto()
+    """The group has a new epoch or coordinator, which the member has adopted."""
+    RETRY_LATER = enum.auto()
+    REPORT_COORDINATOR = enum.auto()
+    """The coordinator has not answered for its timeout. Report it, and retry later."""
+    JOIN_AGAIN = enum.auto()
+    """The group no longer knows the member, which has lost its partitions."""
+
+
+@dataclass(frozen=True)
+class Assignment:
+    """The coordinator's answer to a heartbeat. api.proto describes the fields."""
+
+    epoch: int = 0
+    granted: frozenset[tuple[str, int]] = frozenset()
+    revoked: frozenset[tuple[str, int]] = frozenset()
+    all_cooperative: bool = False
+    incomplete: bool = False
+    starts_stored: bool = False
+
+
+@dataclass(eq=False)
+class Member:
+    """One run of a consumer. Times are in seconds."""
+
+    group: str
+    consumer: str
+    instance: str
+    """A random id that distinguishes this member from others that use the same consumer id."""
+    start: api_pb2.GroupStart
+    """Where the group starts in streams that it has not read yet."""
+    handover_timeout: float
+    coordinator: str = ""
+    epoch: int = 0
+    """The newest known epoch of the group, which may be later than that of `assignment`."""
+    cooperative: bool = False
+    """Whether the group waits until this member releases its revoked partitions."""
+    consumer_timeout: float = 15.0
+    coordinator_timeout: float = 15.0
+    assignment: Assignment = field(default_factory=Assignment)
+    owned: dict[tuple[str, int], OwnedPartition] = field(default_factory=dict)
+    """The partitions that it has not released."""
+    failed_heartbeats: int = 0
+    """The number of heartbeats that have failed since the last successful one."""
+    lease_end: float = -math.inf
+    has_released: bool = False
+    """Whether a partition was released since the last heartbeat, so that the next one is due."""
+    _answered_at: float = 0.0
+    _informed_until: float = -math.inf  # no partition can move without its knowledge before then
+    _positions: dict[tuple[str, int], Position] = field(default_factory=dict)
+
+    @property
+    def cursor_id(self) -> str:
+        return GROUP_CURSORS + self.group
+
+    @property
+    def lease_duration(self) -> float:
+        return _LEASE_FRACTION * min(self.consumer_timeout, self.handover_timeout)
+
+    def has_lease(self, now: float) -> bool:
+        return now < self.lease_end
+
+    # Membership.
+
+    def on_joined(self, response: api_pb2.JoinConsumerGroupResponse, now: float) -> None:
+        self.cooperative = response.cooperative
+        self.assignment = Assignment(response.epoch)  # a coordinator that is behind then catches up
+        self.coordinator = response.coordinator
+        self.epoch = response.epoch
+        self.consumer_timeout = response.consumerTimeout / 1e9
+        self.coordinator_timeout = response.coordinatorTimeout / 1e9
+        self._answered_at = now
+
+    def on_removed(self) -> None:
+        self.assignment = Assignment()
+        self.lease_end = -math.inf
+        self._revoke_unassigned()
+
+    def plain_heartbeat(self) -> api_pb2.FetchConsumerGroupAssignmentsRequest:
+        """Return a heartbeat that only keeps the membership."""
+        return api_pb2.FetchConsumerGroupAssignmentsRequest(
+            groupId=self.group,
+            consumerId=self.consumer,
+            epoch=self.assignment.epoch if self.cooperative else self.epoch,
+            start=self.start,
+            instance=self.instance,
+        )
+
+    def next_heartbeat(
+        self, now: float, max_wait: float = math.inf
+    ) -> api_pb2.FetchConsumerGroupAssignmentsRequest:
+        """Return a heartbeat that releases partitions or waits for a change.
+
+        The driver should cancel a waiting heartbeat when it calls `release`.
+        """
+        request = self.plain_heartbeat()
+        request.released.extend(encode_assignments(sorted(self.assignment.revoked - self.owned.keys())))
+        wait = min(self.lease_duration * HEARTBEAT_FRACTION, max_wait)
+        is_urgent = self.has_released or request.released or now + 2 * wait > self.lease_end
+        if self.cooperative and not (is_urgent or self.failed_heartbeats):
+            request.waitMs = int(wait * 1000)
+        self.has_released = False
+        return request
+
+    @property
+    def heartbeat_pause(self) -> float:
+        """The time between the end of a heartbeat and the next one."""
+        interval = self.consumer_timeout * HEARTBEAT_FRACTION
+        if self.failed_heartbeats:
+            return min(interval, RETRY_DELAY, 0.25 * self.failed_heartbeats)
+        return 0.0 if self.cooperative else interval
+
+    def on_assignment(
+        self, response: api_pb2.FetchConsumerGroupAssignmentsResponse, sent: float, now: float
+    ) -> list[OwnedPartition]:
+        """Apply the answer to a heartbeat, and return the partitions to start reading."""
+        if self.cooperative:
+            self.epoch = response.epoch
+            if response.epoch != self.assignment.epoch and now >= self._informed_until:
+                # A whole handover may have passed unseen, and the partition may have come back since.
+                for owned in self.owned.values():
+                    owned.revoke(Tenure.LOST)
+        self.assignment = Assignment(
+            self.epoch,
+            decode_assignments(response.assignments),
+            decode_assignments(response.revoked),
+            response.allCooperative,
+            response.incomplete,
+            response.startsStored,
+        )
+        self.failed_heartbeats = 0
+        self._answered_at = now
+        self._informed_until = sent + self.handover_timeout
+        self.lease_end = sent + self.lease_duration if self.cooperative else math.inf
+        self._revoke_unassigned()
+        granted = {key: OwnedPartition(*key) for key in sorted(self.assignment.granted - self.owned.keys())}
+        self.owned.update(granted)
+        return list(granted.values())
+
+    def on_heartbeat_failed(self, group: tuple[str, int] | None, now: float, *, is_refused: bool) -> Recovery:
+        """Decide how to continue.
+
+        Args:
+            group: The group's coordinator and epoch according to the metadata, or None if it has ended.
+            now: The current time.
+            is_refused: Whether the coordinator has answered, and has not accepted the member.
+        """
+        self.failed_heartbeats += 1
+        if group is not None and group != (self.coordinator, self.epoch):
+            self.coordinator, self.epoch = group
+            return Recovery.RETRY_NOW
+        if group is None or is_refused:
+            self.on_removed()
+            return Recovery.JOIN_AGAIN
+        is_overdue = now - self._answered_at > self.coordinator_timeout
+        return Recovery.REPORT_COORDINATOR if is_overdue else Recovery.RETRY_LATER
+
+    def _revoke_unassigned(self) -> None:
+        for key, owned in self.owned.items():
+            if key not in self.assignment.granted:
+                is_taken = self.cooperative and key not in self.assignment.revoked
+                owned.revoke(Tenure.LOST if is_taken else Tenure.REVOKED)
+
+    # Partitions.
+
+    @property
+    def may_overlap(self) -> bool:
+        """Whether the earlier owner of a granted partition may still be reading it.
+
+        A member that is not cooperative stores its position only when the next owner's subscription has
+        ended its own. The driver then has to subscribe, wait briefly, and `open` the partition again.
+        """
+        return self.epoch > 0 and not self.assignment.all_cooperative  # epoch 0 is that of the first member
+
+    @property
+    def has_read_all(self) -> bool:
+        """Whether all partitions of its share are read-only, and were read to their end."""
+        return not self.assignment.incomplete and all(owned.at_end for owned in self.owned.values())
+
+    def open(self, owned: OwnedPartition, created: int, cursor: int) -> int | None:
+        """Return the position after which to read, given the stream's creation time and the group's cursor.
+
+        None means that the coordinator has yet to store the start, so the driver fetches the cursor again
+        later. With servers before 0.7.0, the result is -1 instead, and the driver resolves the start.
+        """
+        position = self._positions.get(owned.key)
+        if position is None or position.created != created:
+            position = self._positions[owned.key] = Position(created)
+        last = position.adopt(cursor)
+        # Only now, so that a checkpoint does not store what is left from an earlier assignment.
+        owned.position = position
+        if last != -1 or not self.cooperative:
+            return last
+        # A start that was stored is gone only if the stream was recreated since.
+        return FROM_OLDEST if self.assignment.starts_stored else None
+
+    def rewind(self, owned: OwnedPartition, next_offset: int) -> str:
+        """Go back to the offset at which a truncated log continues, and return an explanation.
+
+        That is an error if `owned.has_own_start`, as the program would take the next messages for duplicates.
+        """
+        # A new object, so that messages which were delivered earlier do not advance it.
+        owned.position = Position(owned.position.created, handled=cursor_before(next_offset))
+        self._positions[owned.key] = owned.position
+        name = f"partition {owned.partition} of stream {owned.stream!r}"
+        if owned.has_own_start:
+            return (
+                f"{name} continues at offset {next_offset}, before the position that this program keeps. The "
+                "stream was recreated or has lost messages; correct that position, and join again"
+            )
+        return (
+            f"{name} has lost messages, as after an unclean election; group {self.group} continues at offset "
+            f"{next_offset}, before its stored position"
+        )
+
+    def release(self, owned: OwnedPartition) -> None:
+        """Give up a revoked partition. If it is still assigned, the next heartbeat grants it again."""
+        assert owned.revoked, "a partition is revoked before it is released"
+        del self.owned[owned.key]
+        self.has_released = True
