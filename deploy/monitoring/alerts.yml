@@ -137,6 +137,34 @@ groups:
           summary: "Group {{ $labels.group }} falls behind on stream {{ $labels.stream }}: {{ $value }} messages"
           description: Its consumers handle fewer messages than are published. `liftbridge group describe` shows them.
 
+      - alert: LiftbridgeGroupStuck
+        expr: max by (job, group, stream) (max_over_time(liftbridge_group_stuck[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} is stuck on stream {{ $labels.stream }}"
+          description: A member commits nothing while messages wait. `liftbridge cluster status` names it.
+
+      - alert: LiftbridgeGroupMessagesWait
+        expr: max by (job, group, stream) (liftbridge_group_lag_seconds) > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A message of stream {{ $labels.stream }} has waited {{ $value | humanizeDuration }} for group {{ $labels.group }}"
+          description: Start or add members. If the group no longer reads the stream, use `liftbridge group delete --stream`.
+
+      # It ends an hour after the latest loss.
+      - alert: LiftbridgeGroupLostMessages
+        expr: >-
+          sum by (job, group, stream) (max by (job, group, stream, partition) (liftbridge_group_lost_messages) > 0
+          unless max by (job, group, stream, partition) (liftbridge_group_lost_messages)
+          == max by (job, group, stream, partition) (liftbridge_group_lost_messages offset 1h))
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.group }} has lost {{ $value }} messages of stream {{ $labels.stream }}"
+          description: Retention or a purge removed them unread. Keep messages for longer, or add members.
+
       - alert: LiftbridgeGroupLagIncomplete
         expr: liftbridge_series_omitted{kind="group"} > 0
         for: 15m

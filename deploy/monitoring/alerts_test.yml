@@ -153,3 +153,36 @@ tests:
             exp_annotations:
               summary: a:9300 does not report the lag of 101 positions of groups
               description: Remove abandoned groups with `liftbridge group delete`, or raise http.metrics.max.partitions.
+
+  - name: a group stands still and loses messages
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_group_stuck{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "0x5 1x90"}
+      - {series: 'liftbridge_group_lag_seconds{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "0+60x95"}
+      - {series: 'liftbridge_group_lost_messages{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "0x20 490x75"}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: LiftbridgeGroupStuck}
+      - {eval_time: 15m, alertname: LiftbridgeGroupMessagesWait}
+      - {eval_time: 15m, alertname: LiftbridgeGroupLostMessages}
+      - {eval_time: 90m, alertname: LiftbridgeGroupLostMessages}
+      - eval_time: 15m
+        alertname: LiftbridgeGroupStuck
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, group: g, stream: s}
+            exp_annotations:
+              summary: Group g is stuck on stream s
+              description: A member commits nothing while messages wait. `liftbridge cluster status` names it.
+      - eval_time: 25m
+        alertname: LiftbridgeGroupMessagesWait
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, group: g, stream: s}
+            exp_annotations:
+              summary: A message of stream s has waited 25m 0s for group g
+              description: Start or add members. If the group no longer reads the stream, use `liftbridge group delete --stream`.
+      - eval_time: 25m
+        alertname: LiftbridgeGroupLostMessages
+        exp_alerts:
+          - exp_labels: {severity: critical, job: liftbridge, group: g, stream: s}
+            exp_annotations:
+              summary: Group g has lost 490 messages of stream s
+              description: Retention or a purge removed them unread. Keep messages for longer, or add members.

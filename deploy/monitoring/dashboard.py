@@ -52,6 +52,11 @@ def cluster(trouble: str) -> str:
     return f'max(liftbridge_cluster_partitions{{job=~"$job", trouble="{trouble}"}})'
 
 
+def worst_groups(metric: str) -> dict[str, str]:
+    query = f'topk(20, max by (group, stream) (liftbridge_group_{metric}{{job=~"$job"}}))'
+    return {"{{group}}: {{stream}}": query}
+
+
 LAG = 'max by (group, stream, partition) (liftbridge_group_lag{job=~"$job"})'
 
 ROWS: dict[str, list[Panel]] = {
@@ -129,6 +134,14 @@ ROWS: dict[str, list[Panel]] = {
             width=16,
         ),
         Panel("Groups", "", {"groups": 'max(liftbridge_consumer_groups{job=~"$job"})'}),
+        Panel(
+            "Lag in seconds",
+            "The age of the oldest unhandled message.",
+            worst_groups("lag_seconds"),
+            unit="s",
+        ),
+        Panel("Stuck", "A member commits nothing while messages wait.", worst_groups("stuck")),
+        Panel("Lost messages", "Removed unread, in the worst partition.", worst_groups("lost_messages")),
     ],
     "Replication": [
         Panel(

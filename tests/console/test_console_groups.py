@@ -21,8 +21,19 @@ def test_a_group_without_members_has_its_lag(console, billing):
     (row,) = console.get("groups", search="BILL")["rows"]
     assert (row["id"], row["members"], row["lag"], row["streams"]) == (billing, 0, 3, ["invoices"])
     found = console.get("group", id=billing)
+    assert found["positions"][0].pop("lag_seconds") >= 0
+    assert found["positions"][0].pop("commit_time") == row["commit_time"] > 0
     assert found["positions"] == [
-        {"stream": "invoices", "partition": 0, "position": 1, "end": 4, "lag": 3, "member": None}
+        {
+            "stream": "invoices",
+            "partition": 0,
+            "position": 1,
+            "end": 4,
+            "lag": 3,
+            "member": None,
+            "lost": 0,
+            "skipped": [],
+        }
     ]
     assert found["lags"]["lag"][-1] == 3
     assert "no group" in console.get("group", 404, id="<nobody>")["error"]

@@ -5,6 +5,7 @@ Partitions or servers that share a cause are merged into one finding.
 Invariants:
 - A cluster is healthy if no finding has a `summary`, and `--wait` ends when none has anything `pending`.
 - A state that an operator requested, such as a drained server, has no summary.
+- Neither has a stuck group, because a failing application must not hold up the maintenance of servers.
 - A status lists only some of the troubled partitions, so its counts decide wherever it has them.
 """
 
@@ -15,14 +16,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from liftbridge.admin.command_line import CommandLine, switch
+from liftbridge.admin.command_line import CommandLine, flag, switch
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import listed, plain
 from liftbridge.admin.upgrade import describe_upgrade, describe_versions
 from liftbridge.util.formatting import counted
 
 if TYPE_CHECKING:
-    from liftbridge.client import ClusterStatus, PartitionStatus, Problem
+    from liftbridge.client import ClusterStatus, PartitionStatus, Problem, StuckGroup
 
     _Report = tuple[PartitionStatus, Problem]
 
@@ -91,6 +92,7 @@ def findings_of(status: ClusterStatus) -> Iterator[HealthFinding]:
     yield from _replicas_out_of_sync(status)
     yield from _message_problems(reports)
     yield from _mirror_problems(reports)
+    yield from _stuck_groups(status)
     yield from _notices(status)
     yield from _risks(status)
     yield from _operations_in_progress(status)
@@ -337,6 +339,46 @@ def _sentence(text: str) -> str:
     """Capitalise a server's message and end it with a full stop."""
     text = text.strip()
     return text if not text else text[0].upper() + text[1:] + ("" if text[-1] in ".!?" else ".")
+
+
+# -- consumer groups -----------------------------------------------------------------------------------
+
+
+def _stuck_groups(status: ClusterStatus) -> Iterator[HealthFinding]:
+    by_group: dict[str, list[StuckGroup]] = defaultdict(list)
+    for each in sorted(status.stuck_groups, key=lambda each: (-each.seconds, each.stream, each.partition)):
+        by_group[each.group].append(each)
+    for group, partitions in by_group.items():
+        first, *others = partitions
+        title = f"Group {plain(group)} is stuck"
+        detail = (
+            f"Member {plain(first.consumer)} has committed nothing in partition {first.partition} of stream "
+            f"{plain(first.stream)} for {counted(first.seconds // 60, 'minute')}, "
+            f"while offset {first.offset} waits."
+        )
+        if others:
+            describe = CommandLine("group describe", (group,)).line()
+            detail += f" The group is stuck in {counted(len(others), 'more partition')}; see {describe}."
+        advice = (
+            "Check that member's log, and restart it if it hangs. If it fails on one message, skip that "
+            "offset, which may be later than this one:"
+        )
+        flags = (
+            flag("--stream", first.stream)
+            + flag("--partition", first.partition)
+            + flag("--offset", first.offset)
+        )
+        skip = CommandLine("group skip", (group,), flags)
+        yield HealthFinding(
+            f"stuck-group:{group}",
+            "warn",
+            title,
+            detail,
+            advice,
+            skip,
+            partitions=tuple((each.stream, each.partition) for each in partitions),
+            lines=(f"{title}. {detail}", f"{advice} `{skip.line()}`"),
+        )
 
 
 # -- risks and operations ------------------------------------------------------------------------------

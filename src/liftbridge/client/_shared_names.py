@@ -20,6 +20,8 @@ from liftbridge.client._cluster.groups import (
     ConsumerPosition,
     ResetPosition,
     ResetTarget,
+    SkippedMessage,
+    StuckGroup,
 )
 from liftbridge.client._cluster.history import MessageCopy, MessageFacts, MessageHistory, MessageReader
 from liftbridge.client._cluster.mirrors import CreatedMirror, PromotedPartition
@@ -133,6 +135,8 @@ __all__ = [
     "ConsumerGroups",
     "ConsumerMember",
     "ConsumerPosition",
+    "SkippedMessage",
+    "StuckGroup",
     "ResetPosition",
     "ResetTarget",
     "StreamReaders",

@@ -66,7 +66,11 @@ class ConsumerGroupCache:
             "found": len(group.positions),
             "first": first,
             "positions": [
-                asdict(each) | {"member": readers.get((each.stream, each.partition))}
+                asdict(each)
+                | {
+                    "member": readers.get((each.stream, each.partition)),
+                    "commit_time": _milliseconds(each.commit_time),
+                }
                 for each in sorted(
                     group.positions, key=lambda each: (-(each.lag or 0), each.stream, each.partition)
                 )[first : first + count]
@@ -91,5 +95,12 @@ def _row(group: ConsumerGroup) -> dict[str, object]:
         "coordinator": group.coordinator or None,
         "epoch": group.epoch,
         "lag": group.lag if known else None,
+        "lag_seconds": group.lag_seconds,
+        "commit_time": _milliseconds(group.commit_time),
+        "lost": group.lost,
         "unknown": sum(position.lag is None for position in group.positions),
     }
+
+
+def _milliseconds(time_ns: int | None) -> int | None:
+    return None if time_ns is None else time_ns // 1_000_000

@@ -42,6 +42,12 @@ class ClusterServicer(purerpc.Servicer):
     async def DeleteGroup(self, input_message):
         raise NotImplementedError()
 
+    async def DeleteGroupStream(self, input_message):
+        raise NotImplementedError()
+
+    async def SkipMessage(self, input_message):
+        raise NotImplementedError()
+
     async def DescribeReaders(self, input_message):
         raise NotImplementedError()
 
@@ -198,6 +204,24 @@ class ClusterServicer(purerpc.Servicer):
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupResponse,
+            )
+        )
+        service_obj.add_method(
+            "DeleteGroupStream",
+            self.DeleteGroupStream,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupStreamRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupStreamResponse,
+            )
+        )
+        service_obj.add_method(
+            "SkipMessage",
+            self.SkipMessage,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.SkipMessageRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.SkipMessageResponse,
             )
         )
         service_obj.add_method(
@@ -419,6 +443,22 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupResponse,
+            )
+        )
+        self.DeleteGroupStream = self._client.get_method_stub(
+            "DeleteGroupStream",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupStreamRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupStreamResponse,
+            )
+        )
+        self.SkipMessage = self._client.get_method_stub(
+            "SkipMessage",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.SkipMessageRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.SkipMessageResponse,
             )
         )
         self.DescribeReaders = self._client.get_method_stub(

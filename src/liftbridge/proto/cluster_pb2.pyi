@@ -140,7 +140,7 @@ class PlacementRisk(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., advice: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PlacementRisk.Partition, _Mapping]]] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "controller", "brokers", "streams", "partitions", "offline", "under_min_isr", "under_replicated", "moving", "troubled", "feature_level", "rebalancing", "failing", "risks", "upgrade")
+    __slots__ = ("cluster_id", "controller", "brokers", "streams", "partitions", "offline", "under_min_isr", "under_replicated", "moving", "troubled", "feature_level", "rebalancing", "failing", "risks", "stuck_groups", "upgrade")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     CONTROLLER_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
@@ -155,6 +155,7 @@ class StatusResponse(_message.Message):
     REBALANCING_FIELD_NUMBER: _ClassVar[int]
     FAILING_FIELD_NUMBER: _ClassVar[int]
     RISKS_FIELD_NUMBER: _ClassVar[int]
+    STUCK_GROUPS_FIELD_NUMBER: _ClassVar[int]
     UPGRADE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     controller: str
@@ -170,8 +171,9 @@ class StatusResponse(_message.Message):
     rebalancing: bool
     failing: int
     risks: _containers.RepeatedCompositeFieldContainer[PlacementRisk]
+    stuck_groups: _containers.RepeatedCompositeFieldContainer[StuckGroup]
     upgrade: UpgradeStatus
-    def __init__(self, cluster_id: _Optional[str] = ..., controller: _Optional[str] = ..., brokers: _Optional[_Iterable[_Union[BrokerStatus, _Mapping]]] = ..., streams: _Optional[int] = ..., partitions: _Optional[int] = ..., offline: _Optional[int] = ..., under_min_isr: _Optional[int] = ..., under_replicated: _Optional[int] = ..., moving: _Optional[int] = ..., troubled: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., feature_level: _Optional[int] = ..., rebalancing: bool = ..., failing: _Optional[int] = ..., risks: _Optional[_Iterable[_Union[PlacementRisk, _Mapping]]] = ..., upgrade: _Optional[_Union[UpgradeStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., controller: _Optional[str] = ..., brokers: _Optional[_Iterable[_Union[BrokerStatus, _Mapping]]] = ..., streams: _Optional[int] = ..., partitions: _Optional[int] = ..., offline: _Optional[int] = ..., under_min_isr: _Optional[int] = ..., under_replicated: _Optional[int] = ..., moving: _Optional[int] = ..., troubled: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., feature_level: _Optional[int] = ..., rebalancing: bool = ..., failing: _Optional[int] = ..., risks: _Optional[_Iterable[_Union[PlacementRisk, _Mapping]]] = ..., stuck_groups: _Optional[_Iterable[_Union[StuckGroup, _Mapping]]] = ..., upgrade: _Optional[_Union[UpgradeStatus, _Mapping]] = ...) -> None: ...
 
 class UpgradeStatus(_message.Message):
     __slots__ = ("finished", "feature_level", "rollback_version", "outdated", "held", "finish_time", "disabled")
@@ -326,10 +328,12 @@ class AddPartitionsResponse(_message.Message):
     def __init__(self, warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeStreamsRequest(_message.Message):
-    __slots__ = ("streams",)
+    __slots__ = ("streams", "omit_oldest_time")
     STREAMS_FIELD_NUMBER: _ClassVar[int]
+    OMIT_OLDEST_TIME_FIELD_NUMBER: _ClassVar[int]
     streams: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, streams: _Optional[_Iterable[str]] = ...) -> None: ...
+    omit_oldest_time: bool
+    def __init__(self, streams: _Optional[_Iterable[str]] = ..., omit_oldest_time: bool = ...) -> None: ...
 
 class PartitionProblem(_message.Message):
     __slots__ = ("stream", "partition", "problem")
@@ -628,7 +632,7 @@ class DescribeStreamsResponse(_message.Message):
     def __init__(self, streams: _Optional[_Iterable[_Union[StreamDescription, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ...) -> None: ...
 
 class BrokerHealth(_message.Message):
-    __slots__ = ("problems", "failing", "partitions", "stored_bytes", "checked_bytes", "version", "notices", "quotas")
+    __slots__ = ("problems", "failing", "partitions", "stored_bytes", "checked_bytes", "version", "notices", "stuck_groups", "quotas")
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     FAILING_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -636,6 +640,7 @@ class BrokerHealth(_message.Message):
     CHECKED_BYTES_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
+    STUCK_GROUPS_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     problems: _containers.RepeatedCompositeFieldContainer[Problem]
     failing: int
@@ -644,8 +649,9 @@ class BrokerHealth(_message.Message):
     checked_bytes: int
     version: str
     notices: _containers.RepeatedScalarFieldContainer[str]
+    stuck_groups: _containers.RepeatedCompositeFieldContainer[StuckGroup]
     quotas: _containers.RepeatedCompositeFieldContainer[ReachedQuota]
-    def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., failing: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
+    def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., failing: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., stuck_groups: _Optional[_Iterable[_Union[StuckGroup, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
 
 class DescribeGroupsRequest(_message.Message):
     __slots__ = ("groups",)
@@ -670,18 +676,42 @@ class GroupMember(_message.Message):
     def __init__(self, consumer: _Optional[str] = ..., streams: _Optional[_Iterable[_Union[MemberStream, _Mapping]]] = ...) -> None: ...
 
 class GroupPosition(_message.Message):
-    __slots__ = ("stream", "partition", "position", "end", "lag")
+    __slots__ = ("stream", "partition", "position", "end", "lag", "oldest_time", "commit_time", "lost", "skipped")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     LAG_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_TIME_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_TIME_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     position: int
     end: int
     lag: int
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., position: _Optional[int] = ..., end: _Optional[int] = ..., lag: _Optional[int] = ...) -> None: ...
+    oldest_time: int
+    commit_time: int
+    lost: int
+    skipped: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., position: _Optional[int] = ..., end: _Optional[int] = ..., lag: _Optional[int] = ..., oldest_time: _Optional[int] = ..., commit_time: _Optional[int] = ..., lost: _Optional[int] = ..., skipped: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class StuckGroup(_message.Message):
+    __slots__ = ("group", "stream", "partition", "consumer", "offset", "seconds")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    stream: str
+    partition: int
+    consumer: str
+    offset: int
+    seconds: int
+    def __init__(self, group: _Optional[str] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., consumer: _Optional[str] = ..., offset: _Optional[int] = ..., seconds: _Optional[int] = ...) -> None: ...
 
 class GroupDescription(_message.Message):
     __slots__ = ("group", "coordinator", "epoch", "members", "positions")
@@ -698,12 +728,14 @@ class GroupDescription(_message.Message):
     def __init__(self, group: _Optional[str] = ..., coordinator: _Optional[str] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ...) -> None: ...
 
 class DescribeGroupsResponse(_message.Message):
-    __slots__ = ("groups", "incomplete")
+    __slots__ = ("groups", "incomplete", "time")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedCompositeFieldContainer[GroupDescription]
     incomplete: str
-    def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., incomplete: _Optional[str] = ...) -> None: ...
+    time: int
+    def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., incomplete: _Optional[str] = ..., time: _Optional[int] = ...) -> None: ...
 
 class ResetGroupRequest(_message.Message):
     __slots__ = ("group", "stream", "partitions", "earliest", "latest", "offset", "time", "dry_run")
@@ -754,6 +786,44 @@ class DeleteGroupResponse(_message.Message):
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     positions: int
     def __init__(self, positions: _Optional[int] = ...) -> None: ...
+
+class DeleteGroupStreamRequest(_message.Message):
+    __slots__ = ("group", "stream")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    stream: str
+    def __init__(self, group: _Optional[str] = ..., stream: _Optional[str] = ...) -> None: ...
+
+class DeleteGroupStreamResponse(_message.Message):
+    __slots__ = ("positions",)
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    positions: int
+    def __init__(self, positions: _Optional[int] = ...) -> None: ...
+
+class SkipMessageRequest(_message.Message):
+    __slots__ = ("group", "stream", "partition", "offset")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    stream: str
+    partition: int
+    offset: int
+    def __init__(self, group: _Optional[str] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+
+class SkipMessageResponse(_message.Message):
+    __slots__ = ("stream", "partition", "offset", "consumer")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    offset: int
+    consumer: str
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., consumer: _Optional[str] = ...) -> None: ...
 
 class DescribeReadersRequest(_message.Message):
     __slots__ = ("stream", "partitions", "positions_only")

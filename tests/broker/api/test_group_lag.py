@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from types import SimpleNamespace
 
 import pytest
 
-from liftbridge.broker.api.group_lag import GroupLag, GroupLagMonitor
+from liftbridge.broker.api.backlogs import Backlog, ReaderPosition
+from liftbridge.broker.api.group_lag import GroupLagMonitor
 from liftbridge.broker.api.partition_offsets import OffsetRange
+from liftbridge.broker.api.stuck_groups import GroupProgress, StuckGroupDetector
 from liftbridge.broker.internal_streams.cursor_listing import ConsumerGroupPositions
 
 
@@ -17,6 +20,7 @@ class Cluster:
     def __init__(self) -> None:
         self.asked: list[int] = []
         self.handled = 3
+        self.groups = {}
         own = SimpleNamespace(id=1, leader="own", leader_epoch=5, paused=False)
         other = SimpleNamespace(id=0, leader="other", leader_epoch=5, paused=False)
         self.partition = own
@@ -32,8 +36,16 @@ class Cluster:
         assert streams <= {"orders"}
         return {("orders", 0): OffsetRange(0, 10)}
 
-    async def lags(self, positions, bounds):
-        return {(where, offset): bounds[where].lag(offset) for where, offset in positions if where in bounds}
+    async def after(self, positions, bounds):
+        return {each: Backlog(9 - each.offset) for each in positions if each.where in bounds}
+
+    def local_high_watermark(self, where):
+        return self.handled
+
+
+async def refreshed(monitor):
+    await monitor.refresh()
+    return [each.backlog.messages for each in monitor.current]
 
 
 @pytest.fixture
@@ -42,15 +54,12 @@ def cluster():
 
 
 async def test_lag_refresh_does_not_resume_a_paused_cursor_partition(cluster):
-    lags = GroupLagMonitor("own", cluster, cluster, cluster)
-    await lags.refresh()
-    assert lags.current == (GroupLag("g", "orders", 0, 6),)
-    cluster.handled = 4
-    await lags.refresh()
-    assert lags.current == (GroupLag("g", "orders", 0, 5),)
+    lags = GroupLagMonitor("own", cluster, cluster, cluster, cluster, all_groups=True)
+    assert await refreshed(lags) == [6]
+    cluster.handled = 4  # just before the pause
     cluster.partition.paused = True
-    await lags.refresh()
-    assert (lags.current, cluster.asked) == ((GroupLag("g", "orders", 0, 5),), [1, 1])
+    assert await refreshed(lags) == [5]
+    assert (await refreshed(lags), cluster.asked) == ([5], [1, 1])
     # Another server has led since, and may have changed them.
     cluster.partition.leader_epoch = 6
     await lags.refresh()
@@ -58,12 +67,35 @@ async def test_lag_refresh_does_not_resume_a_paused_cursor_partition(cluster):
 
 
 async def test_lag_is_reported_only_by_the_leader_of_the_cursors(cluster):
-    lags = GroupLagMonitor("own", cluster, cluster, cluster)
+    lags = GroupLagMonitor("own", cluster, cluster, cluster, cluster, all_groups=True)
     await lags.refresh()
     cluster.partition.leader = "other"
-    await lags.refresh()
-    assert lags.current == ()
+    assert await refreshed(lags) == []
 
 
-def test_lag_counts_stored_messages_after_the_position():
-    assert [OffsetRange(5, 10).lag(position) for position in (-2, -1, 3, 5, 9, 12)] == [5, 5, 5, 4, 0, 0]
+async def test_no_cursors_are_read_without_metrics_and_members(cluster):
+    lags = GroupLagMonitor("own", cluster, cluster, cluster, cluster, all_groups=False)
+    assert (await refreshed(lags), cluster.asked) == ([], [])
+
+
+def waiting(partition, offset, owner="one", age=1000):
+    backlog = Backlog(5, oldest_ns=time.time_ns() - age * 10**9)
+    return GroupProgress(ReaderPosition(("orders", partition), offset, "g"), backlog, owner)
+
+
+@pytest.mark.parametrize(
+    ("observed", "stuck"),
+    [
+        pytest.param(lambda step: [waiting(0, step // 6)], [], id="slow"),
+        pytest.param(lambda step: [waiting(0, 0, "one" * (step > 25))], [], id="just joined"),
+        pytest.param(lambda step: [waiting(0, 0, "one" * (step % 2))], [0], id="crashes"),
+        pytest.param(lambda step: [waiting(0, 0), waiting(1, step)], [], id="busy elsewhere"),
+        pytest.param(lambda step: [waiting(0, 0), waiting(1, step, age=0)], [0], id="keeps up elsewhere"),
+        pytest.param(lambda step: [waiting(0, 0), waiting(1, step, "two")], [0], id="another is busy"),
+    ],
+)
+def test_stuck_partitions(observed, stuck):
+    detector = StuckGroupDetector()
+    for step in range(30):
+        detector.observe(observed(step), 10)
+    assert [each.position.where[1] for each, _ in detector.stuck] == stuck

@@ -46,7 +46,7 @@ def request_of(method: str, resource: str):
             reduce(getattr, check.field.split("."), message).append(resource)
         elif check.field:
             *path, name = check.field.split(".")
-            setattr(reduce(getattr, path, message), name, resource)
+            setattr(reduce(getattr, path, message), name, "".join(check.prefixes[:1]) + resource)
     return message
 
 
@@ -165,6 +165,22 @@ async def test_client_without_a_name_cannot_start_publishing(tmp_path):
         authorizer(tmp_path).admit(nobody, None, lambda status: None)
 
 
+@pytest.mark.parametrize("method", ["SetCursor", "FetchCursor"])
+@pytest.mark.parametrize("prefix", ["__group:", "__group-begun:"])
+async def test_cursors_of_a_group_need_its_permission(tmp_path, method, prefix):
+    def admit(cursor_id, groups=True):
+        guard = authorizer(tmp_path, f"p, joe, s, {method}", "p, joe, own, JoinConsumerGroup", groups=groups)
+        request = getattr(api_pb2, f"{method}Request")(stream="s", cursorId=cursor_id)
+        guard.admit(call(f"/proto.API/{method}"), request, lambda status: None)
+
+    admit("plain")
+    admit(f"{prefix}own")
+    admit(f"{prefix}other", groups=False)
+    for group in ("other", "__group:own", "own,s"):
+        with pytest.raises(RpcFailedError, match=f"JoinConsumerGroup on resource '{group}'"):
+            admit(prefix + group)
+
+
 async def test_group_calls_are_audited_and_require_a_client_name(tmp_path, caplog):
     caplog.set_level(10, "liftbridge.audit")
     guard = authorizer(tmp_path, groups=False)
@@ -184,8 +200,13 @@ async def test_method_missing_in_the_authorization_table_is_denied(tmp_path):
 @pytest.mark.parametrize("rpc", CLUSTER_RPCS)
 async def test_operators_need_the_action_of_the_same_name(tmp_path, rpc):
     context = call(CLUSTER_SERVICE + rpc)
-    # Policies from before these two steps of a restore have no rules for them.
-    method = {"PlanRestore": "BeginRestore", "RestoreState": "RestoreMessages"}.get(rpc, rpc)
+    # Older policies have no rules for these calls.
+    method = {
+        "PlanRestore": "BeginRestore",
+        "RestoreState": "RestoreMessages",
+        "SkipMessage": "ResetGroup",
+        "DeleteGroupStream": "DeleteGroup",
+    }.get(rpc, rpc)
     message = SimpleNamespace(
         stream="*", add_subjects=[], source="*", subject="", resume=False, has_cursors=False
     )

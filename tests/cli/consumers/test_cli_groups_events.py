@@ -79,6 +79,44 @@ def test_group_describe_shows_members_and_lag(shared, stubs):
     assert group in cli(shared, "group", "describe", group, status=3).err
 
 
+def test_group_skips_a_message_and_drops_a_stream_while_it_has_members(shared, stubs):
+    name, dropped, group = create(stubs), create(stubs), fresh("group")
+    publish_many(stubs, name, [b"x"] * 10)
+
+    def skip(offset, *flags, partition=0, status=0):
+        return cli(
+            shared,
+            "group",
+            "skip",
+            group,
+            f"--partition={partition}",
+            f"--offset={offset}",
+            *flags,
+            status=status,
+        )
+
+    assert "does not read any stream" in skip(7, status=3).err
+    join(stubs, group, "one", name)
+    for stream in (name, dropped):
+        cli(shared, "cursor", "set", f"__group:{group}", stream, "2")
+    assert "--stream" in skip(7, status=1).err
+    assert "subscribes" in cli(shared, "group", "delete", group, "--stream", name, status=1).err
+    cli(shared, "group", "delete", group, "--stream", dropped)
+    assert "no positions" in cli(shared, "group", "delete", group, "--stream", dropped, status=3).err
+    assert "does not read stream" in skip(7, "--stream", dropped, status=3).err
+    assert "already passed" in skip(2, status=1).err
+    assert "no offset 10 yet" in skip(10, status=1).err
+    skip(7, partition=1, status=3)
+    assert "restart it" in skip(7).err
+    cli(shared, "stream", "purge", name, "--before", "5", "--yes")
+    (described,) = cli(shared, "group", "describe", group, "--json").documents
+    assert (described["lag"], described["lost"], described["partitions"][0]["skipped"]) == (4, 2, [7])
+    assert None not in (described["lag_seconds"], described["commit_time"])
+    shown = on_terminal(shared, "group", "describe", group)[1]
+    assert all(text in shown for text in ("LAG AGE", "LAST COMMIT", "has lost 2 messages"))
+    leave(stubs, group, "one")
+
+
 def test_group_reset_moves_positions_unless_it_has_members(shared, stubs):
     name, group = create(stubs, partitions=2), fresh("group")
     publish_many(stubs, name, [b"x"] * 10)

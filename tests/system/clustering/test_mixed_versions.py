@@ -121,3 +121,12 @@ async def test_group_is_deleted_through_either_version(mixed, asked):
         await client.cluster.reset_group("gone", "earliest", stream=name)
         assert await delete_group(client, "gone") == 4
         assert not (await client.cluster.groups(["gone"])).groups
+
+
+async def test_released_server_keeps_a_group_when_one_of_its_streams_is_to_be_deleted(mixed):
+    name = create(mixed.any_api())
+    async with connect(mixed[0].address) as client:
+        await client.cluster.reset_group("kept", "earliest", stream=name)
+        with pytest.raises(UnsupportedError):
+            await client.cluster.delete_group("kept", stream="other")
+        assert (await client.cluster.groups(["kept"])).groups

@@ -20,7 +20,7 @@ MONITORING = DEPLOY / "monitoring"
 ALERTS = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
 METRIC = re.compile(r"\b(?:liftbridge|process|python)_\w+")
 # Without failures and groups, these have nothing to show.
-EMPTY = {"Problems", "Lag", "Checked"}
+EMPTY = {"Problems", "Lag", "Lag in seconds", "Stuck", "Lost messages", "Checked"}
 # Other tests may fill the same disk, or take the processor from the server.
 CAUSED_BY_OTHER_TESTS = {"LiftbridgeDiskFills", "LiftbridgeLoopLate", "LiftbridgeAcksSlow"}
 

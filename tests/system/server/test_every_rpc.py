@@ -135,6 +135,12 @@ ROWS = {
     "/liftbridge.cluster.Cluster/ResetGroup": operators(
         cluster.ResetGroupRequest(group="c", stream="s", offset=1, dry_run=True), "ResetGroup"
     ),
+    "/liftbridge.cluster.Cluster/SkipMessage": operators(
+        cluster.SkipMessageRequest(group="none"), "ResetGroup", status=grpc.StatusCode.NOT_FOUND
+    ),
+    "/liftbridge.cluster.Cluster/DeleteGroupStream": operators(
+        cluster.DeleteGroupStreamRequest(group="none", stream="s"), "DeleteGroup"
+    ),
     "/liftbridge.cluster.Cluster/DeleteGroup": operators(
         cluster.DeleteGroupRequest(group="none"), "DeleteGroup"
     ),

@@ -20,7 +20,7 @@ from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.queues.table import QueueStateTable
 from liftbridge.log.inspect import LogInspector
-from liftbridge.proto import internal_pb2, queue_state_pb2
+from liftbridge.proto import positions_pb2, queue_state_pb2
 from liftbridge.protocol.names import BEGUN_CURSORS, CURSORS_STREAM, GROUP_CURSORS
 
 
@@ -29,7 +29,7 @@ class StoredConsumerState:
 
     def __init__(self, data_dir: Path, metadata: ClusterState, note: Callable[[str], None]) -> None:
         self.metadata = metadata
-        self._cursors: defaultdict[str, list[internal_pb2.Cursor]] = defaultdict(list)
+        self._cursors: defaultdict[str, list[positions_pb2.ListedCursor]] = defaultdict(list)
         self._files = ReplicaDirectoryManager(data_dir / "streams", "")
         self._queues = QueueStateTable()
         stream = metadata.streams.get(CURSORS_STREAM)
@@ -59,7 +59,9 @@ class StoredConsumerState:
         if not value or name is None or name.stream not in self.metadata.streams:
             return
         if is_current(self.metadata, name.stream, position):
-            self._cursors[name.stream].append(internal_pb2.Cursor(**name._asdict(), offset=position.offset))
+            self._cursors[name.stream].append(
+                positions_pb2.ListedCursor(**name._asdict(), offset=position.offset)
+            )
 
     def read_offsets(self, incomplete: Container[PartitionKey]) -> dict[PartitionKey, int]:
         """Return how far consumers have read. They would skip new messages that got lower offsets.
@@ -80,9 +82,9 @@ class StoredConsumerState:
                         read[where] = cursor.offset + 1
         return read
 
-    async def cursor_page(self, stream: str, partition: int, after: bytes) -> internal_pb2.CursorPage:
+    async def cursor_page(self, stream: str, partition: int, after: bytes) -> positions_pb2.CursorList:
         """Return all cursors of a stream as those of the first partition."""
-        return internal_pb2.CursorPage(cursors=() if partition else self._cursors.get(stream, ()))
+        return positions_pb2.CursorList(cursors=() if partition else self._cursors.get(stream, ()))
 
     async def queue_names(self, stream: str) -> Sequence[queue_state_pb2.Name]:
         return [fence.name for fence in self._queues.fences(stream)]

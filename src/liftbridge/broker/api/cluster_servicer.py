@@ -160,6 +160,17 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     ) -> cluster_pb2.DeleteGroupResponse:
         return cluster_pb2.DeleteGroupResponse(positions=await self._groups.delete(input_message.group))
 
+    async def DeleteGroupStream(
+        self, input_message: cluster_pb2.DeleteGroupStreamRequest, request: RpcRequest
+    ) -> cluster_pb2.DeleteGroupStreamResponse:
+        count = await self._groups.delete_stream(input_message.group, input_message.stream)
+        return cluster_pb2.DeleteGroupStreamResponse(positions=count)
+
+    async def SkipMessage(
+        self, input_message: cluster_pb2.SkipMessageRequest, request: RpcRequest
+    ) -> cluster_pb2.SkipMessageResponse:
+        return await self._groups.skip(input_message)
+
     async def DescribeReaders(
         self, input_message: cluster_pb2.DescribeReadersRequest, request: RpcRequest
     ) -> cluster_pb2.DescribeReadersResponse:

@@ -79,6 +79,7 @@ async def describe_cluster(
         feature_level=min((broker.feature_level for broker in brokers), default=0),
         failing=sum(each.failing for each in health.values()),
         upgrade=upgrade_status,
+        stuck_groups=[stuck for each in health.values() for stuck in each.stuck_groups],
     )
     held: Counter[str] = Counter()
     led: Counter[str] = Counter()

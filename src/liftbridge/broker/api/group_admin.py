@@ -1,26 +1,32 @@
-"""Describes consumer groups for operators, and resets or deletes their positions.
+"""Describes consumer groups for operators, resets or deletes their positions, and skips messages.
 
 The metadata contains only groups that have members. A group without members is known by its stored positions,
 which are cursors (`internal_streams/cursor_listing.py`). The end offsets come from the partition leaders.
 
 A reset or deletion is refused while the group has members, because they would overwrite the change with
-their own positions.
+their own positions. The positions in a stream to which no member subscribes can be deleted at any time.
 
 Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 
+from liftbridge.broker.api.backlogs import Backlog, BacklogLookup, ReaderPosition
+from liftbridge.broker.api.group_skips import check_skippable, clear_skips
 from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsetLookup
 from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister, StreamPartition
 from liftbridge.broker.internal_streams.cursors import NO_POSITION, CursorStore
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.time_slices import in_slices
+from liftbridge.core.metadata.features import GROUPS_LEVEL
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, check_ids
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.stream_operations import SkipMessageOperation
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
@@ -29,7 +35,7 @@ from liftbridge.protocol.reasons import Reason
 
 
 class GroupAdmin:
-    """The handler of `DescribeGroups`, `ResetGroup` and `DeleteGroup`. Any server can serve these calls."""
+    """The handler of the operators' calls about groups. Any server can serve them."""
 
     def __init__(
         self,
@@ -37,12 +43,14 @@ class GroupAdmin:
         cursors: CursorStore,
         listing: ClusterCursorLister,
         offsets: PartitionOffsetLookup,
+        backlogs: BacklogLookup,
     ) -> None:
         self._controller = controller
         self._state = controller.state
         self._cursors = cursors
         self._listing = listing
         self._offsets = offsets
+        self._backlogs = backlogs
 
     # -- describing --------------------------------------------------------------------------------------
 
@@ -60,20 +68,28 @@ class GroupAdmin:
                 places[name] = dict.fromkeys(() if group is None else self._subscribed_partitions(group))
                 places[name].update(with_unread(self._state, stored.by_group.get(name, {})))
         bounds = await self._offsets.bounds({stream for each in places.values() for stream, _ in each})
-        lags = await self._offsets.lags(
-            {(where, resume_after(position)) for each in places.values() for where, position in each.items()},
-            bounds,
+        # If a group has no stored position in a stream, its lag is unknown, because the start position is
+        # chosen by the clients.
+        begun = {(name, stream) for name, (stream, _) in stored.commit_ns}
+        readers = (
+            reader_position(where, position, name)
+            for name, positions in places.items()
+            for where, position in positions.items()
+            if (name, where[0]) in begun
         )
+        backlogs = await self._backlogs.after(readers, bounds)
         async for name in in_slices(places):
             entry = response.groups.add(group=name)
             if (group := self._state.groups.get(name)) is not None:
                 describe_members(entry, group)
-            begun = {stream for stream, _ in stored.by_group.get(name, {})}
-            for where, position in sorted(places[name].items(), key=lambda place: place[0]):
-                # If the group has no stored position in a stream, its lag is unknown, because the start
-                # position is chosen by the clients.
-                lag = lags.get((where, resume_after(position))) if where[0] in begun else None
-                entry.positions.append(describe_position(where, position, bounds.get(where), lag))
+            async for where in in_slices(sorted(places[name])):
+                reader = reader_position(where, places[name][where], name)
+                described = describe_position(reader, bounds.get(where), backlogs.get(reader))
+                described.commit_time = stored.commit_ns.get((name, where), 0)
+                skipped = self._state.skipped_offsets(name, *where)
+                described.skipped.extend(offset for offset in skipped if offset > reader.offset)
+                entry.positions.append(described)
+        response.time = time.time_ns()
         return response
 
     def _subscribed_partitions(self, group: ConsumerGroupRecord) -> Iterable[StreamPartition]:
@@ -82,6 +98,37 @@ class GroupAdmin:
             stream = self._state.streams.get(name)
             for partition in () if stream is None else stream.partitions:
                 yield name, partition.id
+
+    # -- skipping ----------------------------------------------------------------------------------------
+
+    async def skip(self, request: cluster_pb2.SkipMessageRequest) -> cluster_pb2.SkipMessageResponse:
+        """Omit a message from the subscriptions of a group. Raises MetadataError."""
+        name = request.group
+        check_ids(groupId=name)
+        if request.offset < 0:
+            raise invalid(f"the offset {request.offset} is negative")
+        await self._controller.require_level(GROUPS_LEVEL, "skipping a message")
+        await self._controller.refresh()
+        positions = await self._positions(name)
+        group = self._state.groups.get(name)
+        partitions = {*positions, *(() if group is None else self._subscribed_partitions(group))}
+        if not any(request.stream in ("", stream) for stream, _ in partitions):
+            what = f"stream {shown(request.stream)}" if request.stream else "any stream"
+            text = f"group {shown(name)} does not read {what}; see `liftbridge group list`"
+            raise MetadataError(Reason.NOT_FOUND, text)
+        stream = self._stream(request.stream or _only_stream(name, partitions))
+        (number,) = chosen_partitions(stream, [request.partition])
+        where = stream.name, number
+        bounds = await self._offsets.bounds_of([where])
+        check_skippable(reader_position(where, positions.get(where), name), request.offset, bounds.get(where))
+        await clear_skips(self._controller, name, lambda at, offset: offset <= positions.get(at, NO_POSITION))
+        epoch = stream.partitions[number].leader_epoch
+        await self._controller.propose(
+            SkipMessageOperation(stream.name, stream.stream_id, name, number, request.offset, epoch)
+        )
+        return cluster_pb2.SkipMessageResponse(
+            stream=stream.name, partition=number, offset=request.offset, consumer=owners_of(group).get(where)
+        )
 
     # -- resetting ---------------------------------------------------------------------------------------
 
@@ -115,7 +162,8 @@ class GroupAdmin:
                 (each.stream, each.partition): each.after if each.after >= 0 else FROM_OLDEST
                 for each in response.positions
             }
-            await self._cursors.put_all(GROUP_CURSORS + request.group, positions)
+            await clear_skips(self._controller, request.group, lambda where, _: where in positions)
+            await self._replace_positions(request.group, positions)
             await self._controller.refresh()
             self._check_inactive(request.group, "its members may have replaced the new positions; try again")
         return response
@@ -129,10 +177,41 @@ class GroupAdmin:
         await self._controller.refresh()
         self._check_inactive(group)
         positions = await self._stored(group) if CURSORS_STREAM in self._state.streams else {}
-        await self._cursors.put_all(GROUP_CURSORS + group, dict.fromkeys(positions, NO_POSITION))
+        await clear_skips(self._controller, group, lambda *_: True)
+        await self._replace_positions(group, dict.fromkeys(positions, NO_POSITION))
         await self._controller.refresh()
         self._check_inactive(group, "they joined while its positions were deleted")
         return len(positions)
+
+    async def delete_stream(self, group: str, stream: str) -> int:
+        """Delete a group's positions in a stream that no member reads. Otherwise like `delete`."""
+        check_ids(groupId=group)
+        if not stream:
+            raise invalid("name the stream whose positions are to be deleted")
+        await self._controller.refresh()
+        self._check_unsubscribed(group, stream)
+        stored = await self._stored(group) if CURSORS_STREAM in self._state.streams else {}
+        positions = {where: NO_POSITION for where in stored if where[0] == stream}
+        await clear_skips(self._controller, group, lambda where, _: where[0] == stream)
+        await self._replace_positions(group, positions)
+        await self._controller.refresh()
+        self._check_unsubscribed(group, stream, "; it joined while the positions were deleted")
+        return len(positions)
+
+    async def _replace_positions(self, group: str, positions: Mapping[StreamPartition, int]) -> None:
+        await self._cursors.put_all(GROUP_CURSORS + group, positions)
+        await self._backlogs.forget_losses(group, positions)
+
+    def _check_unsubscribed(self, name: str, stream: str, also: str = "") -> None:
+        group = self._state.groups.get(name)
+        for member in () if group is None else group.members.values():
+            if stream in member.share:
+                raise MetadataError(
+                    Reason.FAILED_PRECONDITION,
+                    f"member {shown(member.consumer_id)} of group {shown(name)} subscribes to stream "
+                    f"{shown(stream)}{also}. Stop the members that read this stream, or wait until they "
+                    "expire (groups.consumer.timeout)",
+                )
 
     def _check_inactive(self, name: str, also: str = "") -> None:
         """Raise FAILED_PRECONDITION if a group has members. `also` is appended to the error message."""
@@ -165,23 +244,20 @@ class GroupAdmin:
     def _selected_partitions(
         self, request: cluster_pb2.ResetGroupRequest, before: dict[StreamPartition, int]
     ) -> list[StreamPartition]:
-        if not request.stream:
-            if request.partitions:
-                raise invalid(
-                    "the request lists partitions but no stream; name the stream of these partitions"
-                )
-            if not before:
-                raise MetadataError(
-                    Reason.NOT_FOUND,
-                    f"group {shown(request.group)} has no positions; name a stream to set positions in",
-                )
-            return sorted(with_unread(self._state, before))
-        if request.stream in RESERVED_NAMES:
-            raise invalid(
-                f"the internal stream {request.stream!r} belongs to the servers; groups do not read it"
+        if not request.stream and not before:
+            raise MetadataError(
+                Reason.NOT_FOUND,
+                f"group {shown(request.group)} has no positions; name a stream to set positions in",
             )
-        stream = self._state.stream(request.stream)
+        if not request.stream and not request.partitions:
+            return sorted(with_unread(self._state, before))
+        stream = self._stream(request.stream or _only_stream(request.group, before))
         return [(stream.name, partition) for partition in chosen_partitions(stream, request.partitions)]
+
+    def _stream(self, name: str) -> StreamRecord:
+        if name in RESERVED_NAMES:
+            raise invalid(f"the internal stream {name!r} belongs to the servers; groups do not read it")
+        return self._state.stream(name)
 
     async def _target(
         self, request: cluster_pb2.ResetGroupRequest, where: StreamPartition, bounds: OffsetRange
@@ -198,6 +274,25 @@ class GroupAdmin:
         return max(bounds.first, min(requested_offset, bounds.next))
 
 
+def _only_stream(group: str, partitions: Iterable[StreamPartition]) -> str:
+    """Return the stream of a group's partitions. Raises INVALID_ARGUMENT if there are several."""
+    names = sorted({stream for stream, _ in partitions})
+    if len(names) > 1:
+        raise invalid(
+            f"group {shown(group)} has {len(names)} streams, such as {shown(names[0])} and "
+            f"{shown(names[1])}; name the stream of the partition (--stream)"
+        )
+    return names[0]
+
+
+def owners_of(group: ConsumerGroupRecord | None) -> dict[StreamPartition, str]:
+    """Return the consumer id of the member that owns each partition."""
+    if group is None:
+        return {}
+    granted = {where: name for name, member in group.members.items() for where in group.granted(member)}
+    return {**granted, **group.unreleased}
+
+
 def describe_members(entry: cluster_pb2.GroupDescription, group: ConsumerGroupRecord, only: str = "") -> None:
     """Add a group's members to its description. `only` restricts members and assignments to one stream."""
     entry.coordinator = group.coordinator
@@ -210,15 +305,17 @@ def describe_members(entry: cluster_pb2.GroupDescription, group: ConsumerGroupRe
 
 
 def describe_position(
-    where: StreamPartition, position: int | None, bounds: OffsetRange | None, lag: int | None
+    reader: ReaderPosition, bounds: OffsetRange | None, backlog: Backlog | None
 ) -> cluster_pb2.GroupPosition:
     """Describe the position of a reader in one partition. Fields whose value is None are left unset."""
     return cluster_pb2.GroupPosition(
-        stream=where[0],
-        partition=where[1],
-        position=None if position is None else max(position, -1),
+        stream=reader.where[0],
+        partition=reader.where[1],
+        position=None if reader.offset == NO_POSITION else max(reader.offset, -1),
         end=None if bounds is None else bounds.next - 1,
-        lag=lag,
+        lag=None if backlog is None else backlog.messages,
+        oldest_time=0 if backlog is None else backlog.oldest_ns,
+        lost=0 if backlog is None else backlog.lost,
     )
 
 
@@ -234,6 +331,5 @@ def with_unread(
     return found
 
 
-def resume_after(position: int | None) -> int:
-    """Return the offset after which a group continues: its position, or FROM_OLDEST if it has none."""
-    return FROM_OLDEST if position is None else position
+def reader_position(where: StreamPartition, position: int | None, group: str) -> ReaderPosition:
+    return ReaderPosition(where, NO_POSITION if position is None else position, group)

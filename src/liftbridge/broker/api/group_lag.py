@@ -1,4 +1,4 @@
-"""Keeps the lag of consumer groups up to date for the metrics.
+"""Keeps the lag of consumer groups up to date for the metrics and the status.
 
 Each server reports the positions that are stored in the partitions of `__cursors` that it leads. Exactly one
 server of a cluster therefore reports a group's lag in a given partition, whether or not the group has
@@ -9,55 +9,67 @@ A metrics scrape must not wait for other servers, so a background task refreshes
 of `__cursors` are paused, and the task must not keep resuming them. The positions in a paused partition
 cannot change, so the task reuses those that it last read, except after a restart or a leader change.
 
+Without an HTTP endpoint, the task observes only groups that have had members lately.
+
 Tests: tests/system/server/test_server_group_admin.py.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
-from collections.abc import Mapping
-from dataclasses import dataclass
 
 import trio
 
-from liftbridge.broker.api.group_admin import with_unread
+from liftbridge.broker.api.backlogs import BacklogLookup, ReaderPosition
+from liftbridge.broker.api.group_admin import owners_of, reader_position, with_unread
 from liftbridge.broker.api.partition_offsets import PartitionOffsetLookup
-from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister, StreamPartition
+from liftbridge.broker.api.stuck_groups import GroupProgress, StuckGroupDetector
+from liftbridge.broker.internal_streams.cursor_listing import (
+    ClusterCursorLister,
+    ConsumerGroupPositions,
+    StreamPartition,
+)
 from liftbridge.broker.internal_streams.cursors import partition_of_cursor
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
-from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
+from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.names import GROUP_CURSORS
+from liftbridge.util.prometheus import MetricFamilies
 
 REFRESH_INTERVAL = 10.0
+# How long a group is still observed after its last member has left, which may be about to restart.
+ABSENCE_SECONDS = 600.0
+MAX_STUCK_LISTED = 100
 
 logger = logging.getLogger("liftbridge.groups")
 
 
-@dataclass(frozen=True)
-class GroupLag:
-    """The lag of a group in a partition, in messages."""
-
-    group: str
-    stream: str
-    partition: int
-    lag: int
-
-
 class GroupLagMonitor:
-    """The task that refreshes `current`: the lag of the groups whose cursors this server stores."""
+    """The task that refreshes `current`: the progress of the groups whose cursors this server stores."""
 
     def __init__(
-        self, broker: str, state: ClusterState, listing: ClusterCursorLister, offsets: PartitionOffsetLookup
+        self,
+        broker: str,
+        state: ClusterState,
+        listing: ClusterCursorLister,
+        offsets: PartitionOffsetLookup,
+        backlogs: BacklogLookup,
+        *,
+        all_groups: bool,
     ) -> None:
-        self.current: tuple[GroupLag, ...] = ()
+        self.current: list[GroupProgress] = []
         self._broker = broker
         self._state = state
         self._listing = listing
         self._offsets = offsets
-        self._known: dict[tuple[int, int], Mapping[str, Mapping[StreamPartition, int]]] = {}
+        self._backlogs = backlogs
+        self._all_groups = all_groups
+        self._detector = StuckGroupDetector()
+        self._active_at: dict[str, float] = {}
+        # By partition of `__cursors`: its leader epoch and high watermark, and the positions at that point.
+        self._known: dict[int, tuple[object, ConsumerGroupPositions]] = {}
         self._problem = ""
 
     async def run(self) -> None:
@@ -67,49 +79,108 @@ class GroupLagMonitor:
             await trio.sleep(REFRESH_INTERVAL)
 
     async def refresh(self) -> None:
-        cursors = self._state.streams.get(CURSORS_STREAM)
-        led = [
-            each for each in (() if cursors is None else cursors.partitions) if each.leader == self._broker
+        now = trio.current_time()
+        self._active_at = {name: at for name, at in self._active_at.items() if now - at < ABSENCE_SECONDS}
+        self._active_at.update(dict.fromkeys(self._state.groups, now))
+        stored = await self._own_positions()
+        readers = await self._readers(stored)
+        bounds = await self._offsets.bounds({each.where[0] for each in readers} & self._state.streams.keys())
+        backlogs = await self._backlogs.after(readers, bounds)
+        owners = {name: owners_of(self._state.groups.get(name)) async for name in in_slices(stored.by_group)}
+        progress = []
+        async for reader, backlog in in_slices(backlogs.items()):
+            owner = owners[reader.group].get(reader.where, "")
+            commit_ns = stored.commit_ns.get((reader.group, reader.where), 0)
+            progress.append(GroupProgress(reader, backlog, owner, commit_ns))
+        self.current = progress
+        self._detector.observe(progress, REFRESH_INTERVAL)
+
+    def stuck_groups(self) -> list[cluster_pb2.StuckGroup]:
+        return [
+            cluster_pb2.StuckGroup(
+                group=each.position.group,
+                stream=each.position.where[0],
+                partition=each.position.where[1],
+                consumer=each.owner,
+                offset=each.backlog.oldest_offset,
+                seconds=int(seconds),
+            )
+            for each, seconds in self._detector.stuck[:MAX_STUCK_LISTED]
         ]
-        self._known = {_key(each): await self._positions(each) for each in led}
-        positions: list[tuple[str, StreamPartition, int]] = []
-        for group, places in self._by_group().items():
-            async for where, offset in in_slices(with_unread(self._state, places).items()):
-                if offset is not None:
-                    positions.append((group, where, offset))
-                elif cursors is not None:
-                    number = partition_of_cursor(*where, GROUP_CURSORS + group, len(cursors.partitions))
-                    if cursors.partitions[number].leader == self._broker:
-                        positions.append((group, where, FROM_OLDEST))
-        bounds = await self._offsets.bounds(
-            {stream for _, (stream, _), _ in positions} & self._state.streams.keys()
+
+    def add_metrics(self, families: MetricFamilies, limit: int) -> None:
+        """Add the series of at most `limit` positions. Stuck ones and those with losses come first."""
+        text = "Messages that a consumer group has yet to read, for the positions that this server stores."
+        lag = families.gauge("group_lag", text)
+        age = families.gauge(
+            "group_lag_seconds", "The age of the oldest message that a group has not handled."
         )
-        lags = await self._offsets.lags({(where, offset) for _, where, offset in positions}, bounds)
-        self.current = tuple(
-            GroupLag(group, *where, lags[where, offset])
-            for group, where, offset in positions
-            if where in bounds
+        commit = families.gauge(
+            "group_last_commit_timestamp_seconds", "When a group last stored its position."
+        )
+        lost = families.gauge("group_lost_messages", "Messages that retention or a purge removed unread.")
+        stuck = families.gauge("group_stuck", "1 if a member has left a message waiting for minutes.")
+        stuck_positions = {each.position for each, _ in self._detector.stuck}
+        largest = max((each.backlog.messages for each in self.current), default=0)
+
+        def severity(each: GroupProgress) -> int:
+            is_urgent = each.backlog.lost > 0 or each.position in stuck_positions
+            return each.backlog.messages + (largest + 1 if is_urgent else 0)
+
+        for position, backlog, _, commit_ns in families.worst("group", self.current, limit, severity):
+            labels = {
+                "group": position.group,
+                "stream": position.where[0],
+                "partition": str(position.where[1]),
+            }
+            lag.add(backlog.messages, **labels)
+            lost.add(backlog.lost, **labels)
+            stuck.add(int(position in stuck_positions), **labels)
+            if (seconds := backlog.seconds()) is not None:
+                age.add(seconds, **labels)
+            if commit_ns:
+                commit.add(commit_ns / 1e9, **labels)
+        families.gauge("group_lag_max", "The largest group lag.", largest)
+
+    async def _readers(self, stored: ConsumerGroupPositions) -> list[ReaderPosition]:
+        """Return the positions that this server reports, including those that are not stored yet."""
+        return [
+            reader_position(where, offset, group)
+            for group, places in stored.by_group.items()
+            async for where, offset in in_slices(with_unread(self._state, places).items())
+            if offset is not None or self._would_store(group, where)
+        ]
+
+    def _would_store(self, group: str, where: StreamPartition) -> bool:
+        partitions = self._state.stream(CURSORS_STREAM).partitions
+        return (
+            partitions[partition_of_cursor(*where, GROUP_CURSORS + group, len(partitions))].leader
+            == self._broker
         )
 
-    def _by_group(self) -> Mapping[str, dict[StreamPartition, int]]:
-        """Return the positions that this server stores, by group."""
-        found: defaultdict[str, dict[StreamPartition, int]] = defaultdict(dict)
-        for known in self._known.values():
-            for group, places in known.items():
-                found[group].update(places)
-        return found
+    async def _own_positions(self) -> ConsumerGroupPositions:
+        """Return the positions of the observed groups that this server stores."""
+        merged = ConsumerGroupPositions()
+        cursors = self._state.streams.get(CURSORS_STREAM)
+        for partition in () if cursors is None else cursors.partitions:
+            if partition.leader != self._broker or not (self._all_groups or self._active_at):
+                self._known.pop(partition.id, None)
+                continue
+            stored = await self._positions_in(partition)
+            merged.commit_ns.update(stored.commit_ns)
+            for group, places in stored.by_group.items():
+                if self._all_groups or group in self._active_at:
+                    merged.by_group[group].update(places)
+        return merged
 
-    async def _positions(self, partition: PartitionRecord) -> Mapping[str, Mapping[StreamPartition, int]]:
-        known = self._known.get(_key(partition))
-        if partition.paused and known is not None:
-            return known
-        found = await self._listing.of_partition(partition.id)
-        if found.problems and found.problems[0] != self._problem:
-            self._problem = found.problems[0]
+    async def _positions_in(self, partition: PartitionRecord) -> ConsumerGroupPositions:
+        version = partition.leader_epoch, self._offsets.local_high_watermark((CURSORS_STREAM, partition.id))
+        known = self._known.get(partition.id)
+        if partition.paused and known is not None and known[0] == version:
+            return known[1]
+        stored = await self._listing.of_partition(partition.id)
+        if stored.problems and stored.problems[0] != self._problem:
+            self._problem = stored.problems[0]
             logger.warning("the metrics lack the lag of some consumer groups: %s", self._problem)
-        return found.by_group
-
-
-def _key(partition: PartitionRecord) -> tuple[int, int]:
-    """Return a key that changes whenever the partition gets a new leader."""
-    return partition.id, partition.leader_epoch
+        self._known[partition.id] = version, stored
+        return stored

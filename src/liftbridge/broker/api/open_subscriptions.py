@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from liftbridge.broker.api.group_losses import GroupLossCounter
 from liftbridge.broker.authz.authorizer import RpcAuthorizer, identity_of
 from liftbridge.broker.partitions.reading.subscriptions import SubscriptionRange
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
@@ -62,7 +63,8 @@ class _OpenSubscription:
 class SubscriptionRegistry:
     """The registry of the subscriptions that are open on this server."""
 
-    def __init__(self, broker: str, authorizer: RpcAuthorizer | None) -> None:
+    def __init__(self, broker: str, authorizer: RpcAuthorizer | None, losses: GroupLossCounter) -> None:
+        self._losses = losses
         self._broker = broker
         self._client_of = identity_of if authorizer is None else authorizer.client_of
         self._by_stream: dict[str, set[_OpenSubscription]] = {}
@@ -76,6 +78,8 @@ class SubscriptionRegistry:
         context: CallContext,
     ) -> Iterator[None]:
         """Register a subscription for the duration of the block."""
+        if consumer.groupId and subscription.due is not None:
+            self._losses.record_gap(consumer.groupId, partition, subscription.due, subscription.start)
         name = partition.stream.name
         entry = _OpenSubscription(partition, subscription, consumer, context, time.time_ns())
         entries = self._by_stream.setdefault(name, set())

@@ -13,7 +13,7 @@ Tests: tests/cli/clusters/test_cli_health.py.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import asdict
 
 from liftbridge import __version__
@@ -69,7 +69,10 @@ def _add_unknown_offsets(
 class ClusterHealthCollector:
     """The collector of problems and partition descriptions from this server and all others."""
 
-    def __init__(self, services: ServiceRegistry) -> None:
+    def __init__(
+        self, services: ServiceRegistry, stuck_groups: Callable[[], Iterable[cluster_pb2.StuckGroup]]
+    ) -> None:
+        self._stuck_groups = stuck_groups
         self._services = services
         self._access = services[AccessControlService]
         self._broker = services.data.server_id
@@ -89,6 +92,7 @@ class ClusterHealthCollector:
         health.notices.extend(self._streams.zero_subject_warnings(self._state.streams.values()))
         health.notices.extend(self._streams.standbys.notices())
         health.quotas.extend(self._services[QuotaService].reached())
+        health.stuck_groups.extend(self._stuck_groups())
         progress = self._scrubber.progress
         health.stored_bytes = progress.stored
         health.checked_bytes = progress.checked
@@ -151,7 +155,9 @@ class ClusterHealthCollector:
                     entry.settings.CopyFrom(settings_in_effect(stream, partition.settings))
                 # Read the oldest message only if the request names its streams. Doing so for every partition
                 # on the server would take too long.
-                await add_partition(entry, partition, reads=bool(request.streams))
+                await add_partition(
+                    entry, partition, reads=bool(request.streams) and not request.omit_oldest_time
+                )
                 if (problem := partition.worst_problem) is not None and len(response.problems) < MAX_LISTED:
                     self._add_problem(response.problems.add(), name, metadata.id, problem)
             if entry.partitions:
@@ -178,6 +184,7 @@ class ClusterHealthCollector:
         for broker in reports.keys() & fenced:
             reports[broker].ClearField("partitions")
             reports[broker].ClearField("failing")
+            reports[broker].ClearField("stuck_groups")
         return reports, silent
 
     async def describe(

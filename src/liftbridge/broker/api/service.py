@@ -14,12 +14,14 @@ from functools import partial
 
 import trio
 
+from liftbridge.broker.api.backlogs import BacklogLookup
 from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.broker.api.cluster_servicer import ClusterServicer
 from liftbridge.broker.api.erasing import EraseHandler
 from liftbridge.broker.api.explaining import ExplainHandler
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.group_lag import GroupLagMonitor
+from liftbridge.broker.api.group_losses import GroupLossCounter
 from liftbridge.broker.api.group_starts import GroupStartPositionWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, SubscriptionRegistry
@@ -80,10 +82,13 @@ class ApiService(BaseServerService):
         self._groups = ConsumerGroupManager(controller, services.config.groups)
         self._stream_admin = StreamAdmin(services)
         self._erasing = EraseHandler(services)
-        self._health = ClusterHealthCollector(services)
+        self._health = ClusterHealthCollector(
+            services, lambda: () if self._group_lags is None else self._group_lags.stuck_groups()
+        )
+        self._losses = GroupLossCounter()
         self._explaining = ExplainHandler(services, self._health)
         self._subscriptions = SubscriptionRegistry(
-            controller.broker, services[AccessControlService].authorizer
+            controller.broker, services[AccessControlService].authorizer, self._losses
         )
         self._callers = ForwardedIdentityVerifier()
         cluster.requests.serve(GET_KEY, self._callers.answer_key)
@@ -147,9 +152,10 @@ class ApiService(BaseServerService):
         missing_cursors = CursorInitializer(state, cursors, requests)
         group_starts = GroupStartPositionWriter(state, cursors, missing_cursors, listing, offsets)
         controller.subscribe(group_starts.on_operation, group_starts.forget_empty)
-        if config.http.listen is not None:
-            self._group_lags = GroupLagMonitor(broker, state, listing, offsets)
-            self.tasks.start_soon(retrying, "group_lag", self._group_lags.run)
+        backlogs = BacklogLookup(state, streams, self._losses, requests)
+        has_metrics = config.http.listen is not None
+        self._group_lags = GroupLagMonitor(broker, state, listing, offsets, backlogs, all_groups=has_metrics)
+        self.tasks.start_soon(retrying, "group_lag", self._group_lags.run)
         if config.activity.stream_enabled:
             activity = ActivityPublisher(config.activity, data.path, controller, internal, publisher)
             controller.subscribe(activity.on_operation, activity.on_snapshot)
@@ -181,9 +187,9 @@ class ApiService(BaseServerService):
             self._services,
             self._stream_admin,
             self._health,
-            GroupAdmin(controller, cursors, listing, offsets),
+            GroupAdmin(controller, cursors, listing, offsets, backlogs),
             DescribeReadersHandler(
-                controller, listing, offsets, self._subscriptions, self._health, workers.admin
+                controller, listing, offsets, backlogs, self._subscriptions, self._health, workers.admin
             ),
             RestoreHandler(self._services, stores, self._health.describe),
             erasing=self._erasing,
@@ -233,12 +239,5 @@ class ApiService(BaseServerService):
             self._queues.add_metrics(found)
         if self._forwarder is not None:
             self._forwarder.add_metrics(found)
-        if self._group_lags is None:
-            return
-        lags = self._group_lags.current
-        text = "Messages that a consumer group has yet to read, for the positions that this server stores."
-        family = found.gauge("group_lag", text)
-        limit = self._services.config.http.metrics_max_partitions
-        for each in found.worst("group", lags, limit, lambda each: each.lag):
-            family.add(each.lag, group=each.group, stream=each.stream, partition=str(each.partition))
-        found.gauge("group_lag_max", "The largest group lag.", max((each.lag for each in lags), default=0))
+        if self._group_lags is not None:
+            self._group_lags.add_metrics(found, self._services.config.http.metrics_max_partitions)

@@ -18,7 +18,7 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
-from liftbridge.proto import internal_pb2, queue_state_pb2
+from liftbridge.proto import internal_pb2, positions_pb2, queue_state_pb2
 
 # The timeout for listing queues. It is shorter than a client's timeout, so the client sees our error.
 LIST_TIMEOUT = 4.0
@@ -44,7 +44,7 @@ class ClusterStateStores:
         self._queues = queues
         self.erase = erasing.copy_erasures
 
-    async def cursor_page(self, stream: str, partition: int, after: bytes) -> internal_pb2.CursorPage:
+    async def cursor_page(self, stream: str, partition: int, after: bytes) -> positions_pb2.CursorList:
         query = internal_pb2.CursorQuery(partition=partition, stream=stream, after=after, most=PAGE_SIZE)
         return await self._listing.page(query)
 

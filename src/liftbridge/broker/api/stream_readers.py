@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.api.group_admin import describe_members, describe_position, resume_after
+from liftbridge.broker.api.backlogs import BacklogLookup
+from liftbridge.broker.api.group_admin import describe_members, describe_position, reader_position
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, SubscriptionRegistry
 from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsetLookup
 from liftbridge.broker.api.server_health import ClusterHealthCollector
@@ -31,7 +32,7 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
-from liftbridge.proto import cluster_pb2, internal_pb2
+from liftbridge.proto import cluster_pb2, internal_pb2, positions_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
 
@@ -54,7 +55,7 @@ class _CursorPositions:
     by_name: defaultdict[str, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))
     count: int = 0
 
-    def add(self, cursor: internal_pb2.Cursor) -> bool:
+    def add(self, cursor: positions_pb2.ListedCursor) -> bool:
         """Add a cursor, unless `of_groups` excludes it. Returns False once `MAX_POSITIONS` is reached."""
         if cursor.offset == NO_POSITION or cursor.cursor_id.startswith(GROUP_CURSORS) != self.of_groups:
             return True
@@ -75,6 +76,7 @@ class DescribeReadersHandler:
         controller: MetadataController,
         listing: ClusterCursorLister,
         offsets: PartitionOffsetLookup,
+        backlogs: BacklogLookup,
         subscriptions: SubscriptionRegistry,
         health: ClusterHealthCollector,
         queues: QueueAdmin,
@@ -83,6 +85,7 @@ class DescribeReadersHandler:
         self._state = controller.state
         self._listing = listing
         self._offsets = offsets
+        self._backlogs = backlogs
         self._subscriptions = subscriptions
         self._health = health
         self._queues = queues
@@ -212,26 +215,24 @@ class DescribeReadersHandler:
             name: dict.fromkeys(partitions) | groups.by_name.get(name, {}) for name in names
         }
         asked = {
-            ((stream, number), resume_after(position))
-            for each in (*rows.values(), *cursors.by_name.values())
-            for number, position in each.items()
+            reader_position((stream, number), position, group)
+            for group, positions in (*rows.items(), *(("", each) for each in cursors.by_name.values()))
+            # If a group has no stored position in a stream, its lag is unknown, because the start position
+            # is chosen by the clients.
+            if not group or group in groups.by_name
+            for number, position in positions.items()
         }
-        lags = await self._offsets.lags(asked, bounds)
+        backlogs = await self._backlogs.after(asked, bounds)
 
-        def described(number: int, position: int | None, *, begun: bool = True) -> cluster_pb2.GroupPosition:
-            where = stream, number
-            lag = lags.get((where, resume_after(position))) if begun else None
-            return describe_position(where, position, bounds.get(where), lag)
+        def described(number: int, position: int | None, group: str = "") -> cluster_pb2.GroupPosition:
+            reader = reader_position((stream, number), position, group)
+            return describe_position(reader, bounds.get(reader.where), backlogs.get(reader))
 
         async for name in in_slices(names):
             entry = response.groups.add(group=name)
             if name in active:
                 describe_members(entry, active[name], only=stream)
-            # If the group has no stored position in a stream, its lag is unknown, because the start position
-            # is chosen by the clients.
-            entry.positions.extend(
-                described(*row, begun=name in groups.by_name) for row in rows[name].items()
-            )
+            entry.positions.extend(described(*row, name) for row in rows[name].items())
         async for name, stored in in_slices(sorted(cursors.by_name.items())):
             response.cursors.add(cursor=name, positions=[described(*row) for row in sorted(stored.items())])
 

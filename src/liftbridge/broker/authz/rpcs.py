@@ -21,7 +21,14 @@ from typing import Any
 
 from liftbridge.core.metadata.groups import MAX_MEMBER_STREAMS
 from liftbridge.core.metadata.validation import MAX_SUBJECTS
-from liftbridge.protocol.names import API_SERVICE, CLUSTER_SERVICE, QUEUE_SERVICE, SUBSCRIBE_METHODS
+from liftbridge.protocol.names import (
+    API_SERVICE,
+    BEGUN_CURSORS,
+    CLUSTER_SERVICE,
+    GROUP_CURSORS,
+    QUEUE_SERVICE,
+    SUBSCRIBE_METHODS,
+)
 
 # Cache the `attrgetter` of each request field, since every call reads such a field.
 _reader = lru_cache(attrgetter)
@@ -39,6 +46,7 @@ class RequiredPermission:
         if_given: whether it is skipped when `field` is empty.
         max_items: if `field` is a list, how many different items the handler accepts. Each is checked.
         only_with: another field of the request. The check is skipped when that field is empty.
+        prefixes: if given, the resource is what follows one of them in `field`, and is otherwise empty.
     """
 
     action: str
@@ -48,6 +56,7 @@ class RequiredPermission:
     if_given: bool = False
     max_items: int = 0
     only_with: str = ""
+    prefixes: tuple[str, ...] = ()
 
     def resources_of(self, message: Any) -> Sequence[str]:
         """Return the resources on which a request needs the action."""
@@ -60,7 +69,10 @@ class RequiredPermission:
         return (resource,) if resource or not self.if_given else ()
 
     def resource_of(self, message: Any) -> str:
-        return str(_reader(self.field)(message)) if self.field else self.resource
+        value = str(_reader(self.field)(message)) if self.field else self.resource
+        if self.prefixes:
+            return next((value.removeprefix(each) for each in self.prefixes if value.startswith(each)), "")
+        return value
 
 
 @dataclass(frozen=True)
@@ -99,6 +111,11 @@ The original server has no such action."""
 def _group(action: str, field: str = "groupId", *, if_given: bool = False) -> RequiredPermission:
     return RequiredPermission(action, field=field, groups=True, if_given=if_given)
 
+
+# Every member has this permission, so the policies of members need no further rule for their cursors.
+_GROUP_OF_CURSOR = RequiredPermission(
+    "JoinConsumerGroup", field="cursorId", groups=True, if_given=True, prefixes=(GROUP_CURSORS, BEGUN_CURSORS)
+)
 
 API_RPCS = {
     CREATE_STREAM: RpcAuthorizationRule(
@@ -141,8 +158,10 @@ API_RPCS = {
     PUBLISH_TO_SUBJECT: RpcAuthorizationRule(
         (RequiredPermission(PUBLISH_TO_SUBJECT, field="subject"),), repeatable=False
     ),
-    "SetCursor": RpcAuthorizationRule((RequiredPermission("SetCursor", field="stream"),)),
-    "FetchCursor": RpcAuthorizationRule((RequiredPermission("FetchCursor", field="stream"),)),
+    "SetCursor": RpcAuthorizationRule((RequiredPermission("SetCursor", field="stream"), _GROUP_OF_CURSOR)),
+    "FetchCursor": RpcAuthorizationRule(
+        (RequiredPermission("FetchCursor", field="stream"), _GROUP_OF_CURSOR)
+    ),
     "JoinConsumerGroup": RpcAuthorizationRule((_group("JoinConsumerGroup"),)),
     "LeaveConsumerGroup": RpcAuthorizationRule((_group("LeaveConsumerGroup"),)),
     "FetchConsumerGroupAssignments": RpcAuthorizationRule((_group("FetchConsumerGroupAssignments"),)),
@@ -186,6 +205,9 @@ CLUSTER_RPCS = {
     method: RpcAuthorizationRule((RequiredPermission(method, field="stream"),))
     for method in ("PurgeStream", "DescribeReaders", "DeleteMessages", "PromoteMirror")
 }
+# These do a part of what an existing action allows, so the policies of operators cover them.
+CLUSTER_RPCS["DeleteGroupStream"] = CLUSTER_RPCS["DeleteGroup"]
+CLUSTER_RPCS["SkipMessage"] = CLUSTER_RPCS["ResetGroup"]
 CLUSTER_RPCS["ExplainMessage"] = RpcAuthorizationRule(
     (
         RequiredPermission("ExplainMessage", field="stream"),

@@ -38,7 +38,7 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica, Rep
 from liftbridge.log import CorruptBatchError, Log
 
 # The memory that one entry uses, excluding its key, measured with CPython 3.11.
-ENTRY_BYTES = 250
+ENTRY_BYTES = 290
 # How many cursors are evicted to the table at a time. Selecting them blocks the event loop.
 CURSORS_PER_EVICTION = 4096
 # Concurrent `SetCursor` calls can finish out of log order. Up to this many of their positions are buffered
@@ -244,6 +244,6 @@ def cursors_in(frames: bytes) -> Iterator[tuple[bytes, CursorPosition | None]]:
             yield message.key, None
             continue
         try:
-            yield message.key, decode(message.value)
+            yield message.key, decode(message.value, message.timestamp)
         except DecodeError:
             continue

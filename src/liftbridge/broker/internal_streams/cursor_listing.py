@@ -20,10 +20,10 @@ from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
-from liftbridge.proto import internal_pb2
+from liftbridge.proto import internal_pb2, positions_pb2
 from liftbridge.protocol.names import GROUP_CURSORS
 
-LIST = PeerRequest("cursors.list", internal_pb2.CursorQuery, internal_pb2.CursorPage)
+LIST = PeerRequest("cursors.list", internal_pb2.CursorQuery, positions_pb2.CursorList)
 # The maximum number of cursors in one page.
 PAGE_SIZE = 10_000
 # The maximum number of group positions that are listed together.
@@ -40,10 +40,12 @@ class ConsumerGroupPositions:
 
     Attributes:
         by_group: the offset of the last handled message by group and partition.
+        commit_ns: when each of them was stored; 0 if the leader is too old to say.
         problems: why positions may be missing.
     """
 
     by_group: dict[str, dict[StreamPartition, int]] = field(default_factory=lambda: defaultdict(dict))
+    commit_ns: dict[tuple[str, StreamPartition], int] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
 
 
@@ -109,7 +111,9 @@ class ClusterCursorLister:
                 found.problems.append(page.problem)
             for cursor in page.cursors:
                 if cursor.offset != NO_POSITION and (name := name_of(cursor.cursor_id)):
-                    found.by_group[name][cursor.stream, cursor.partition] = cursor.offset
+                    where = cursor.stream, cursor.partition
+                    found.by_group[name][where] = cursor.offset
+                    found.commit_ns[name, where] = cursor.stored_time
             if not page.last:
                 return
             if sum(map(len, found.by_group.values())) >= MAX_POSITIONS:
@@ -119,28 +123,28 @@ class ClusterCursorLister:
                 return
             query.after = page.last
 
-    async def page(self, query: internal_pb2.CursorQuery) -> internal_pb2.CursorPage:
+    async def page(self, query: internal_pb2.CursorQuery) -> positions_pb2.CursorList:
         """Fetch one page of cursors from the partition's leader. Errors are returned in the field
         `problem`."""
         stream = self._state.streams.get(CURSORS_STREAM)
         if stream is None or query.partition >= len(stream.partitions):
-            return internal_pb2.CursorPage(problem=f"stream {CURSORS_STREAM} has no such partition")
+            return positions_pb2.CursorList(problem=f"stream {CURSORS_STREAM} has no such partition")
         leader = stream.partitions[query.partition].leader
         where = f"partition {query.partition} of stream {CURSORS_STREAM}"
         if not leader:
-            return internal_pb2.CursorPage(problem=f"no server leads {where}")
+            return positions_pb2.CursorList(problem=f"no server leads {where}")
         page = await self._requests.ask(leader, LIST, query, PAGE_TIMEOUT)
         if isinstance(page, NoResponse):
             what = "is too old or still starting" if page.declined else f"cannot be reached: {page}"
-            return internal_pb2.CursorPage(problem=f"{leader}, which leads {where}, {what}")
+            return positions_pb2.CursorList(problem=f"{leader}, which leads {where}, {what}")
         return page
 
-    async def _own_page(self, query: internal_pb2.CursorQuery) -> internal_pb2.CursorPage:
+    async def _own_page(self, query: internal_pb2.CursorQuery) -> positions_pb2.CursorList:
         def matches(key: bytes) -> bool:
             parsed = parse_key(key)
             return parsed is not None and (not query.stream or parsed.stream == query.stream)
 
-        page = internal_pb2.CursorPage()
+        page = positions_pb2.CursorList()
 
         async def fill(index: CursorIndex) -> None:
             if query.stream:
@@ -155,10 +159,11 @@ class ClusterCursorLister:
                         partition=parsed.partition,
                         cursor_id=parsed.cursor_id,
                         offset=position.offset,
+                        stored_time=position.stored_ns,
                     )
 
         try:
             await self._cursors.read(query.partition, fill)
         except RpcFailedError as error:
-            return internal_pb2.CursorPage(problem=error.status.status_message)
+            return positions_pb2.CursorList(problem=error.status.status_message)
         return page

@@ -49,12 +49,14 @@ class CursorPosition(NamedTuple):
         after_deletion: used if `stream_id` is empty. The index of the metadata operation that last deleted a
             stream of the same name, or 0.
         copied: whether a mirror copied the position from its source, and may therefore replace it.
+        stored_ns: the timestamp of the cursor's message, or 0 before it is stored.
     """
 
     offset: int
     stream_id: bytes = b""
     after_deletion: int = 0
     copied: bool = False
+    stored_ns: int = 0
 
 
 @lru_cache(maxsize=1024)
@@ -106,7 +108,9 @@ def encode(stream: str, partition: int, cursor_id: str, position: CursorPosition
     ).SerializeToString()
 
 
-def decode(value: bytes) -> CursorPosition:
+def decode(value: bytes, stored_ns: int = 0) -> CursorPosition:
     """Decode a position stored by any version. Raises DecodeError."""
     cursor = internal_pb2.Cursor.FromString(value)
-    return CursorPosition(cursor.offset, _shared(cursor.stream_id), cursor.after_deletion, cursor.copied)
+    return CursorPosition(
+        cursor.offset, _shared(cursor.stream_id), cursor.after_deletion, cursor.copied, stored_ns
+    )

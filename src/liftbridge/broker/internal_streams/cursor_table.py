@@ -24,8 +24,8 @@ _SETTINGS = (
     "PRAGMA synchronous = OFF",
     "PRAGMA locking_mode = EXCLUSIVE",
     f"PRAGMA cache_size = -{CACHE_BYTES >> 10}",
-    "CREATE TABLE cursors (key BLOB PRIMARY KEY, offset INT, stream BLOB, deletion INT, copied INT) "
-    "WITHOUT ROWID",
+    "CREATE TABLE cursors (key BLOB PRIMARY KEY, offset INT, stream BLOB, deletion INT, copied INT, "
+    "time INT) WITHOUT ROWID",
     "BEGIN EXCLUSIVE",  # never committed, because the table does not have to survive the process
 )
 
@@ -63,12 +63,12 @@ class CursorTable:
         there = [(key, *position) for key, position in sorted(cursors.items()) if position is not None]
         with self._converting_errors():
             self._database.executemany("DELETE FROM cursors WHERE key = ?", gone)
-            self._database.executemany("INSERT OR REPLACE INTO cursors VALUES (?, ?, ?, ?, ?)", there)
+            self._database.executemany("INSERT OR REPLACE INTO cursors VALUES (?, ?, ?, ?, ?, ?)", there)
 
     def get(self, key: bytes) -> CursorPosition | None:
         """Return a cursor, or None. Raises CursorTableError."""
         self.lookups += 1
-        query = "SELECT offset, stream, deletion, copied FROM cursors WHERE key = ?"
+        query = "SELECT offset, stream, deletion, copied, time FROM cursors WHERE key = ?"
         with self._converting_errors():
             row = self._database.execute(query, (key,)).fetchone()
         return None if row is None else CursorPosition(*row)
@@ -78,8 +78,8 @@ class CursorTable:
     ) -> dict[bytes, CursorPosition]:
         """Return up to `most` cursors after the key `after` that start with `prefix` and pass `matches`."""
         query = (
-            "SELECT key, offset, stream, deletion, copied FROM cursors WHERE key >= ? AND key > ? AND key < "
-            "? ORDER BY key"
+            "SELECT key, offset, stream, deletion, copied, time FROM cursors "
+            "WHERE key >= ? AND key > ? AND key < ? ORDER BY key"
         )
         found: dict[bytes, CursorPosition] = {}
         with self._converting_errors():

@@ -45,6 +45,7 @@ from liftbridge.broker.internal_streams.cursor_positions import (
     is_obsolete,
     new_position,
 )
+from liftbridge.broker.internal_streams.group_instances import GroupInstanceIndex
 from liftbridge.broker.internal_streams.publisher import (
     InternalStreamPublisher,
     MessageNotStoredError,
@@ -58,6 +59,7 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.net.rpc import Metadata, RpcFailedError, rpc_error
+from liftbridge.proto import api_pb2
 from liftbridge.protocol.names import GROUP_CURSORS, STREAM_CREATED_HEADER
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import report_failure
@@ -116,6 +118,7 @@ class CursorStore:
         self._directory = directory
         self._indexes: dict[int, CursorIndex] = {}
         self._locks: dict[bytes, _CursorLock] = {}
+        self._instances = GroupInstanceIndex()
 
     async def set(
         self,
@@ -166,13 +169,13 @@ class CursorStore:
         key = cursor_key(stream, partition, cursor_id)
         position = new_position(self._state, stream, offset)._replace(copied=copied)
         value = encode(stream, partition, cursor_id, position)
-        stored_at = await self._store(cursors, number, key, value, self._leading)
+        ack = await self._store(cursors, number, key, value, self._leading)
         # This is only an optimization that saves a log read: the index catches up with the log before every
         # fetch.
         leader = self._partitions.find(CURSORS_STREAM, number)
         index = self._indexes.get(number)
         if leader is not None and index is not None and index.is_of(leader):
-            index.stored(stored_at, key, position)
+            index.stored(ack.offset, key, position._replace(stored_ns=ack.receptionTimestamp))
 
     async def fetch(self, stream: str, partition: int, cursor_id: str, *, deadline: bool) -> int:
         """Return the latest position, or -1. The arguments and errors are those of `set`."""
@@ -257,8 +260,7 @@ class CursorStore:
         def is_owner() -> bool:
             group = self._state.groups.get(group_id)
             return group is not None and any(
-                member.instance == instance and group.owns(name, stream, partition)
-                for name, member in group.members.items()
+                group.owns(name, stream, partition) for name in self._instances.members(group, instance)
             )
 
         if not is_owner():
@@ -274,7 +276,7 @@ class CursorStore:
     def _may_store(self, group_id: str, instance: str) -> bool:
         group: ConsumerGroupRecord | None = self._state.groups.get(group_id)
         # Members that use other client libraries have no instance id.
-        return group is None or any(each.instance in ("", instance) for each in group.members.values())
+        return group is None or any(self._instances.members(group, each) for each in (instance, ""))
 
     def _created(self, name: str) -> str | None:
         stream = self._state.streams.get(name)
@@ -358,8 +360,8 @@ class CursorStore:
         key: bytes,
         value: bytes,
         wait_ready: Callable[[int], Awaitable[object]],
-    ) -> int:
-        """Publish a message to partition `number` of `__cursors` and return its offset.
+    ) -> api_pb2.Ack:
+        """Publish a message to partition `number` of `__cursors` and return its ack.
 
         `wait_ready` is awaited before each attempt, and returns when the partition is ready for messages.
         """
@@ -378,7 +380,7 @@ class CursorStore:
                     text = f"the cursor could not be stored: {error}"
                     raise rpc_error(Reason.INTERNAL, text) from error
                 assert ack is not None, "a message with the policy ALL has an ack"
-                return ack.offset
+                return ack
 
     @asynccontextmanager
     async def _locked(self, key: bytes) -> AsyncIterator[None]:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from liftbridge.core.metadata.erasures import ids_at
 from liftbridge.core.queues import transfer
-from liftbridge.proto import backup_pb2, internal_pb2, queue_state_pb2
+from liftbridge.proto import backup_pb2, positions_pb2, queue_state_pb2
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.names import (
     BEGUN_CURSORS,
@@ -52,7 +52,7 @@ class ConsumerStateSource(Protocol):
     def metadata(self) -> ClusterState:
         """The cluster's metadata."""
 
-    async def cursor_page(self, stream: str, partition: int, after: bytes) -> internal_pb2.CursorPage:
+    async def cursor_page(self, stream: str, partition: int, after: bytes) -> positions_pb2.CursorList:
         """Return a page of a stream's cursors from one partition of `__cursors`, starting after a key."""
 
     async def queue_names(self, stream: str) -> Sequence[queue_state_pb2.Name]:

@@ -143,7 +143,10 @@ def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> 
             counted(found.partitions, "partition"),
         )
     )
-    output.line(output.bold(f"Not all is well: {'; '.join(wrong)}." if wrong else f"All is well: {size}."))
+    verdict = "All is well"
+    if stuck := len({each.group for each in found.stuck_groups}):
+        verdict = f"The servers are well, but {counted(stuck, 'group')} {'is' if stuck == 1 else 'are'} stuck"
+    output.line(output.bold(f"Not all is well: {'; '.join(wrong)}." if wrong else f"{verdict}: {size}."))
     if found.controller:
         output.line(f"{plain(found.controller)} is the controller.")
     stored = sum(broker.stored_bytes for broker in found.brokers)
@@ -191,6 +194,7 @@ def _status_document(found: ClusterStatus, *, healthy: bool) -> dict[str, object
         "feature_level": found.feature_level,
         "upgrade": None if found.upgrade is None else upgrade_document(found.upgrade),
         "risks": [asdict(risk) for risk in found.risks],
+        "stuck_groups": [asdict(each) for each in found.stuck_groups],
         "troubled": [
             {
                 "stream": partition.stream,

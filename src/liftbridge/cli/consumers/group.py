@@ -1,4 +1,4 @@
-"""`liftbridge group`: shows consumer groups with their members, positions and lag, and resets positions.
+"""`liftbridge group`: shows consumer groups with their members, positions and lag, and changes positions.
 
 The lag is the number of committed offsets in a partition that the group has not processed yet. A group
 without members exists for as long as it has stored positions.
@@ -7,6 +7,7 @@ without members exists for as long as it has stored positions.
 from __future__ import annotations
 
 import argparse
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
@@ -15,16 +16,18 @@ from liftbridge.admin.formatting import plain
 from liftbridge.admin.groups import ConsumerGroupListing, delete_group, find_groups
 from liftbridge.admin.values import check_text, reset_target
 from liftbridge.cli.common.output import CommandOutput, note
-from liftbridge.cli.common.parsing import CommandParser, argument
+from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import add_client_action, add_partitions, completes
+from liftbridge.util.formatting import counted, duration_text, time_as_text
 
 if TYPE_CHECKING:
-    from liftbridge.client import ConsumerGroup
+    from liftbridge.client import ConsumerGroup, ConsumerPosition
 
 
 def parser() -> argparse.ArgumentParser:
     top = CommandParser(
-        prog="liftbridge group", description="Inspect consumer groups and reset their positions."
+        prog="liftbridge group",
+        description="Inspect consumer groups, reset their positions, and skip messages.",
     )
     actions = top.add_subparsers(metavar="ACTION", required=True)
     add_client_action(actions.add_parser("list", help="list the groups"), _list)
@@ -49,10 +52,26 @@ def parser() -> argparse.ArgumentParser:
         "--dry-run", action="store_true", help="show the new positions without changing anything"
     )
     add_client_action(reset, _reset)
-    delete = actions.add_parser("delete", help="delete the positions of a group without members")
+    delete = actions.add_parser(
+        "delete", help="delete the positions of a group without members, or those in one stream"
+    )
     delete.add_argument("group", type=argument(check_text), help="id of the group")
+    text = "delete only the positions in this stream; members that read other streams may keep running"
+    completes(delete.add_argument("--stream", "-s", type=argument(check_text), help=text), "stream")
     add_client_action(delete, _delete)
+    _add_skip(actions.add_parser("skip", help="let a group pass over one message, even while it runs"))
     return top
+
+
+def _add_skip(skip: CommandParser) -> None:
+    skip.add_argument("group", type=argument(check_text), help="id of the group")
+    text = "the stream of the message (default: the group's only stream)"
+    completes(skip.add_argument("--stream", "-s", type=argument(check_text), default="", help=text), "stream")
+    skip.add_argument(
+        "--partition", "-p", required=True, type=integer(0, 2**31 - 1), metavar="P", help="its partition"
+    )
+    skip.add_argument("--offset", required=True, type=integer(0, 2**63 - 1), metavar="N", help="its offset")
+    add_client_action(skip, _skip)
 
 
 async def _find(client: lc.Client, ids: list[str]) -> ConsumerGroupListing:
@@ -124,31 +143,98 @@ def _show(output: CommandOutput, group: ConsumerGroup, found: ConsumerGroupListi
             "end": position.end,
             "lag": position.lag,
             "consumer": readers.get((position.stream, position.partition)),
+            **_progress(position),
+            "skipped": list(position.skipped),
         }
         for position in group.positions
     ]
     if output.as_json:
-        output.document({**_document(group, found), "partitions": listed, "lag": group.lag})
+        output.document(
+            {**_document(group, found), "partitions": listed, "lag": group.lag, **_progress(group)}
+        )
         return
     headings = ["GROUP", "STREAM", "PARTITION", "POSITION", "END", "LAG"]
     if output.terminal:
         output.line(f"group        {plain(group.id)}")
         output.line(f"coordinator  {plain(group.coordinator) or '-'}")
         output.line(f"epoch        {group.epoch}")
-        output.line(f"lag          {group.lag}\n")
+        output.line(f"lag          {group.lag}")
+        output.line(f"lag age      {_age(group)}")
+        output.line(f"last commit  {time_as_text(group.commit_time or 0)}\n")
         if group.members:
             members = [(member.id, ",".join(sorted(member.streams)) or "-") for member in group.members]
             output.table(("MEMBER", "STREAMS"), members)
         elif found.members_known:
             output.line("no members")
         output.line("")
-        headings.append("MEMBER")
-    rows = [[group.id, *("-" if value is None else value for value in each.values())] for each in listed]
+        # Scripts rely on the number of columns, so only a terminal gets these.
+        headings += ["MEMBER", "LAG AGE", "LAST COMMIT", "LOST"]
+    columns = ("stream", "partition", "position", "end", "lag", "consumer")
+    rows = [
+        [
+            group.id,
+            *("-" if fields[name] is None else fields[name] for name in columns),
+            _age(position),
+            time_as_text(position.commit_time or 0),
+            position.lost,
+        ]
+        for fields, position in zip(listed, group.positions, strict=True)
+    ]
     output.table(headings, [row[: len(headings)] for row in rows])
+    for position in group.positions:
+        if offsets := ", ".join(map(str, position.skipped)):
+            note(f"group {group.id} skips these offsets of {position.stream}/{position.partition}: {offsets}")
+    if group.lost:
+        note(
+            f"group {group.id} has lost {counted(group.lost, 'message')} that retention or a purge removed "
+            "unread; `liftbridge stream edit` can keep messages for longer"
+        )
+
+
+def _progress(reader: ConsumerGroup | ConsumerPosition) -> dict[str, object]:
+    committed = time_as_text(reader.commit_time) if reader.commit_time else None
+    return {"lag_seconds": reader.lag_seconds, "commit_time": committed, "lost": reader.lost}
+
+
+def _age(reader: ConsumerGroup | ConsumerPosition) -> str:
+    return "-" if reader.lag_seconds is None else duration_text(timedelta(seconds=round(reader.lag_seconds)))
+
+
+async def _skip(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    skipped = await client.cluster.skip_message(
+        options.group, stream=options.stream, partition=options.partition, offset=options.offset
+    )
+    output.result(
+        f"group {plain(options.group)} skips offset {skipped.offset} "
+        f"of {plain(skipped.stream)}/{skipped.partition}",
+        {
+            "group": options.group,
+            "stream": skipped.stream,
+            "partition": skipped.partition,
+            "offset": skipped.offset,
+            "consumer": skipped.consumer or None,
+        },
+    )
+    if skipped.consumer:
+        note(
+            f"if member {skipped.consumer} has already received this message, it gets past it when it "
+            "subscribes again: restart it, unless it is `subscribe --exec`, which does that by itself"
+        )
+
+
+async def _delete_stream(name: str, stream: str, client: lc.Client, output: CommandOutput) -> None:
+    if not await client.cluster.delete_group(name, stream=stream):
+        text = f"group {name!r} has no positions in stream {stream!r}; see `liftbridge group describe`"
+        raise CommandError(text, ExitStatus.NOT_FOUND)
+    text = f"the positions of group {plain(name)} in stream {plain(stream)} are deleted"
+    output.result(text, {"group": name, "stream": stream, "deleted": True})
 
 
 async def _delete(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     name = options.group
+    if options.stream is not None:
+        await _delete_stream(name, options.stream, client, output)
+        return
     if not await delete_group(client, name):
         text = f"there is no group {name!r}, with members or positions; see `liftbridge group list`"
         raise CommandError(text, ExitStatus.NOT_FOUND)

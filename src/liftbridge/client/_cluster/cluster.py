@@ -16,6 +16,7 @@ from typing import Any
 from liftbridge.client._cluster.backups import ClusterBackupMixin
 from liftbridge.client._cluster.calls import Problem, dataclass_of, problems_of
 from liftbridge.client._cluster.erasures import ClusterErasureMixin
+from liftbridge.client._cluster.groups import StuckGroup
 from liftbridge.client._cluster.history import ClusterMessageHistoryMixin
 from liftbridge.client._cluster.mirrors import ClusterMirrorMixin
 from liftbridge.client._cluster.queues import ClusterQueueAdminMixin
@@ -188,6 +189,8 @@ class ClusterStatus:
     """The upgrade status, or None if the responding server is too old to know about the upgrade."""
     risks: tuple[PlacementRisk, ...] = ()
     """What would not survive the loss of one zone or machine."""
+    stuck_groups: tuple[StuckGroup, ...] = ()
+    """The partitions in which consumer groups are stuck. They do not make the cluster unhealthy."""
 
     def broker(self, server: str) -> BrokerStatus | None:
         """Return the server with this id, or None if the cluster has none."""
@@ -395,8 +398,15 @@ def _status_of(found: Any) -> ClusterStatus:
         dataclass_of(PlacementRisk, risk, partitions=tuple((p.stream, p.partition) for p in risk.partitions))
         for risk in found.risks
     )
+    stuck = tuple(dataclass_of(StuckGroup, each) for each in found.stuck_groups)
     return dataclass_of(
-        ClusterStatus, found, brokers=brokers, troubled=troubled, upgrade=upgrade, risks=risks
+        ClusterStatus,
+        found,
+        brokers=brokers,
+        troubled=troubled,
+        upgrade=upgrade,
+        risks=risks,
+        stuck_groups=stuck,
     )
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
-from liftbridge.client._cluster.calls import ClusterMixinBase
+from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.proto import cluster_pb2
 
@@ -42,6 +42,16 @@ class ConsumerPosition:
     """The offset of the last committed message, -1 if there is none, or None if the leader is unreachable."""
     lag: int | None = None
     """The number of offsets that remain to be read, or None if `position` or `end` is unknown."""
+    lag_seconds: float | None = field(default=None, compare=False)
+    """The age of a group's oldest unhandled message, or 0 if there is none. None if it is unknown, as in a
+    paused partition or in the result of `Cluster.readers`."""
+    commit_time: int | None = field(default=None, compare=False)
+    """When the position was stored, in ns since the epoch, if `Cluster.groups` knows it."""
+    lost: int = field(default=0, compare=False)
+    """The number of offsets that retention or a purge removed before the group had read them. Those that
+    the group has passed count for a day, or until it is reset or the partition's leader changes."""
+    skipped: tuple[int, ...] = field(default=(), compare=False)
+    """The offsets after `position` that were passed to `Cluster.skip_message`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +71,24 @@ class ConsumerGroup:
     def lag(self) -> int:
         """The total lag of the partitions whose lag is known."""
         return sum(position.lag or 0 for position in self.positions)
+
+    @property
+    def lag_seconds(self) -> float | None:
+        """The age of the oldest unhandled message whose age is known. 0 without lag, and otherwise None."""
+        oldest = max(
+            (each.lag_seconds for each in self.positions if each.lag_seconds is not None), default=None
+        )
+        return None if self.lag and not oldest else oldest
+
+    @property
+    def commit_time(self) -> int | None:
+        """When a position was last stored, in ns since the epoch, or None if that is unknown."""
+        return max((each.commit_time for each in self.positions if each.commit_time), default=None)
+
+    @property
+    def lost(self) -> int:
+        """The total of `ConsumerPosition.lost`."""
+        return sum(position.lost for position in self.positions)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +111,32 @@ class ResetPosition:
     after: int
 
 
+@dataclass(frozen=True, slots=True)
+class SkippedMessage:
+    """The result of `Cluster.skip_message`."""
+
+    stream: str
+    partition: int
+    offset: int
+    consumer: str
+    """The member that owns the partition and may have received the message already, or empty."""
+
+
+@dataclass(frozen=True, slots=True)
+class StuckGroup:
+    """A partition in which a message has waited for minutes, while its owner has committed nothing there."""
+
+    group: str
+    stream: str
+    partition: int
+    consumer: str
+    """The member that owns the partition."""
+    offset: int
+    """The oldest unhandled message. The member may be failing on a later one of the same batch."""
+    seconds: int
+    """For how long the server has observed this."""
+
+
 class ClusterConsumerGroupMixin(ClusterMixinBase):
     """The consumer group methods of `Cluster`."""
 
@@ -94,7 +148,9 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
         """
         request = cluster_pb2.DescribeGroupsRequest(groups=names)
         response = await self._call("DescribeGroups", request, timeout)
-        return ConsumerGroups({each.group: group_of(each) for each in response.groups}, response.incomplete)
+        return ConsumerGroups(
+            {each.group: group_of(each, response.time) for each in response.groups}, response.incomplete
+        )
 
     async def reset_group(
         self,
@@ -111,7 +167,7 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
         Args:
             to: The message that the group reads next.
             stream: The stream to reset. Defaults to all streams in which the group has a position.
-            partitions: The partitions of `stream`. Defaults to all.
+            partitions: The partitions of `stream`, or of the group's only stream. Defaults to all.
             dry_run: Only return what would change.
 
         Returns:
@@ -132,8 +188,13 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
             for each in response.positions
         )
 
-    async def delete_group(self, group: str, *, timeout: float | None = None) -> int:
+    async def delete_group(
+        self, group: str, *, stream: str | None = None, timeout: float | None = None
+    ) -> int:
         """Delete all positions of a group without members. Later members begin at their own `start`.
+
+        Args:
+            stream: Delete only the positions in this stream. The group may have members that read others.
 
         Returns:
             The number of deleted positions, which is 0 if the group does not exist.
@@ -141,11 +202,35 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
         Raises:
             RpcError: With FAILED_PRECONDITION, if the group has members or some positions cannot be read.
         """
+        if stream is not None:
+            # This is a call of its own, because an older server would ignore a new field and delete all.
+            request = cluster_pb2.DeleteGroupStreamRequest(group=group, stream=stream)
+            return int((await self._call("DeleteGroupStream", request, timeout)).positions)
         response = await self._call("DeleteGroup", cluster_pb2.DeleteGroupRequest(group=group), timeout)
         return int(response.positions)
 
+    async def skip_message(
+        self, group: str, *, partition: int, offset: int, stream: str = "", timeout: float | None = None
+    ) -> SkippedMessage:
+        """Omit one message from what a group receives, even while it has members. Other readers still get it.
 
-def group_of(found: Any) -> ConsumerGroup:
+        A member that has already received the message gets past it when it subscribes again, as after a
+        restart. Resetting or deleting the group's position undoes the skip.
+
+        Args:
+            stream: Defaults to the group's only stream.
+
+        Raises:
+            RpcError: With FAILED_PRECONDITION, if there is no such offset, or the group has passed it.
+            NotFoundError: The group does not read such a stream or partition.
+        """
+        request = cluster_pb2.SkipMessageRequest(
+            group=group, stream=stream, partition=partition, offset=offset
+        )
+        return dataclass_of(SkippedMessage, await self._call("SkipMessage", request, timeout))
+
+
+def group_of(found: Any, now_ns: int = 0) -> ConsumerGroup:
     return ConsumerGroup(
         id=found.group,
         coordinator=found.coordinator,
@@ -154,11 +239,11 @@ def group_of(found: Any) -> ConsumerGroup:
             ConsumerMember(member.consumer, {each.stream: tuple(each.partitions) for each in member.streams})
             for member in found.members
         ),
-        positions=positions_of(found),
+        positions=positions_of(found, now_ns),
     )
 
 
-def positions_of(found: Any) -> tuple[ConsumerPosition, ...]:
+def positions_of(found: Any, now_ns: int = 0) -> tuple[ConsumerPosition, ...]:
     return tuple(
         ConsumerPosition(
             each.stream,
@@ -166,9 +251,19 @@ def positions_of(found: Any) -> tuple[ConsumerPosition, ...]:
             _optional(each, "position"),
             _optional(each, "end"),
             _optional(each, "lag"),
+            _lag_seconds(each, now_ns),
+            each.commit_time or None,
+            each.lost,
+            tuple(each.skipped),
         )
         for each in found.positions
     )
+
+
+def _lag_seconds(position: cluster_pb2.GroupPosition, now_ns: int) -> float | None:
+    if position.oldest_time and now_ns:
+        return round(max(0, now_ns - position.oldest_time) / 1e9, 3)
+    return 0.0 if _optional(position, "lag") == 0 else None
 
 
 def _optional(message: Any, name: str) -> int | None:

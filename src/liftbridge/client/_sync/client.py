@@ -398,6 +398,7 @@ class Cluster(_SyncWrapper[cluster.Cluster]):
     add_partitions = _blocking(cluster.Cluster.add_partitions)
     groups = _blocking(cluster.Cluster.groups)
     reset_group = _blocking(cluster.Cluster.reset_group)
+    skip_message = _blocking(cluster.Cluster.skip_message)
     delete_group = _blocking(cluster.Cluster.delete_group)
     readers = _blocking(cluster.Cluster.readers)
     queues = _blocking(cluster.Cluster.queues)

@@ -2,7 +2,7 @@
 import { path, useData } from "./api.js";
 import { Change, Field, Input, Select } from "./change.js";
 import { Chart } from "./chart.js";
-import { plural, short, whole } from "./format.js";
+import { DASH, ago, duration, plural, short, whole } from "./format.js";
 import { html, useState } from "./lib.js";
 import { go, link } from "./route.js";
 import { Badge, Card, Empty, Loaded, Pager, Search } from "./ui.js";
@@ -13,6 +13,14 @@ const LAG = [{ key: "lag", label: "lag", colour: "--in" }];
 function Streams({ names }) {
   return html`${names.slice(0, 3).map((name, i) => html`${i > 0 && ", "}<a key=${name} href=${link("stream", { name })}>${name}</a>`)}
     ${names.length > 3 && ` and ${names.length - 3} more`}`;
+}
+
+function waiting({ lag, lag_seconds }) {
+  return lag && lag_seconds != null ? duration(1000 * lag_seconds) : DASH;
+}
+
+function Lost({ count }) {
+  return count > 0 && html`<${Badge} level="bad">${short(count)} lost</${Badge}>`;
 }
 
 export function Groups({ at }) {
@@ -29,12 +37,14 @@ export function Groups({ at }) {
         ? html`<${Empty} title=${data.all ? "No group matches the search" : "No consumer groups"}>
             ${data.all ? `There are ${data.all}.` : "The members of a group share the partitions of streams."}</${Empty}>`
         : html`<table>
-            <thead><tr><th>Group</th><th class="wide">Streams</th><th class="number">Members</th><th class="number">Lag</th></tr></thead>
+            <thead><tr><th>Group</th><th class="wide">Streams</th><th class="number">Members</th><th class="number">Lag</th>
+              <th class="number medium">Oldest waits</th><th class="number wide">Last commit</th></tr></thead>
             <tbody>${data.rows.map((row) => html`<tr key=${row.id}>
-              <td><a class="title" href=${link("group", { id: row.id })}>${row.id}</a></td>
+              <td><a class="title" href=${link("group", { id: row.id })}>${row.id}</a> <${Lost} count=${row.lost} /></td>
               <td class="wide"><${Streams} names=${row.streams} /></td>
               <td class="number">${row.members || html`<${Badge} level=${row.lag ? "warn" : ""}>no members</${Badge}>`}</td>
               <td class="number">${short(row.lag)}</td>
+              <td class="number medium">${waiting(row)}</td><td class="number wide">${ago(row.commit_time)}</td>
             </tr>`)}</tbody></table>`}</section>
       <${Pager} first=${first} count=${ROWS} found=${data.found} onPage=${(start) => change({ first: start })} />
     `}</${Loaded}>`;
@@ -115,6 +125,7 @@ export function Group({ at, session }) {
         <p>${plural(group.members, "member")}${group.coordinator && `, coordinated by ${group.coordinator}`}</p></div>
         <button type="button" onClick=${() => setResetting(true)}>Reset positions</button>
         <button type="button" onClick=${() => setDeleting(true)}>Delete</button></header>
+      ${group.lost > 0 && html`<p class="missing">Retention or a purge removed ${plural(group.lost, "message")} that this group had not read.</p>`}
       <${Card} title=${`Lag: ${whole(group.lag)} ${group.lag === 1 ? "message" : "messages"}`}>
         <${Chart} data=${lags} series=${LAG} format=${short} label="Lag of the group" /></${Card}>
       <${Card} title="Members" flush>${members.length
@@ -123,12 +134,15 @@ export function Group({ at, session }) {
         : html`<${Empty} title="No members">The positions are kept, and a new member continues from them.</${Empty}>`}</${Card}>
       <${Card} title="Positions" flush><table>
         <thead><tr><th>Partition</th><th class="number medium">Handled up to</th><th class="number medium">Newest</th>
-          <th class="number">Lag</th><th class="wide">Member</th></tr></thead>
+          <th class="number">Lag</th><th class="number">Oldest waits</th><th class="number medium">Last commit</th>
+          <th class="wide">Member</th></tr></thead>
         <tbody>${positions.map((each) => html`<tr key=${`${each.stream}/${each.partition}`}>
-          <td><a href=${link("stream", { name: each.stream, partition: each.partition })}>${each.stream}/${each.partition}</a></td>
+          <td><a href=${link("stream", { name: each.stream, partition: each.partition })}>${each.stream}/${each.partition}</a>${" "}
+            <${Lost} count=${each.lost} /> ${each.skipped.length > 0 && html`<${Badge}>skips ${ranges(each.skipped)}</${Badge}>`}</td>
           <td class="number medium">${each.position === -1 ? "the beginning" : whole(each.position)}</td>
           <td class="number medium">${each.end === -1 ? "–" : whole(each.end)}</td>
-          <td class="number">${whole(each.lag)}</td><td class="wide">${each.member || "–"}</td></tr>`)}</tbody></table></${Card}>
+          <td class="number">${whole(each.lag)}</td><td class="number">${waiting(each)}</td>
+          <td class="number medium">${ago(each.commit_time)}</td><td class="wide">${each.member || "–"}</td></tr>`)}</tbody></table></${Card}>
       <${Pager} first=${first} count=${ROWS} found=${found} onPage=${(start) => go("group", { ...at, first: start }, { replace: true })} />
       ${deleting && html`<${DeleteGroup} group=${group} session=${session} onClose=${() => setDeleting(false)} />`}
       ${resetting && html`<${ResetGroup} group=${group} session=${session} onClose=${() => setResetting(false)} onDone=${state.reload} />`}

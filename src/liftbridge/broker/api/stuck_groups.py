@@ -1,0 +1,66 @@
+"""Decides from periodic observations in which partitions a consumer group is stuck.
+
+A group is stuck in a partition if a message has waited there for `STUCK_SECONDS` while a member owned the
+partition, and the position has not moved. Only observed time counts, so neither an old backlog nor a wrong
+clock makes a group stuck. Time without an owner is left out but does not restart the count, so a member that
+crashes on one message again and again is noticed.
+
+A member that advances through a backlog in one partition may take long to reach its others. They are not
+stuck meanwhile.
+
+Tests: tests/broker/api/test_group_lag.py, tests/virtual/test_virtual_group_operations.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from liftbridge.broker.api.backlogs import Backlog, ReaderPosition
+from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
+
+STUCK_SECONDS = 120.0
+# A member is busy if it advances in a partition, and still lags there by this much.
+BUSY_LAG_SECONDS = 30.0
+
+
+class GroupProgress(NamedTuple):
+    """One observation of a group in a partition. `owner` is a consumer id, or empty."""
+
+    position: ReaderPosition
+    backlog: Backlog
+    owner: str = ""
+    commit_ns: int = 0
+
+
+class StuckGroupDetector:
+    """The time for which each observed position has stood still.
+
+    Attributes:
+        stuck: the latest observations of stuck partitions, each with those seconds, the longest first.
+    """
+
+    def __init__(self) -> None:
+        self.stuck: list[tuple[GroupProgress, float]] = []
+        self._offsets: dict[tuple[str, StreamPartition], int] = {}
+        self._waited: dict[ReaderPosition, float] = {}
+
+    def observe(self, progress: Sequence[GroupProgress], elapsed: float) -> None:
+        """Update `stuck` from all positions, `elapsed` seconds after the previous call."""
+        waiting = [each for each in progress if each.backlog.oldest_ns]
+        busy = {(each.position.group, each.owner) for each in waiting if self._is_busy(each)}
+        waited = {}
+        for position, _, owner, _ in waiting:
+            if position not in self._waited or (position.group, owner) in busy:
+                waited[position] = 0.0
+            else:
+                waited[position] = self._waited[position] + (elapsed if owner else 0.0)
+        self._waited = waited
+        self._offsets = {(group, where): offset for where, offset, group in waited}
+        stuck = [each for each in waiting if each.owner and waited[each.position] >= STUCK_SECONDS]
+        self.stuck = sorted(((each, waited[each.position]) for each in stuck), key=lambda pair: -pair[1])
+
+    def _is_busy(self, progress: GroupProgress) -> bool:
+        where, offset, group = progress.position
+        has_advanced = offset > self._offsets.get((group, where), offset)
+        return has_advanced and (progress.backlog.seconds() or 0) >= BUSY_LAG_SECONDS

@@ -1,0 +1,73 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class CursorList(_message.Message):
+    __slots__ = ("problem", "cursors", "last")
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    CURSORS_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    problem: str
+    cursors: _containers.RepeatedCompositeFieldContainer[ListedCursor]
+    last: bytes
+    def __init__(self, problem: _Optional[str] = ..., cursors: _Optional[_Iterable[_Union[ListedCursor, _Mapping]]] = ..., last: _Optional[bytes] = ...) -> None: ...
+
+class ListedCursor(_message.Message):
+    __slots__ = ("stream", "partition", "cursor_id", "offset", "stored_time")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_ID_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    STORED_TIME_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    cursor_id: str
+    offset: int
+    stored_time: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., cursor_id: _Optional[str] = ..., offset: _Optional[int] = ..., stored_time: _Optional[int] = ...) -> None: ...
+
+class BacklogQuery(_message.Message):
+    __slots__ = ("positions",)
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    positions: _containers.RepeatedCompositeFieldContainer[ReaderPosition]
+    def __init__(self, positions: _Optional[_Iterable[_Union[ReaderPosition, _Mapping]]] = ...) -> None: ...
+
+class ReaderPosition(_message.Message):
+    __slots__ = ("stream", "partition", "offset", "group")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    offset: int
+    group: str
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., group: _Optional[str] = ...) -> None: ...
+
+class Backlogs(_message.Message):
+    __slots__ = ("backlogs",)
+    BACKLOGS_FIELD_NUMBER: _ClassVar[int]
+    backlogs: _containers.RepeatedCompositeFieldContainer[Backlog]
+    def __init__(self, backlogs: _Optional[_Iterable[_Union[Backlog, _Mapping]]] = ...) -> None: ...
+
+class Backlog(_message.Message):
+    __slots__ = ("messages", "oldest_offset", "oldest_time", "lost")
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_TIME_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    messages: int
+    oldest_offset: int
+    oldest_time: int
+    lost: int
+    def __init__(self, messages: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., oldest_time: _Optional[int] = ..., lost: _Optional[int] = ...) -> None: ...
+
+class ForgetLosses(_message.Message):
+    __slots__ = ("positions",)
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    positions: _containers.RepeatedCompositeFieldContainer[ReaderPosition]
+    def __init__(self, positions: _Optional[_Iterable[_Union[ReaderPosition, _Mapping]]] = ...) -> None: ...
