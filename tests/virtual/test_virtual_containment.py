@@ -171,7 +171,7 @@ BUGS = {
     "queue": Bug("queue", "queues.running.RunningQueue._tick", Features.work),
     "watch": Bug("watch", "partitions.reading.watchers._PartitionWatchers._dispatch", Features.watch),
     "mirror": Bug("mirror", "mirrors.copier.MirrorMessageCopier.__init__", Features.mirror),
-    "group": Bug("group", "groups.consumer_groups.ConsumerGroupManager._remove", Features.lose_member),
+    "group": Bug("group", "groups.expiry.MemberExpiry._remove", Features.lose_member),
     "cursors": Bug("call", "internal_streams.cursors.CursorStore._find", Features.set_cursor),
     "activity": Bug("activity", "internal_streams.activity.ActivityPublisher._publish", Features.announce),
     "expiry": Bug("expiry", f"{MAINTENANCE}.key_expiry.KeyExpirer._delete_keys", Features.expire, COMPACTED),

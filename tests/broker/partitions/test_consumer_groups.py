@@ -10,16 +10,21 @@ from waiting import spin_until
 from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.forwarding.errors import WrongServerError
-from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager, MemberHeartbeats
+from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
+from liftbridge.broker.groups.coordinators import CoordinatorElection
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
+from liftbridge.core.metadata.features import GROUPS_LEVEL
+from liftbridge.core.metadata.groups import MAX_MEMBERS
 from liftbridge.core.metadata.operations import (
     ChangeCoordinatorOperation,
     CreateStreamOperation,
     JoinGroupOperation,
     LeaveGroupOperation,
+    member_changes,
 )
 from liftbridge.core.metadata.placement import ReplicaPlacement
+from liftbridge.core.metadata.state import ClusterState
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -76,7 +81,7 @@ async def test_each_member_is_removed_after_its_own_timeout(controller, groups, 
     assert [operation for operation in seen if isinstance(operation, LeaveGroupOperation)] == []
     mock_clock.jump(1)
     await spin_until(lambda: list(controller.state.groups["g"].members) == ["c2"])
-    assert {operation for operation in seen if isinstance(operation, LeaveGroupOperation)} == {
+    assert set(member_changes(seen[-1])) == {
         LeaveGroupOperation("g", name, members[name].joined, expired=True) for name in ("c1", "c3")
     }
     mock_clock.jump(8)
@@ -161,12 +166,12 @@ async def test_failed_removal_of_a_member_is_retried(controller, groups, mock_cl
     with monkeypatch.context() as patch:
         patch.setattr(MetadataJournal, "save", failing)
         mock_clock.jump(10)
-        await spin_until(lambda: len(tried) == 2)
+        await spin_until(lambda: len(tried) == 1)
         await wait_idle(controller)
         groups.assignments("g", "c1", controller.state.groups["g"].epoch)
         mock_clock.jump(9.5)
         await wait_idle(controller)
-        assert len(tried) == 2, "it waits for another time-out"
+        assert len(tried) == 1, "it waits for another time-out"
     mock_clock.jump(0.5)
     await spin_until(lambda: "g" not in controller.state.groups)
     complaints = [entry for entry in caplog.records if "cannot be removed" in entry.message]
@@ -222,7 +227,7 @@ async def test_member_timeouts_start_when_a_server_becomes_coordinator(controlle
 
 
 async def test_reported_coordinator_is_replaced_once(controller, groups, monkeypatch):
-    monkeypatch.setattr(ConsumerGroupManager, "_brokers", ("node1", "node2", "node3"))
+    monkeypatch.setattr(CoordinatorElection, "_brokers", ("node1", "node2", "node3"))
     for name in ("c1", "c2", "c3"):
         await groups.join("g", name, ["a"])
     await controller.propose(JoinGroupOperation("h", "c", ("a",), "node2"))
@@ -239,7 +244,12 @@ async def test_reported_coordinator_is_replaced_once(controller, groups, monkeyp
     assert controller.state.groups["g"] is moved
 
 
-async def test_other_operations_run_between_joins(controller, groups):
+@pytest.fixture
+def unfinished_upgrade(monkeypatch):
+    monkeypatch.setattr(ClusterState, "usable_level", GROUPS_LEVEL - 1)
+
+
+async def test_other_operations_run_between_single_joins(controller, groups, unfinished_upgrade):
     seen = applied(controller)
     async with trio.open_nursery() as nursery:
         for number in range(200):
@@ -252,7 +262,7 @@ async def test_other_operations_run_between_joins(controller, groups):
 
 
 async def test_waiting_joins_are_limited(controller, groups, monkeypatch):
-    monkeypatch.setattr("liftbridge.broker.groups.consumer_groups.MAX_WAITING", 5)
+    monkeypatch.setattr("liftbridge.broker.groups.member_changes.MAX_WAITING", 5)
     codes = []
 
     async def join(name):
@@ -286,17 +296,56 @@ async def test_repeated_joins_and_leaves_take_no_more_disk_space(controller, gro
     assert max(sizes) < 2 * min(sizes)
 
 
-def test_member_timeouts_are_ordered():
-    liveness = MemberHeartbeats(10.0)
-    assert liveness.first() is None
-    for place, name in enumerate("abc"):
-        liveness.renew(("g", name), float(place))
-    assert liveness.first() == (("g", "a"), 10.0)
-    liveness.renew(("g", "a"), 3.0)
-    assert liveness.first() == (("g", "b"), 11.0)
-    assert liveness.is_silent(("g", "b"), 11.0)
-    assert not liveness.is_silent(("g", "b"), 10.9)
-    liveness.forget(("g", "b"))
-    assert not liveness.is_silent(("g", "b"), 100.0)
-    liveness.renew_all(20.0)
-    assert liveness.first() == (("g", "c"), 30.0)
+async def join_together(groups, joins):
+    """Return the reasons for which joins of consumers to streams are refused."""
+    reasons = []
+
+    async def join(name, stream):
+        try:
+            assert name in (await groups.join("g", name, [stream])).members
+        except MetadataError as error:
+            reasons.append(error.reason)
+
+    async with trio.open_nursery() as tasks:
+        for name, stream in joins:
+            tasks.start_soon(join, name, stream)
+    return sorted(reasons)
+
+
+async def test_changes_are_committed_together_and_invalid_ones_fail_alone(controller, groups, mock_clock):
+    await wait_idle(controller)
+    seen = applied(controller)
+    joins = [*((f"c{number}", "a") for number in range(50)), ("c0", "a"), ("lost", "missing")]
+    assert await join_together(groups, joins) == [Reason.ALREADY_MEMBER, Reason.STREAM_NOT_FOUND]
+    mock_clock.jump(10)
+    await spin_until(lambda: "g" not in controller.state.groups)
+    assert [len(member_changes(operation)) for operation in seen] == [50, 50]
+
+
+async def test_only_the_joins_beyond_the_limit_are_refused(controller, groups, mock_clock):
+    joins = [(f"c{number}", "a") for number in range(MAX_MEMBERS + 3)]
+    assert await join_together(groups, joins) == [Reason.RESOURCE_EXHAUSTED] * 3
+
+
+async def test_work_timeout_extends_only_the_membership_of_owners(controller, groups, mock_clock):
+    async def members_after(*steps):
+        for seconds in steps:
+            await wait_idle(controller)
+            mock_clock.jump(seconds)
+        await wait_idle(controller)
+        return list(controller.state.groups["g"].members)
+
+    for name in "owner", "waiting":
+        await groups.join("g", name, ["a"], handover_timeout_ms=0xFFFFFFFF, work_timeout_ms=60_000)
+    assert await members_after(10, 59) == ["owner"]
+    groups.assignments("g", "owner", 0)
+    assert await members_after(10, 59) == ["owner"]
+    mock_clock.jump(1)
+    await spin_until(lambda: "g" not in controller.state.groups)
+    with pytest.raises(MetadataError, match=r"was silent for 70\.0 s"):
+        groups.assignments("g", "owner", 0)
+
+
+async def test_work_timeout_is_dropped_until_the_upgrade_is_finished(groups, unfinished_upgrade):
+    group = await groups.join("g", "c", ["a"], handover_timeout_ms=5, work_timeout_ms=7)
+    assert (group.members["c"].handover_timeout_ms, group.members["c"].work_timeout_ms) == (5, 0)

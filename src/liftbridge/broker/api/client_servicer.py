@@ -18,6 +18,7 @@ from functools import partial
 import trio
 from google.protobuf.message import DecodeError
 
+from liftbridge.broker.api.group_heartbeats import GroupHeartbeatHandler
 from liftbridge.broker.api.group_starts import GroupStartPositionWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.broker.api.open_subscriptions import SubscriptionRegistry
@@ -113,7 +114,7 @@ class ApiServicer(PublishServicer):
         self._fitness = services[FitnessService]
         self._cursors = cursors
         self._groups = groups
-        self._group_starts = group_starts
+        self._heartbeats = GroupHeartbeatHandler(self._controller, groups, group_starts, tasks)
         self._subscriptions = subscriptions
         self._metadata = metadata
         self.forwarder = forwarder
@@ -539,7 +540,9 @@ class ApiServicer(PublishServicer):
     async def LeaveConsumerGroup(
         self, input_message: api_pb2.LeaveConsumerGroupRequest, request: RpcRequest
     ) -> api_pb2.LeaveConsumerGroupResponse:
-        await self._groups.leave(input_message.groupId, input_message.consumerId, input_message.instance)
+        await self._groups.leave(
+            input_message.groupId, input_message.consumerId, input_message.instance, input_message.cause
+        )
         return api_pb2.LeaveConsumerGroupResponse()
 
     async def FetchConsumerGroupAssignments(
@@ -554,28 +557,7 @@ class ApiServicer(PublishServicer):
         self, input_message: api_pb2.FetchConsumerGroupAssignmentsRequest
     ) -> api_pb2.FetchConsumerGroupAssignmentsResponse:
         self._refuse_if_cut_off()  # the group may have another coordinator
-        await self._groups.learn_epoch(input_message.groupId, input_message.epoch)
-        member = self._groups.assignments(
-            input_message.groupId,
-            input_message.consumerId,
-            input_message.epoch,
-            input_message.instance,
-        )
-        group = self._controller.state.groups[input_message.groupId]
-        response = api_pb2.FetchConsumerGroupAssignmentsResponse()
-        if member.is_cooperative:
-            released = decode_assignments(input_message.released)
-            wait = input_message.waitMs / 1000
-            group = await self._groups.exchange(group.group_id, member, input_message.epoch, released, wait)
-            member = group.members[member.consumer_id]
-            response.revoked.extend(encode_assignments(each[:2] for each in member.revoked))
-            response.incomplete = len(group.granted(member)) < sum(map(len, member.share.values()))
-            response.allCooperative = all(each.is_cooperative for each in group.members.values())
-        if input_message.HasField("start"):
-            await self._group_starts.store(group.group_id, member.share, input_message.start)
-        response.epoch = group.epoch
-        response.assignments.extend(encode_assignments(group.granted(member)))
-        return response
+        return await self._heartbeats.answer(input_message)
 
     async def Consume(
         self, input_messages: AsyncIterator[api_pb2.ConsumeRequest], request: RpcRequest

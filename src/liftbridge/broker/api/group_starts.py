@@ -1,49 +1,48 @@
-"""Stores the start positions of a consumer group before any member is assigned a partition.
+"""Stores the start positions of a consumer group, by the rules of `groups/starts.py`.
 
 A group that starts at new messages needs a fixed starting point even if no member has handled a message yet:
 its first member may stop at once, or never reach some of its partitions. The coordinator therefore stores a
-position for each partition of a stream when the first member fetches its assignment. From then on the group
-receives every message. Partitions that are added later start at their oldest message.
+position for each partition of a stream when the first member fetches its assignment with a `start`.
 
-The client chooses the starting point in the field `start` of `FetchConsumerGroupAssignments`; without that
-field, nothing is stored. A partition whose leader does not respond gets no position here, and the client
-stores one when it can read the partition.
+Two cursors named `__group-begun:<group>` let a restarted server continue. That of partition 0 holds the
+number from which partitions count as added. That of partition 1 exists only while a start is unfinished, and
+holds the time at which the group subscribed.
 
 Invariants:
 - This module never replaces a stored position, not even one that a member stores concurrently.
-- The cursor `__group-begun:<group>` of partition 0 holds the number of partitions with a stored start. It is
-  written last, so that after an interruption, partitions without a position are not mistaken for added ones.
-- Only the coordinator of a group stores its start positions, for one request at a time.
+- Once a member has had an answer, a start at new messages is found by time, and not at the end of the log.
 
-Tests: tests/system/server/test_server_group_starts.py, tests/virtual/test_virtual_consumers.py.
+Tests: tests/system/server/test_server_group_starts.py, tests/virtual/test_virtual_coordinator.py.
 """
 
 from __future__ import annotations
 
-import logging
-import uuid
-from collections import defaultdict
-from collections.abc import Iterable
-
-import trio
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsetLookup
+from liftbridge.broker.groups.starts import StreamStart
 from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister, StreamPartition
-from liftbridge.broker.internal_streams.cursors import CursorStore
+from liftbridge.broker.internal_streams.cursors import NO_POSITION, CursorStore
 from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.groups import ConsumerGroupRecord
-from liftbridge.core.metadata.model import StreamRecord
-from liftbridge.core.metadata.operations import Operation
-from liftbridge.core.metadata.state import ClusterState, Outcome
+from liftbridge.core.metadata.features import supported_level
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
 
-_OLDEST = api_pb2.GroupStart(position=api_pb2.EARLIEST)
-
-_logger = logging.getLogger("liftbridge.groups")
+# A delayed start lies this long before the subscription, because clocks differ, and because a message gets
+# its timestamp before its ack, with a failover between them at worst.
+DELAYED_START_MARGIN_NS = 10 * 10**9
+# From this feature level on, servers list their cursors and search by time for other servers.
+_LISTING_LEVEL = 3
+_COUNT_CURSOR = 0
+_TIME_CURSOR = 1
+_AT_THE_END = (api_pb2.NEW_ONLY, api_pb2.LATEST)
 
 
 class GroupStartPositionWriter:
@@ -62,101 +61,121 @@ class GroupStartPositionWriter:
         self._missing_cursors = missing_cursors
         self._listing = listing
         self._offsets = offsets
-        # Keyed by group and stream name: the stream's UUID, and how many of its partitions have a stored
-        # start.
-        self._begun: defaultdict[str, dict[str, tuple[uuid.UUID, int]]] = defaultdict(dict)
-        self._storing: dict[str, trio.Lock] = {}
 
-    async def store(self, group: str, streams: Iterable[str], start: api_pb2.GroupStart) -> None:
-        """Store the start positions that a group still lacks in the given streams."""
-        names = list(streams)
-        if not self._incomplete_streams(group, names):
-            return
-        lock = self._storing.setdefault(group, trio.Lock())
-        try:
-            async with lock:
-                # Check again, because another request may have stored the positions during the wait.
-                if new := self._incomplete_streams(group, names):
-                    await self._store(group, new, start)
-        except (MetadataError, RpcFailedError) as error:
-            # As a fallback, the client stores a partition's start position when it first reads it.
-            _logger.warning("the start of group %s is not stored yet: %s", group, error)
-        finally:
-            if not lock.statistics().tasks_waiting and not lock.locked():
-                self._storing.pop(group, None)
+    def on_operation(self, *_: object) -> None:
+        """Do nothing. `GroupHeartbeatHandler` follows the metadata."""
 
-    def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        """Forget a group whose last member has left. The controller calls this for each applied operation."""
-        if isinstance(outcome, ConsumerGroupRecord) and not outcome.members:
-            self._begun.pop(outcome.group_id, None)
+    forget_empty = on_operation
 
-    def forget_empty(self) -> None:
-        """Forget all groups without members, after a snapshot."""
-        for name in self._begun.keys() - {
-            name for name, group in self._state.groups.items() if group.members
-        }:
-            del self._begun[name]
+    @property
+    def is_supported(self) -> bool:
+        """Whether this cluster can store starts at all."""
+        state = self._state
+        return CURSORS_STREAM in state.streams and supported_level(state.brokers.values()) >= _LISTING_LEVEL
 
-    def _incomplete_streams(self, group: str, names: Iterable[str]) -> list[StreamRecord]:
-        """Return the streams in which the group may still lack start positions."""
-        begun = self._begun.get(group, {})
-        found = [stream for name in names if (stream := self._state.streams.get(name)) is not None]
-        return [each for each in found if begun.get(each.name) != (each.stream_id, len(each.partitions))]
+    async def store(self, group: str, starts: Mapping[str, StreamStart]) -> list[str]:
+        """Try once to store what is missing, and update `starts`. Returns why some are still missing."""
+        positions = await self._listing.of_groups([group])
+        begun, problems = await self._listing.of_cursor(BEGUN_CURSORS + group)
+        problems += positions.problems
+        is_listed = not problems
+        for name, partition in positions.by_group[group]:
+            if name in starts:
+                starts[name].stored.add(partition)
+        for name, start in starts.items():
+            if is_listed:
+                start.inherited = None
+            # Otherwise the group's positions have been deleted, and it starts afresh.
+            if start.stored or (name, _TIME_CURSOR) in begun:
+                start.initial_count = min(start.initial_count, begun.get((name, _COUNT_CURSOR), start.count))
+            if (subscribed_ns := begun.get((name, _TIME_CURSOR))) is not None:
+                start.subscribed_ns = max(0, min(start.subscribed_ns, subscribed_ns))
+                start.is_delayed = True
+        missing = [(name, partition) for name, start in starts.items() for partition in start.missing]
+        first_offsets = {where: 0 for where in missing if starts[where[0]].starts_at_oldest(where[1])}
+        if is_listed:  # or else they may be added partitions
+            others = [where for where in missing if where not in first_offsets]
+            with _collecting(problems):
+                first_offsets |= await self._first_offsets(others, starts, problems)
+        with _collecting(problems):
+            await self._store_positions(group, starts, first_offsets)
+        for name, start in starts.items():
+            if is_listed and self._exists(name, start):
+                with _collecting(problems):
+                    await self._record_progress(group, name, start, begun)
+        return problems
 
-    async def _store(self, group: str, streams: list[StreamRecord], start: api_pb2.GroupStart) -> None:
-        stored = await self._listing.of_groups([group])
-        counts, problems = await self._listing.of_cursor(BEGUN_CURSORS + group)
-        if problems := [*stored.problems, *problems]:
-            _logger.warning("the start of group %s is not stored yet: %s", group, problems[0])
-            return
-        positions = stored.by_group[group]
-        read = {name for name, _ in positions}
-        # If a stream was deleted and recreated while the group read it, the group reads the new one from
-        # the start.
-        begun = self._begun.get(group, {})
-        replaced = {
-            each.name for each in streams if begun.get(each.name, (each.stream_id, 0))[0] != each.stream_id
+    def _exists(self, name: str, start: StreamStart) -> bool:
+        stream = self._state.streams.get(name)
+        return stream is not None and stream.stream_id == start.stream_id
+
+    async def _store_positions(
+        self, group: str, starts: Mapping[str, StreamStart], first_offsets: Mapping[StreamPartition, int]
+    ) -> None:
+        positions = {
+            (name, partition): offset - 1 if offset > 0 else FROM_OLDEST
+            for (name, partition), offset in first_offsets.items()
+            if self._exists(name, starts[name])
         }
-        missing: dict[StreamPartition, api_pb2.GroupStart] = {}
-        for stream in streams:
-            # `count` is the stream's partition count when the group first started on it. Ignore it if the
-            # group's positions have been deleted since, so that the group starts afresh.
-            count = counts.get((stream.name, 0), 0) if stream.name in read else 0
-            async for partition in in_slices(stream.partitions):
-                where = stream.name, partition.id
-                if where not in positions:
-                    added = 0 < count <= partition.id or stream.name in replaced
-                    missing[where] = _OLDEST if added else start
-        bounds = await self._offsets.bounds_of(missing)
-        starts = {}
-        async for where, group_start in in_slices(missing.items()):
-            if where in bounds:
-                next_offset = await self._first(where, group_start, bounds[where])
-                starts[where] = next_offset - 1 if next_offset > 0 else FROM_OLDEST
-        await self._missing_cursors.store(GROUP_CURSORS + group, starts)
-        for stream in streams:
-            if all((stream.name, each.id) in positions.keys() | starts.keys() for each in stream.partitions):
-                await self._record_begun(group, stream, counts.get((stream.name, 0), 0))
+        await self._missing_cursors.store(GROUP_CURSORS + group, positions)
+        for name, partition in positions:
+            starts[name].stored.add(partition)
 
-    async def _record_begun(self, group: str, stream: StreamRecord, count: int) -> None:
-        """Record that the group now has a start position in every partition of a stream.
+    async def _record_progress(
+        self, group: str, name: str, start: StreamStart, begun: Mapping[StreamPartition, int]
+    ) -> None:
+        is_finished = not start.missing
+        count = start.count if is_finished else start.initial_count
+        subscribed_ns = NO_POSITION if is_finished else start.subscribed_ns
+        for cursor, value in (_COUNT_CURSOR, count), (_TIME_CURSOR, subscribed_ns):
+            if begun.get((name, cursor), NO_POSITION) != value:
+                await self._cursors.put(name, cursor, BEGUN_CURSORS + group, value)
+        if is_finished and start.inherited is None:
+            start.finished_count = count
+            start.first_attempt_at = math.inf
 
-        `count` is the partition count that was recorded previously, or 0.
-        """
-        if count < len(stream.partitions):
-            await self._cursors.put(stream.name, 0, BEGUN_CURSORS + group, len(stream.partitions))
-        if group in self._state.groups:
-            self._begun[group][stream.name] = stream.stream_id, len(stream.partitions)
+    async def _first_offsets(
+        self, partitions: list[StreamPartition], starts: Mapping[str, StreamStart], problems: list[str]
+    ) -> dict[StreamPartition, int]:
+        """Return the offset of the first message that the group gets, where the leader responds."""
+        bounds = await self._offsets.bounds_of(partitions)
+        resolved = {name: _fixed_in_time(start) for name, start in starts.items()}
+        first_offsets = {}
+        async for where in in_slices(partitions):
+            name, partition = where
+            if where not in bounds:
+                problems.append(f"the leader of partition {partition} of stream {shown(name)} is unavailable")
+            elif self._exists(name, starts[name]):
+                with _collecting(problems):
+                    first_offsets[where] = await self._first_offset(where, *resolved[name], bounds[where])
+        return first_offsets
 
-    async def _first(self, where: StreamPartition, start: api_pb2.GroupStart, bounds: OffsetRange) -> int:
-        """Return the offset of the first message that the group gets."""
-        if start.position == api_pb2.EARLIEST:
-            return bounds.first
-        if start.position == api_pb2.NEW_ONLY:
-            return bounds.next
-        if start.position == api_pb2.LATEST:
-            return max(bounds.first, bounds.next - 1)
-        requested_offset = start.offset
-        if start.position == api_pb2.TIMESTAMP:
-            requested_offset = await self._offsets.find_time(where, start.timestamp)
-        return max(bounds.first, min(requested_offset, bounds.next))
+    async def _first_offset(
+        self, where: StreamPartition, start: api_pb2.GroupStart, time_ns: int | None, bounds: OffsetRange
+    ) -> int:
+        offset = bounds.next if start.position in _AT_THE_END else start.offset
+        if time_ns is not None:
+            offset = await self._offsets.find_time(where, time_ns)
+        offset = min(offset, bounds.next)
+        return max(bounds.first, offset - 1 if start.position == api_pb2.LATEST else offset)
+
+
+def _fixed_in_time(start: StreamStart) -> tuple[api_pb2.GroupStart, int | None]:
+    """Return the requested start, and the time by which it is found, if any."""
+    requested = start.requested
+    assert requested is not None, "only requested starts are stored"
+    if requested.position == api_pb2.TIMESTAMP:
+        return requested, requested.timestamp
+    if start.is_delayed and requested.position in _AT_THE_END:
+        return requested, start.subscribed_ns - DELAYED_START_MARGIN_NS
+    return requested, None
+
+
+@contextmanager
+def _collecting(problems: list[str]) -> Iterator[None]:
+    try:
+        yield
+    except MetadataError as error:
+        problems.append(error.text)
+    except RpcFailedError as error:
+        problems.append(error.status.status_message)
