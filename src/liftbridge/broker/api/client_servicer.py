@@ -73,7 +73,6 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.net.rpc.call import Guard
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.group_assignments import decode_assignments, encode_assignments
 from liftbridge.protocol.keys import MAX_KEY_BYTES, partition_of_key
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GAPS_HEADER
