@@ -3,7 +3,7 @@
     matrix   every fault against every role, alone and with a restart of the other servers, and then all pairs
     random   random runs, without end
     damage   damaged files, with and without replicas that leave, in every combination of three choices
-    groups   a lagging consumer group whose members come and go while servers fail, without end
+    groups   a consumer group with slow, hung and failing members while servers fail, without end
     nats     plain messages for two streams while NATS servers and servers fail, without end
     all      the single faults of the leader, and then random runs, groups, nats and the other cases in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
@@ -30,6 +30,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import test_virtual_damage as damage
+import test_virtual_groups as groups
 import test_virtual_matrix as matrix
 from virtual_cluster import line_counts
 from virtual_cluster.runs import Result, Run
@@ -73,7 +74,10 @@ def damage_runs(seed: int) -> Iterator[Run]:
 
 def group_runs(seed: int) -> Iterator[Run]:
     for each in itertools.count(seed * 10**6):
-        yield Run("test_virtual_groups", "test_lagging_group", {"members": "all", "faults": "3"}, each)
+        if each % 4:
+            yield Run(groups.__name__, "test_real_handlers", groups.draw_case(random.Random(each)), each)
+        else:
+            yield Run(groups.__name__, "test_lagging_group", {"members": "all", "faults": "3"}, each)
 
 
 def nats_runs(seed: int) -> Iterator[Run]:

@@ -1,11 +1,12 @@
 """A lagging consumer group whose members come and go while servers fail. `search.py groups` runs many seeds.
 
-Two running members never handle one partition at once or in turns, no stored position passes an unhandled
-message, and all messages are handled in the end.
+Two healthy members never handle one partition at once or in turns, no stored position passes an unhandled
+message, and all messages are handled in the end. `test_lagging_group` has every fault, and allows repeats.
+In `test_real_handlers`, servers only restart, so healthy members must also repeat nothing.
 """
 
 import itertools
-from contextlib import suppress
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
@@ -18,85 +19,112 @@ from virtual_cluster.faults import (
     let_time_pass,
 )
 from virtual_cluster.group_ledger import GroupLedger
-from virtual_cluster.group_members import GROUP, KINDS, MESSAGES
+from virtual_cluster.group_members import DEFAULT_KINDS, KINDS, MESSAGES, DefaultStubMember
+from virtual_cluster.group_stream import GroupStream
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.steps import STREAM, until, wait_healthy
+from virtual_cluster.steps import until, wait_healthy, within
 from virtual_cluster.world import world
 
-from liftbridge.client import AckPolicy, RpcError
-from liftbridge.protocol.names import GROUP_CURSORS
+from liftbridge.client import Timestamp
 
-PARTITIONS = 5
 MAX_MEMBERS = 5
-FINISH_SECONDS = 90  # longer than the timeouts of a handover and of a member together
+FINISH_SECONDS = 150  # longer than a handler hangs, and than a vanished member keeps its partitions
+PACES = (0, 0.02, 0.08, 0.5, 2, 10)  # seconds per message
+STARTS = ("default", "new", "earliest", "latest", "offset", "time")
+MEMBER_EVENTS = {"leave": 3, "fail": 4, "kill": 1, "freeze": 1, "hang": 2}  # with their weights
+SERVER_EVENTS = ("restart", "crash")
+STREAM_EVENTS = ("grow", "recreate")
 
 
 class Group:
-    def __init__(self, cluster, kinds):
-        self.ledger = GroupLedger(PARTITIONS)
+    def __init__(self, cluster, client, kinds, paces, *, partitions, allows_repeats):
+        self.ledger = GroupLedger(allows_repeats=allows_repeats)
+        self.stream = GroupStream(cluster, client, self.ledger, partitions)
         self._cluster = cluster
         self._kinds = itertools.cycle(world.choices.sample(kinds, len(kinds)))
+        self._paces = paces
+        self._start = "earliest"
         self._numbers = itertools.count(1)
         self._members = []
-        self._positions = [-1] * PARTITIONS
+        self._founder = None
 
-    def _start(self, program, name):
-        world.log(f"member {name}: join")
-        self._members.append(program(self._cluster, self.ledger, name))
-        self._cluster.tasks.start_soon(self._members[-1].run)
+    def _run(self, program, name):
+        member = program(self._cluster, self.ledger, name)
+        member.start = self._start
+        member.seconds_per_message = world.choices.choice(self._paces)
+        world.log(f"member {name}: join, with {member.seconds_per_message:g} s per message")
+        self._members.append(member)
+        self._cluster.tasks.start_soon(member.run)
+        return member
 
     def _add_member(self):
         kind = next(self._kinds)
-        self._start(KINDS[kind], f"{kind}{next(self._numbers)}")
+        return self._run(KINDS[kind], f"{kind}{next(self._numbers)}")
 
-    def _disturb_member(self):
-        member = world.choices.choice(self._members)
-        (action,) = world.choices.choices(("leave", "fail", "kill", "freeze"), (3, 4, 1, 1))
+    async def begin_at(self, start):
+        """Join a member that stays, because a group without members starts afresh in a recreated stream."""
+        await self.stream.fill(2)
+        middle = Timestamp(world.time_ns())
+        await self.stream.fill(3)
+        self._start = {"default": None, "offset": 3, "time": middle}.get(start, start)
+        self._founder = self._add_member()
+        if start == "default":
+            start = "earliest" if isinstance(self._founder, DefaultStubMember) else "new"
+        first = {"earliest": 0, "time": 2, "offset": 3, "latest": 4, "new": 5}[start]
+        self.ledger.first_unhandled.update(dict.fromkeys(range(self.stream.partitions), first))
+        await self._founder.joined.wait()
+
+    def _disturb_member(self, actions):
+        member = world.choices.choice([member for member in self._members if member is not self._founder])
+        (action,) = world.choices.choices(actions, [MEMBER_EVENTS[action] for action in actions])
         world.log(f"member {member.name}: {action}")
         getattr(member, action)()
-        if action != "fail":
+        if action not in ("fail", "hang"):
             self._members.remove(member)
         # A frozen member may have a join pending, which would replace a successor with the same id.
         if action == "kill" and world.choices.random() < 0.5:
-            self._start(type(member), member.name)
+            self._run(type(member), member.name)
 
-    async def change_members(self):
+    async def change_members(self, actions, pauses):
         while True:
             if len(self._members) < world.choices.randint(2, MAX_MEMBERS):
                 self._add_member()
-            else:
-                self._disturb_member()
-            await trio.sleep(world.choices.choice((0.02, 1, 4, 8)) * world.choices.random())
-
-    async def watch_positions(self):
-        async with self._cluster.client() as client:
-            for partition in itertools.cycle(range(PARTITIONS)):
-                with suppress(RpcError):
-                    position = await client.fetch_cursor(GROUP_CURSORS + GROUP, STREAM, partition, timeout=2)
-                    self.ledger.check_position(partition, position)
-                    self._positions[partition] = position
-                await trio.sleep(0.2)
+            elif actions:
+                self._disturb_member(actions)
+            await trio.sleep(world.choices.choice(pauses) * world.choices.random())
 
     async def finish(self):
-        ledger = self.ledger
-        world.log(f"the members catch up from {ledger.first_unhandled}")
+        stream = self.stream
+        world.log(f"the members catch up from {dict(self.ledger.first_unhandled)}")
         for member in self._members:
             member.seconds_per_message = 0
         with trio.move_on_after(FINISH_SECONDS):
-            await until(lambda: ledger.findings or set(self._positions) == {MESSAGES - 1})
-        world.log(str(dict(ledger.counts)))
-        assert not ledger.findings, ledger.findings[0]
-        assert set(ledger.first_unhandled) == {MESSAGES}, f"the group stops at {ledger.first_unhandled}"
-        assert set(self._positions) == {MESSAGES - 1}, f"the stored positions stay at {self._positions}"
+            await until(lambda: not stream.lag)
+        world.log(str(dict(self.ledger.counts)))
+        unhandled = stream.ends - self.ledger.first_unhandled
+        assert not unhandled, f"messages stay unhandled, by partition: {dict(unhandled)}"
+        assert not stream.lag, f"the positions stay at {dict(stream.positions)} of {dict(stream.ends)}"
 
 
-async def fill_stream(cluster):
-    """A partition needs several responses, so the read-ahead of a slow member is always full."""
-    async with cluster.client() as client:
-        await client.create_stream(STREAM, partitions=PARTITIONS, replication_factor=3)
-        async with client.publisher(STREAM, ack_policy=AckPolicy.ALL) as publisher:
-            for partition, _ in itertools.product(range(PARTITIONS), range(MESSAGES)):
-                await publisher.send(bytes(500), partition=partition)
+@asynccontextmanager
+async def checked_group(cluster, kinds, paces, **settings):
+    """Run the block until the first finding, and then let the group catch up."""
+
+    async def stop_at_finding():
+        await until(lambda: group.ledger.findings)
+        tasks.cancel_scope.cancel()
+
+    await cluster.form()
+    await wait_healthy(cluster)
+    async with cluster.client() as client, trio.open_nursery() as tasks:
+        group = Group(cluster, client, kinds, paces, **settings)
+        await group.stream.create()
+        tasks.start_soon(stop_at_finding)
+        tasks.start_soon(group.stream.watch_positions, 0.5)
+        yield group
+        await group.finish()
+        tasks.cancel_scope.cancel()
+    assert not group.ledger.findings, group.ledger.findings[0]
 
 
 async def cause_faults(cluster):
@@ -118,16 +146,87 @@ async def cause_faults(cluster):
 @pytest.mark.parametrize(("members", "faults"), [("loop", "0"), ("all", "1")])
 @scenario
 async def test_lagging_group(cluster, members, faults):
-    await cluster.form()
-    await wait_healthy(cluster)
-    await fill_stream(cluster)
-    group = Group(cluster, list(KINDS) if members == "all" else members.split(","))
-    cluster.tasks.start_soon(group.watch_positions)
-    async with trio.open_nursery() as changes:
-        changes.start_soon(group.change_members)
-        await trio.sleep(15)
-        for _ in range(int(faults)):
-            await cause_faults(cluster)
-            await let_time_pass()
-        changes.cancel_scope.cancel()
-    await group.finish()
+    kinds = list(KINDS) if members == "all" else members.split(",")
+    async with checked_group(cluster, kinds, [0.25], partitions=5, allows_repeats=True) as group:
+        # A partition needs several responses, so the read-ahead of a slow member is always full.
+        await group.stream.fill(MESSAGES, size=500)
+        async with trio.open_nursery() as changes:
+            changes.start_soon(group.change_members, ["leave", "fail", "kill", "freeze"], (0.02, 1, 4, 8))
+            await trio.sleep(15)
+            for _ in range(int(faults)):
+                await cause_faults(cluster)
+                await let_time_pass()
+            changes.cancel_scope.cancel()
+
+
+async def restart_servers(cluster, events):
+    for server in world.choices.sample(cluster.names, len(cluster.names)):
+        await trio.sleep(world.choices.uniform(0, 8))
+        fault = FAULTS[{"restart": "stop", "crash": "kill"}[world.choices.choice(events)]]
+        fault.begin(cluster, server)
+        await until(lambda server=server: not cluster.is_alive(server))
+        await trio.sleep(world.choices.choices((0, 3, 20), (3, 2, 1))[0])
+        fault.end(cluster, server)
+        await wait_healthy(cluster)
+
+
+async def change_stream(stream, events):
+    for _ in range(3):
+        await trio.sleep(world.choices.uniform(0, 10))
+        await {"grow": stream.add_partitions, "recreate": stream.recreate}[world.choices.choice(events)]()
+
+
+async def cause_events(cluster, group, events):
+    def among(names):
+        return [name for name in names if name in events]
+
+    async with trio.open_nursery() as members:
+        members.start_soon(group.change_members, among(MEMBER_EVENTS), (0.02, 4, 8, 16))
+        async with trio.open_nursery() as tasks:
+            if among(SERVER_EVENTS):
+                tasks.start_soon(restart_servers, cluster, among(SERVER_EVENTS))
+            if among(STREAM_EVENTS):
+                tasks.start_soon(change_stream, group.stream, among(STREAM_EVENTS))
+            await trio.sleep(70 if "wait" in events else 20)  # 70 s outlast the default timeouts
+        members.cancel_scope.cancel()
+
+
+def draw_case(choices):
+    """Return arguments of `test_real_handlers`. A run omits many events, so that they hide no others."""
+    events = [*MEMBER_EVENTS, *SERVER_EVENTS, *STREAM_EVENTS, "wait"]
+    return {
+        "members": ",".join(choices.sample(list(DEFAULT_KINDS), choices.randint(1, 3))),
+        "pace": str(choices.choice(PACES)),
+        "start": choices.choice(STARTS),
+        "events": ",".join(choices.sample(events, choices.randint(2, 6))),
+    }
+
+
+@pytest.mark.parametrize(
+    ("members", "pace", "start", "events"),
+    [
+        ("loop", "0", "default", "grow,recreate"),
+        ("plain,batches", "2", "time", "restart"),
+    ],
+)
+@scenario
+async def test_real_handlers(cluster, members, pace, start, events):
+    """The members have default settings, and the slowest need up to `pace` seconds per message."""
+    slowest = float(pace)
+    paces = [slowest] * 4 + [world.choices.choice([each for each in PACES if each <= slowest])]
+    rate = 1 / max(slowest, 0.08)  # messages per second that any member can handle
+    kinds = members.split(",")
+    async with checked_group(cluster, kinds, paces, partitions=3, allows_repeats=False) as group:
+        stream = group.stream
+        await group.begin_at(start)
+        await stream.fill(round(100 * rate))
+        for disk in cluster.disks.values():  # so that servers learn of changes at different times
+            disk.slow_down(world.choices.choice((0, 0.005, 0.05)))
+        async with trio.open_nursery() as producer:
+            producer.start_soon(stream.produce, max(1, 4 / rate))
+            await cause_events(cluster, group, events.split(","))
+            # The lag of a group that keeps up is what was published since the last checkpoint.
+            goal = max(stream.lag - 10 * rate, min(10, 4 * rate))
+            with within(FINISH_SECONDS + 10 * slowest, f"the lag falls from {stream.lag} to {goal:.0f}"):
+                await until(lambda: stream.lag <= goal)
+            producer.cancel_scope.cancel()

@@ -20,6 +20,11 @@ For the search:
     workload.py      its clients and checks, with probes.py, side_streams.py and truncations.py
     line_counts.py   which lines of the server it executes
 
+For the search of consumer groups:
+    group_members.py the programs of members
+    group_stream.py  their stream, its producer and its changes
+    group_ledger.py  what they have handled, and its checks
+
 For the search of damaged files:
     damage.py        the kinds of files and of damage, which faults.py also draws from
     covering.py      chooses the cases

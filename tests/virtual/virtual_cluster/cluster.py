@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, field
@@ -56,6 +57,7 @@ class Cluster:
 
     Attributes:
         tasks: a nursery for background tasks, which are cancelled when the scenario ends.
+        kills: how often each server was killed.
         nats: the name of the cluster's first NATS server in the network.
         nats_cluster: all its NATS servers. Call its `grow` before `form` to have three.
     """
@@ -66,6 +68,7 @@ class Cluster:
         self._prefix = prefix
         self.network = world.network
         self.names: tuple[str, ...] = ()
+        self.kills: Counter[str] = Counter()
         self.machines: dict[str, Machine] = {}
         self.disks: dict[str, Disk] = {}
         self.directories: dict[str, Path] = {}
@@ -187,6 +190,7 @@ class Cluster:
         for name in names:
             world.log(f"kill {name}{' and drop what it has not synced' if power_lost else ''}")
             if self.is_alive(name):
+                self.kills[name] += 1
                 self._end(self._lives[name])
             if power_lost:
                 machine = self.machines[name]

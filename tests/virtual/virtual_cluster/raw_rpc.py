@@ -20,6 +20,7 @@ import h2.events
 import h2.exceptions
 import trio
 from google.protobuf.message_factory import GetMessageClass
+from hyperframe.frame import GoAwayFrame
 
 from liftbridge.client import StatusCode
 from liftbridge.proto import api_pb2, cluster_pb2, health_pb2, queue_pb2
@@ -55,8 +56,10 @@ class RawCall:
         self._sending = trio.StrictFIFOLock()  # one task may send while another receives
         self._awaits_ping_ack = False
         self.is_half_closed = False
+        self.server = ""
 
     def begin(self, server: str, metadata: dict[str, str]) -> None:
+        self.server = server
         headers = {
             ":method": "POST",
             ":scheme": "http",
@@ -67,6 +70,10 @@ class RawCall:
         }
         self._http.initiate_connection()
         self._http.send_headers(1, list((headers | metadata).items()))
+
+    def ignore_goaway(self) -> None:
+        """Continue the call after a GOAWAY, as gRPC libraries do. h2 would refuse all further frames."""
+        self._http._frame_dispatch_table[GoAwayFrame] = lambda _: ([], [])
 
     async def send(self, **fields: Any) -> None:
         """Send a request. It is the last one, unless the method takes a stream of them."""
