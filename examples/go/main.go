@@ -135,7 +135,7 @@ func main() {
 		id := fmt.Sprintf("shipped %d/%d", order.Partition, order.Offset)
 		return record(ctx, client, history, order.Key, id, "shipped "+string(order.Value))
 	}
-	billing := lb.Member{Group: stream + "-billing", Streams: []string{stream}, MaxUncommitted: 100, Handle: bill}
+	billing := lb.Member{Group: stream + "-billing", Streams: []string{stream}, Handle: bill}
 	go func() { check(lb.Consume(ctx, client, billing)) }()
 	go func() { check(lb.Work(ctx, conn, stream, "shipping", ship)) }()
 	check(publish(ctx, client, stream))

@@ -62,8 +62,6 @@ export async function* responses<T>(stream: NodeJS.ReadableStream & { cancel(): 
 export interface Member {
   group: string;
   streams: string[];
-  /** No more records than `handle` can finish in half a minute; 5000 by default. */
-  maxUncommitted?: number;
   /** Gets records of one partition, which are committed unless it throws. */
   handle(batch: api.ConsumeResponse): unknown;
   /** Returns the first offset to read in an assigned partition, instead of the group's position. */
@@ -74,8 +72,7 @@ const MAX_SILENCE_MS = 20_000; // an idle call has a heartbeat every 5 s
 
 /** Runs a member until one of its functions throws, or until the first response after `stop` has aborted. */
 export async function consume(client: api.APIClient, member: Member, stop?: AbortSignal) {
-  const { group, streams, maxUncommitted } = member;
-  const open = { groupId: group, consumerId: randomUUID(), streams, maxUncommitted };
+  const open = { groupId: member.group, consumerId: randomUUID(), streams: member.streams };
   const failure = new AbortController();
   const signal = AbortSignal.any(stop ? [stop, failure.signal] : [failure.signal]);
 
@@ -96,10 +93,12 @@ export async function consume(client: api.APIClient, member: Member, stop?: Abor
     const call = client.consume();
     const watch = () => globalThis.setTimeout(() => call.cancel(), MAX_SILENCE_MS);
     let watchdog = watch();
+    let ended = false; // buffered responses can then no longer be committed, and will be delivered again
+    call.on("status", () => (ended = true));
     call.write(api.ConsumeRequest.create({ open }));
     try {
       for await (const response of responses<api.ConsumeResponse>(call)) {
-        if (call.writableEnded) continue;
+        if (ended || call.writableEnded) continue;
         clearTimeout(watchdog);
         await handle(response).then((commit) => call.write(commit), (error) => failure.abort(error));
         watchdog = watch();

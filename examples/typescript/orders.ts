@@ -82,7 +82,7 @@ async function main() {
   await create(stream);
   await create(history, { keyed: { value: true } });
   for (let partition = 0; partition < PARTITIONS; partition++) void retry(() => read(partition));
-  void consume(client, { group: `${stream}-billing`, streams: [stream], maxUncommitted: 100, handle: bill });
+  void consume(client, { group: `${stream}-billing`, streams: [stream], handle: bill });
   void work(client, queues, stream, "shipping", (order) => record("shipped", order.partition, order));
   await produce(client, stream, readOrders(), report);
 }

@@ -98,6 +98,11 @@ def example(language):
     return cached(f"examples/{language}-{digest}", build) / sources
 
 
+def build_with_go_example(source, target):
+    """Build a program that imports the package of the Go example."""
+    _run(program("go"), "build", "-o", target, source, directory=example("go"))
+
+
 def _digest(*inputs):
     return hashlib.sha256(b"".join(inputs)).hexdigest()[:16]
 

@@ -75,9 +75,8 @@ func sleep(ctx context.Context, delay time.Duration) {
 
 // Member describes a member of a consumer group. A new group begins at the oldest message.
 type Member struct {
-	Group          string
-	Streams        []string
-	MaxUncommitted uint32 // no more records than Handle can finish in half a minute; 0 means 5000
+	Group   string
+	Streams []string
 	// Handle gets records of one partition, which are committed if it returns nil.
 	Handle func(batch *ConsumeResponse) error
 	// Start is optional. It returns the first offset to read in an assigned partition, instead of the group's position.
@@ -87,8 +86,7 @@ type Member struct {
 // Consume runs a member until one of its functions fails, or until the first response after ctx has ended.
 func Consume(ctx context.Context, client APIClient, member Member) error {
 	const silence = 20 * time.Second // an idle call has a heartbeat every 5 s
-	open := &ConsumeOpen{GroupId: member.Group, ConsumerId: rand.Text(), Streams: member.Streams,
-		MaxUncommitted: member.MaxUncommitted}
+	open := &ConsumeOpen{GroupId: member.Group, ConsumerId: rand.Text(), Streams: member.Streams}
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	return Retry(ctx, func(ctx context.Context, trailer grpc.CallOption) error {
@@ -101,16 +99,19 @@ func Consume(ctx context.Context, client APIClient, member Member) error {
 			return err
 		}
 		_ = call.Send(&ConsumeRequest{Open: open}) // Recv reports why a call has ended
-		for ; ctx.Err() == nil; watchdog.Reset(silence) {
+		for ended := false; ctx.Err() == nil; watchdog.Reset(silence) {
 			response, err := call.Recv()
 			if err != nil {
 				return err
+			}
+			if ended {
+				continue // buffered responses can no longer be committed, and will be delivered again
 			}
 			watchdog.Stop()
 			if commit, err := member.process(response); err != nil {
 				fail(err)
 			} else {
-				_ = call.Send(commit)
+				ended = call.Send(commit) != nil
 			}
 		}
 		for err = call.CloseSend(); err == nil; { // the server stores the commits and leaves the group

@@ -1,8 +1,11 @@
 """The programs of examples/, behind one nginx address while servers are killed and members change."""
 
 import contextlib
+import itertools
 import subprocess
 import zlib
+from pathlib import Path
+from typing import NamedTuple
 
 import client_builds
 import pytest
@@ -13,21 +16,23 @@ from proxies import NGINX, documented, fix_ports, running
 from record_batches import subscribe_batches
 from servers import SLOW_FAILOVER, Servers, metadata, until
 
-from liftbridge.client import sync
+from liftbridge.client import AckPolicy, sync
 from liftbridge.proto import api_pb2
 
 PARTITIONS = 3
+SLOW_MEMBER = Path(__file__).with_name("slow_member")
+BACKLOG = 800  # in each partition, which is more than a slow member handles within the default timeoutMs
 ORDERS = [(f"customer-{number % 7}", "eu" if number % 2 else "us", f"item-{number}") for number in range(60)]
 FAILING_MEMBER = """
 const [address, first] = process.argv.slice(1);
 const { APIClient } = require("./dist/stubs/api");
 const client = new APIClient(address, require("@grpc/grpc-js").credentials.createInsecure());
-function handle({ records: [{ value }] }) {
-  if (`${value}` === "bad") throw new Error("refused");
-  console.log(`${value}`);
+function handle({ records }) {
+  if (records.some(({ value }) => `${value}` === "bad")) throw new Error("refused");
+  for (const { value } of records) console.log(`${value}`);
 }
 const start = first && (() => BigInt(first));
-const member = { group: "failing", streams: ["failing"], maxUncommitted: 1, handle, start };
+const member = { group: "failing", streams: ["failing"], handle, start };
 require("./dist/consumers").consume(client, member).catch((error) => console.log(error.message));
 """
 
@@ -155,9 +160,12 @@ def test_typescript_member_starts_at_its_own_offset_and_leaves_when_its_handler_
         client.create_stream("failing")
         for value in (b"zero", b"one", b"two", b"bad", b"four"):
             client.publish("failing", value)
-        assert run("1") == ["one", "two", "refused"]
+        first = run("1")
         assert not client.cluster.groups().groups["failing"].members
-        assert run() == ["refused"]
+        second = run()
+    # A call begins with one record. In the first call, "two" may share a response with "bad".
+    assert first.pop() == second.pop() == "refused"
+    assert first + second == ["one", "two"]
 
 
 @pytest.mark.timeout(client_builds.BUILD_SECONDS)
@@ -195,6 +203,64 @@ def test_example_loses_nothing_when_a_leader_is_killed(command, cluster, servers
     with started([*command, address, stream], tmp_path / "second") as example:
         example.order(ORDERS[-2:])
         assert until(lambda: example.items("read")) == [ORDERS[-1][2]]  # it continues after its cursors
+
+
+class Handling(NamedTuple):
+    """What a slow member prints for each record. The times are milliseconds."""
+
+    began: int
+    ended: int
+    partition: int
+    offset: int
+
+
+def handlings(*members):
+    items = [item for member in members for item in member.items("handled")]
+    return sorted(Handling(*map(int, item.split(","))) for item in items)
+
+
+@pytest.fixture(name="slow_commands", scope="module")
+def _slow_commands(tmp_path_factory):
+    built = tmp_path_factory.mktemp("slow") / "member"
+    client_builds.build_with_go_example(SLOW_MEMBER / "main.go", built)
+    return [built], [program("node"), SLOW_MEMBER / "main.js", client_builds.example("typescript")]
+
+
+@pytest.mark.timeout(client_builds.BUILD_SECONDS)
+def test_slow_members_clear_a_backlog_through_a_rolling_restart(slow_commands, cluster, servers, tmp_path):
+    def wait_handled(member, count):
+        goal = min(len(handlings(member)) + count, BACKLOG // 2)
+        until(lambda: len(handlings(member)) >= goal)
+
+    def lag():
+        return sum(position.lag for position in client.cluster.groups(["slow"]).groups["slow"].positions)
+
+    partitions = range(len(slow_commands))
+    with sync.connect(cluster[1]) as client, contextlib.ExitStack() as stack:
+        client.create_stream("slow", partitions=len(partitions), replication_factor=3)
+        with client.publisher("slow", ack_policy=AckPolicy.ALL) as publisher:
+            for partition, _ in itertools.product(partitions, range(BACKLOG)):
+                publisher.send(b"order", partition=partition)
+        members = [
+            stack.enter_context(started([*command, cluster[1]], tmp_path / f"member{number}"))
+            for number, command in enumerate(slow_commands)
+        ]
+        for server in servers.all:
+            servers.wait_in_sync("__cursors", 3)
+            for partition, member in enumerate(members):
+                servers.wait_in_sync("slow", 3, partition)
+                wait_handled(member, 10)
+            assert server.stop() == 0
+            server.start()
+        for count in range(0, len(partitions) * BACKLOG + 1, 100):
+            until(lambda count=count: len(handlings(*members)) >= count)
+        until(lambda: lag() == 0)
+        assert all(member.items("retrying:") for member in members)
+        handled = handlings(*members)
+    for partition in partitions:
+        records = [record for record in handled if record.partition == partition]
+        assert [record.offset for record in records] == list(range(BACKLOG))
+        assert all(earlier.ended <= later.began for earlier, later in itertools.pairwise(records))
 
 
 def bulk_command(language, address, stream):
