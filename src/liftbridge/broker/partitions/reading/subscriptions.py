@@ -222,6 +222,7 @@ async def forward(
         first = offset
         limit = limit if skip is None else min(limit, skip)
         messages, offset = await read_messages(partition, first, limit, scan, delivery)
+        offset = offset if skip is None else min(offset, skip)
         check_deletions(partition, subscription.reader, first)
         if subscription.due is not None and first < log.start_offset:
             # The log start moved during the read. Report a gap, but only up to the first message read.
@@ -361,6 +362,7 @@ async def _backward(
         bound = floor if skip is None else max(floor, skip + 1)
         last = subscription.position.task_offset = offset
         messages, offset = await read_messages(partition, offset, bound, scan, delivery, reverse=True)
+        offset = max(offset, bound - 1)  # a read that reaches its bound may return any offset beyond it
         size = len(messages.data)
         if scan is not None and scan.newest_only and size:
             if not scan.only.deleted:
@@ -369,7 +371,7 @@ async def _backward(
             scan.report()  # discard the pending position report, which is older than this message
             return
         if scan is not None:
-            scan.record_read(last, max(offset, bound - 1), size, partition.replica_log.sent)
+            scan.record_read(last, offset, size, partition.replica_log.sent)
         elif size:
             partition.replica_log.sent.add(last - offset, size, time.monotonic())
         if size:
