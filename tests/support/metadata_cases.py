@@ -25,6 +25,7 @@ from liftbridge.core.metadata.model import DeletionAgreement, DurabilitySettings
 from liftbridge.core.metadata.nats_gaps import Gap, GapRecord
 from liftbridge.core.metadata.operations import (
     AddPartitionsOperation,
+    ChangeMembersOperation,
     CreateStreamOperation,
     DeleteStreamOperation,
     FinishUpgradeOperation,
@@ -52,12 +53,14 @@ from liftbridge.core.metadata.replica_operations import (
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import (
     AgreeOnDeletionsOperation,
+    ClearSkipsOperation,
     EditStreamOperation,
     EraseMessagesOperation,
     FenceKeysOperation,
     GiveUpOffsetsOperation,
     PartitionPurgePoint,
     PurgeStreamOperation,
+    SkipMessageOperation,
 )
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.stream_settings import FIELDS
@@ -190,9 +193,18 @@ erasures = st.builds(
     confirmed=st.integers(0, 2**64 - 1),
     confirmed_by=st.lists(st.sampled_from(["a", "b"]), max_size=2).map(tuple),
 )
+skips = st.builds(
+    SkipMessageOperation,
+    st.sampled_from(NAMES),
+    stream_ids,
+    st.just("g"),
+    st.integers(0, 2),
+    int64s,
+    st.integers(0, 9),
+) | st.builds(ClearSkipsOperation, st.sampled_from(NAMES), stream_ids, st.just("g"), partition_ids)
 # They mean the stream that has the name when their turn comes.
 of_partitions_by_name = (
-    of_partitions | additions | edits | purges | erasures | given_up | agreements | key_fences
+    of_partitions | additions | edits | purges | erasures | given_up | agreements | key_fences | skips
 ).map(lambda operation: ("by name", operation))
 
 brokers = st.sampled_from(BROKERS)
@@ -281,7 +293,7 @@ of_replicas = (
 balances = st.builds(RebalanceOperation, st.booleans())
 finishes = st.builds(FinishUpgradeOperation, st.just(FEATURE_LEVEL))
 consumers = st.sampled_from(("c1", "c2"))
-of_groups = st.builds(
+of_members = st.builds(
     JoinGroupOperation,
     st.just("g"),
     consumers,
@@ -289,7 +301,9 @@ of_groups = st.builds(
     brokers,
     instance=st.sampled_from(["", "first run", "second run"]),
     replaced=st.integers(0, 5),
+    work_timeout_ms=st.sampled_from([0, 60_000]),
 ) | st.builds(LeaveGroupOperation, st.just("g"), consumers, st.integers(0, 5), st.booleans())
+of_groups = of_members | st.builds(ChangeMembersOperation, st.just("g"), _batches(of_members))
 # They fit the state when their turn comes, as far as names of brokers allow it.
 fitting = (of_brokers | of_replicas | of_groups).map(lambda operation: ("fitting", operation))
 
@@ -304,6 +318,7 @@ histories = st.lists(
     | erasures
     | given_up
     | key_fences
+    | skips
     | agreements
     | of_partitions
     | of_partitions_by_name
@@ -363,6 +378,10 @@ def fitted(state: ClusterState, operation: Operation) -> Operation:
             return operation
         return dataclasses.replace(
             operation, changes=tuple(_fitted_change(state, change) for change in operation.changes)
+        )
+    if isinstance(operation, ChangeMembersOperation):
+        return dataclasses.replace(
+            operation, changes=tuple(fitted(state, change) for change in operation.changes)
         )
     if isinstance(operation, JoinGroupOperation | LeaveGroupOperation):
         group = state.groups.get(operation.group_id)

@@ -9,7 +9,9 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet, log_of, start, stop, wait_log
 from virtual_cluster.steps import STREAM
 
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.internal_streams.activity import MAX_WAITING
+from liftbridge.core.metadata.operations import ChangeMembersOperation, JoinGroupOperation
 from liftbridge.proto import api_pb2
 
 ACTIVITY = "__activity"
@@ -83,6 +85,24 @@ async def test_events_during_an_outage_of_nats_are_published_later(cluster, serv
     if server != "runs":
         await start(cluster, "s1")
     assert await events(len(expected)) == expected
+
+
+@pytest.mark.parametrize("seen", [3, 51])
+@scenario
+async def test_each_join_of_a_batch_has_one_event_across_a_crash(cluster, seen):
+    await form_quiet(cluster, {"activity.stream.enabled": True}, size=1)
+    names = [f"c{number}" for number in range(50)]
+    joins = tuple(JoinGroupOperation("g", name, (ACTIVITY,), "s1") for name in names)
+    with cluster.inside("s1") as services:
+        await services[ClusterService].controller.propose(ChangeMembersOperation("g", joins))
+    await events(seen)
+    cluster.kill("s1")
+    await start(cluster, "s1")
+    await create("s1")
+    _, *published = await events(52)
+    assert [event.joinConsumerGroupOp.consumerId for event in published[:-1]] == names
+    assert published[-1].createStreamOp.stream == STREAM
+    assert all(first.id < second.id for first, second in itertools.pairwise(published))
 
 
 @scenario

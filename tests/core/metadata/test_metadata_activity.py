@@ -9,10 +9,12 @@ from metadata_cases import create
 
 from liftbridge.core.metadata import activity
 from liftbridge.core.metadata.operations import (
+    ChangeMembersOperation,
     DeleteStreamOperation,
     JoinGroupOperation,
     LeaveGroupOperation,
     PauseStreamOperation,
+    ReleasePartitionsOperation,
     ResumeStreamOperation,
     SetStreamReadonlyOperation,
 )
@@ -105,3 +107,23 @@ def test_abridged_event_lacks_only_lists(event, detail, fields):
     for name, value in fields.items():
         kept = getattr(getattr(short, detail), name)
         assert list(kept) == [] if isinstance(value, list) else kept == value
+
+
+def test_events_of_a_batch_have_their_own_ids_wherever_publishing_resumes():
+    def publish(position):
+        published = []
+        for index, operation in journal.items():
+            if index > position.completed:
+                published += activity.unpublished_events(position, index, operation)
+                position = published[-1][1]
+        return published
+
+    joins = [JoinGroupOperation("g", name, ("s",), "alpha") for name in "ab"]
+    changes = (*joins, LeaveGroupOperation("g", "c", 1), ReleasePartitionsOperation("g", "d", ()))
+    journal = {2: create("s"), 3: ChangeMembersOperation("g", changes), 4: create("t"), 9: create("u")}
+    published = publish(activity.ActivityPosition())
+    assert [event.id for event, _ in published] == [2, 3, 4, 5, 6, 9]
+    assert published[-1][1].encode() == b"9", "older releases read this form"
+    for count, (_, position) in enumerate(published, 1):
+        assert position.is_possible(9)
+        assert publish(activity.ActivityPosition.decode(position.encode())) == published[count:]

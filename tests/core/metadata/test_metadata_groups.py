@@ -13,7 +13,7 @@ from metadata_cases import copy_of, create
 from rounds import soak
 
 from liftbridge.core.metadata import groups as limits
-from liftbridge.core.metadata.assignment import RebalanceBudget, assign
+from liftbridge.core.metadata.assignment import RebalanceBudget, assign, assign_in_bulk
 from liftbridge.core.metadata.coordinator_reports import CoordinatorFailureTracker
 from liftbridge.core.metadata.groups import (
     ConsumerGroupRecord,
@@ -23,6 +23,7 @@ from liftbridge.core.metadata.groups import (
 )
 from liftbridge.core.metadata.operations import (
     ChangeCoordinatorOperation,
+    ChangeMembersOperation,
     DeleteStreamOperation,
     JoinGroupOperation,
     LeaveGroupOperation,
@@ -146,9 +147,10 @@ subscriptions = st.dictionaries(
 sizes = st.dictionaries(st.sampled_from(STREAMS), st.integers(1, 9))
 
 
+@pytest.mark.parametrize("assign", [assign, assign_in_bulk])
 @settings(max_examples=soak(50, 100))
 @given(subscriptions, sizes, sizes)
-def test_any_change_gives_a_balanced_assignment(wanted, before, after):
+def test_any_change_gives_a_balanced_assignment(assign, wanted, before, after):
     """The previous assignment is empty, or has other numbers of partitions."""
     empty = {consumer: dict.fromkeys(sorted(names), ()) for consumer, names in wanted.items()}
     first = assign(empty, before, RebalanceBudget(10**9))
@@ -579,3 +581,78 @@ def test_cooperative_member_owns_a_partition_until_it_releases_it_or_leaves(seed
         for partition, (old, new) in enumerate(zip(before, owners(), strict=True)):
             assert old in (new, "old client") or (old == name and partition in given_up)
         assert ConsumerGroupTable.decode(state._groups.encode()).by_id == state.groups
+
+
+# -- batches -------------------------------------------------------------------------------------------------
+
+
+def joins(numbers, streams=("a",), **fields) -> list[JoinGroupOperation]:
+    return [
+        JoinGroupOperation("g", f"c{number}", tuple(sorted(streams)), "alpha", **fields) for number in numbers
+    ]
+
+
+def change(state: ClusterState, *changes: object) -> ConsumerGroupRecord:
+    return act(state, decode(ChangeMembersOperation("g", changes).encode()))
+
+
+@pytest.mark.parametrize(
+    ("streams", "partitions", "before", "after"),
+    [(1, 1000, 1, 1000), (1, 1001, 500, 1000), (10, 100, 1, 1000), (50, 200, 100, 150), (400, 1, 1, 100)],
+)
+def test_many_joins_at_once_are_balanced_within_the_budget(streams, partitions, before, after):
+    sizes = {f"s{number}": partitions for number in range(streams)}
+    state = with_streams(**sizes)
+    assert change(state, *joins(range(before), sizes, handover_timeout_ms=1)).epoch == 0
+    group = change(state, *joins(range(before, after), sizes))
+    counts = [[len(member.share[name]) for name in sizes] for member in group.members.values()]
+    totals = list(map(sum, counts))
+    assert sum(totals) == streams * partitions
+    assert all(max(column) - min(column) <= 1 for column in (totals, *zip(*counts, strict=True)))
+    assert len(group.unreleased) == sum(totals[before:]), "partitions move only to the new members"
+
+
+def test_many_joins_with_other_streams_are_balanced_within_the_budget():
+    state = with_streams(a=999, b=1)
+    join(state, "first", "a")
+    group = change(state, *joins(range(999), "ab"))
+    assert {len(group.granted(member)) for member in group.members.values()} == {1}
+
+
+def test_batch_releases_leaves_and_joins_in_one_epoch():
+    state = with_streams(a=2)
+    change(state, *joins([0], handover_timeout_ms=1))
+    first, second = change(state, *joins([1])).members.values()
+    release = ReleasePartitionsOperation("g", "c0", first.revoked)
+    group = change(
+        state, release, LeaveGroupOperation("g", "c1", second.joined), *joins([2], work_timeout_ms=7)
+    )
+    assert (group.epoch, list(group.members)) == (state.applied_index, ["c0", "c2"])
+    assert group.owns("c2", "a", 1)
+    assert copy_of(state).groups["g"].members["c2"].work_timeout_ms == 7
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ([], Reason.INVALID_ARGUMENT),
+        (joins([1, 1]), Reason.INVALID_ARGUMENT),
+        ([JoinGroupOperation("other", "c1", ("a",), "alpha")], Reason.INVALID_ARGUMENT),
+        (joins([1, 0]), Reason.ALREADY_MEMBER),
+        ([*joins([1]), LeaveGroupOperation("g", "c0", 1)], Reason.NOT_A_MEMBER),
+        (joins(range(1, limits.MAX_MEMBERS + 1)), Reason.RESOURCE_EXHAUSTED),
+        (joins(range(1, 501), [f"s{number}" for number in range(100)]), Reason.RESOURCE_EXHAUSTED),
+    ],
+)
+def test_batch_is_refused_as_a_whole(changes, reason):
+    state = with_streams(a=2, **{f"s{number}": 1 for number in range(100)})
+    join(state, "c0", "a")
+    before = state.snapshot()
+    with pytest.raises(MetadataError) as refusal:
+        change(state, *changes)
+    assert (refusal.value.reason, state.snapshot()) == (reason, before)
+
+
+def test_batch_in_a_batch_is_not_decoded():
+    with pytest.raises(OperationError):
+        decode(ChangeMembersOperation("g", (ChangeMembersOperation("g", ()),)).encode())

@@ -1,7 +1,7 @@
 """Publishes the activity stream: an event for each metadata operation that may interest clients.
 
 The controller reports each applied operation to `on_operation`, and `core/metadata/activity.py` converts it
-to an event. One task publishes the events one at a time and waits until each is stored. Events are therefore
+to events. One task publishes the events one at a time and waits until each is stored. Events are therefore
 in operation order, none is omitted, and one that cannot be stored delays the following ones. The in-memory
 queue is bounded. Operations that overflow it or predate a restart are read from the journal, which keeps them
 until their events are stored.
@@ -12,7 +12,7 @@ can continue after the last event in the stream.
 After a restart, publishing continues after the newest event in the stream, or after the index in the position
 file if that is greater. The stream gives the exact position even if the server was killed before an ack. The
 file is needed because retention may have emptied the stream. It is written whenever all events have been
-published.
+published. If the id of an event does not give the position after it, the key of its message does.
 
 Invariants:
 - An event is published after its operation is durable. It is republished only if its ack did not arrive.
@@ -46,7 +46,7 @@ from liftbridge.broker.internal_streams.publisher import (
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
-from liftbridge.core.metadata.activity import abridged, event_of
+from liftbridge.core.metadata.activity import ActivityPosition, abridged, unpublished_events
 from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.log import CorruptBatchError, LogError
@@ -87,8 +87,7 @@ class ActivityPublisher:
         self._publisher = publisher
         self._waiting: deque[tuple[int, Operation]] = deque()
         self._wakeup = AutoResetEvent()
-        self._position = 0  # the events of all operations up to this index are stored
-        self._saved = 0
+        self._position = self._saved = ActivityPosition()
 
     def on_operation(self, index: int, operation: Operation, outcome: object) -> None:
         """Queue an applied metadata operation for publication."""
@@ -118,36 +117,40 @@ class ActivityPublisher:
         if position is None:
             return
         self._position = self._saved = position
-        _logger.info("the activity stream continues after operation %d", self._position)
+        _logger.info("the activity stream continues after operation %d", position.completed)
         while self._leads:
-            self._controller.keep_operations_after(self._position)
+            self._controller.keep_operations_after(self._position.completed)
             operations = await self._next()
             for index, operation in operations:
-                if index != self._position + 1:
+                if index != self._position.completed + 1:
                     self._log_gap(index - 1)
-                if operation is not None and not await self._publish(index, operation):
-                    return
-                self._position = index
-            if self._position == self._controller.state.applied_index and self._saved != self._position:
+                events = () if operation is None else unpublished_events(self._position, index, operation)
+                for event, position in events:
+                    if not await self._publish(index, event, b"" if position.is_plain else position.encode()):
+                        return
+                    self._position = position
+                self._position = self._position.after(index)
+            is_current = self._position.completed == self._controller.state.applied_index
+            if is_current and self._saved != self._position:
                 await self._save()
 
     async def _next(self) -> Sequence[tuple[int, Operation | None]]:
         """Wait for operations after the current position, and return the next ones."""
         while True:
-            while self._waiting and self._waiting[0][0] <= self._position:
+            while self._waiting and self._waiting[0][0] <= self._position.completed:
                 self._waiting.popleft()
-            if self._waiting and self._waiting[0][0] == self._position + 1:
+            if self._waiting and self._waiting[0][0] == self._position.completed + 1:
                 return [self._waiting.popleft()]
             applied = self._controller.state.applied_index
-            if applied > self._position:
-                return await self._from_journal(min(applied, self._position + MAX_WAITING))
+            if applied > self._position.completed:
+                return await self._from_journal(min(applied, self._position.completed + MAX_WAITING))
             await self._wakeup.wait()
 
     async def _from_journal(self, last: int) -> Sequence[tuple[int, Operation | None]]:
         backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
         while True:
             try:
-                found = await self._controller.operations_after(self._position, last)
+                found = await self._controller.operations_after(self._position.completed, last)
             except (OSError, OperationError) as error:
                 _logger.error("the activity stream is stalled by an unreadable journal: %s", error)  # noqa: TRY400
             else:
@@ -156,32 +159,29 @@ class ActivityPublisher:
                     continue
                 if not found:
                     self._log_gap(last)
-                    self._position = last
+                    self._position = self._position.after(last)
                 return found
             await trio.sleep(backoff.next_delay())
 
     def _log_gap(self, last: int) -> None:
         _logger.warning(
             "the activity stream lacks the operations %d to %d, which are no longer in the journal",
-            self._position + 1,
+            self._position.completed + 1,
             last,
         )
 
     # -- publishing ------------------------------------------------------------------------------------
 
-    async def _publish(self, index: int, operation: Operation) -> bool:
+    async def _publish(self, index: int, event: api_pb2.ActivityStreamEvent, key: bytes) -> bool:
         """Publish an operation's event, retrying until it is stored.
 
         Returns False if this server stops leading the activity stream first.
         """
-        event = event_of(index, operation)
-        if event is None:
-            return True
         backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
         while True:
             try:
                 with trio.move_on_after(self._timeout):
-                    await self._publish_once(event)
+                    await self._publish_once(event, key)
                     return True
                 reason = "no ack arrived"
             except MessageTooLargeError as error:
@@ -205,15 +205,15 @@ class ActivityPublisher:
             _logger.warning(text, index, delay, reason)
             await trio.sleep(delay)
 
-    async def _publish_once(self, event: api_pb2.ActivityStreamEvent) -> None:
+    async def _publish_once(self, event: api_pb2.ActivityStreamEvent, key: bytes) -> None:
         partition = await self._partitions.led_partition(ACTIVITY_STREAM, 0)
         value = event.SerializeToString()
-        await self._publisher.publish(partition.stream, 0, value=value, policy=self._policy)
+        await self._publisher.publish(partition.stream, 0, key=key, value=value, policy=self._policy)
 
     # -- the position ----------------------------------------------------------------------------------
 
-    async def _find_position(self) -> int | None:
-        """Return the index of the last operation whose event was published, or 0 if there is none.
+    async def _find_position(self) -> ActivityPosition | None:
+        """Return how far the events have been published.
 
         Returns None if this server stops leading the activity stream first.
         """
@@ -224,7 +224,7 @@ class ActivityPublisher:
             try:
                 partition = await self._partitions.led_partition(ACTIVITY_STREAM, 0)
                 newest = await trio.to_thread.run_sync(
-                    _newest_event, partition, self._controller.state.applied_index
+                    _position_in_stream, partition, self._controller.state.applied_index
                 )
                 return max(stored, newest)
             except (NotPartitionLeaderError, LookupError, LogError, OSError) as error:
@@ -236,23 +236,23 @@ class ActivityPublisher:
                 _logger.warning("the activity stream cannot be read, trying again in %d s: %s", delay, error)
             await trio.sleep(delay)
 
-    def _load(self) -> int:
+    def _load(self) -> ActivityPosition:
         try:
-            position = int(self._file.read_text())
+            position = ActivityPosition.decode(self._file.read_bytes())
         except FileNotFoundError:
-            return 0
+            return ActivityPosition()
         except (OSError, ValueError) as error:
             _logger.warning("%s cannot be read, and is ignored: %s", self._file, error)
-            return 0
-        if not 0 <= position <= self._controller.state.applied_index:
+            return ActivityPosition()
+        if not position.is_possible(self._controller.state.applied_index):
             _logger.warning("%s does not match the metadata, and is ignored", self._file)
-            return 0
+            return ActivityPosition()
         return position
 
     async def _save(self) -> None:
         position = self._position
         try:
-            await trio.to_thread.run_sync(replace_file, self._file, b"%d\n" % position)
+            await trio.to_thread.run_sync(replace_file, self._file, position.encode() + b"\n")
         except OSError as error:
             # A warning is enough: the position is normally recovered from the stream's newest event, and the
             # file is needed only if retention has emptied the stream.
@@ -260,8 +260,8 @@ class ActivityPublisher:
         self._saved = position
 
 
-def _newest_event(partition: PartitionReplica, applied: int) -> int:
-    """Return the greatest event id at the end of the stream, or 0. This blocks.
+def _position_in_stream(partition: PartitionReplica, applied: int) -> ActivityPosition:
+    """Return the position after the newest event at the end of the stream. This blocks.
 
     Anybody who can publish to the subject can store other messages there. Invalid events, and events of
     operations that do not exist yet, are skipped.
@@ -275,8 +275,9 @@ def _newest_event(partition: PartitionReplica, applied: int) -> int:
         for message in messages_in(frames):
             try:
                 event = api_pb2.ActivityStreamEvent.FromString(message.value)
-            except DecodeError:
+                position = ActivityPosition.decode(message.key or b"%d" % event.id)
+            except (DecodeError, ValueError):
                 continue
-            if 0 < event.id <= applied:
-                return event.id
-    return 0
+            if 0 < event.id == position.last_id and position.is_possible(applied):
+                return position
+    return ActivityPosition()
