@@ -53,8 +53,8 @@ async def test_only_the_group_misses_exactly_the_skipped_messages(cluster, field
 async def test_running_subscription_omits_a_message_that_it_has_not_sent(cluster):
     await form_quiet(cluster, size=1)
     await create("s1")
-    for _ in range(60):
-        await send_all("s1", [bytes(50_000)])
+    for _ in range(200):
+        await send_all("s1", [bytes(16_000)])
     async with reader("g") as call:
-        await skip(cluster, 58)
-        await expect(call, [*range(58), 59])
+        await skip(cluster, 198)
+        await expect(call, [*range(198), 199])
