@@ -31,22 +31,29 @@ class CoalescedCall(Generic[T]):
 
     def __init__(self, make: Callable[[], Awaitable[T]]) -> None:
         self._make = make
-        self._lock = trio.Lock()
+        self._run_ended: trio.Event | None = None  # None while nothing runs
         self._next: _CoalescedCallResult[T] = _CoalescedCallResult()
 
     async def ask(self) -> T:
         """Return the result. If `make` raises an error, all callers get it."""
         mine = self._next
-        async with self._lock:
-            # If a caller is cancelled during the computation, the next waiting caller computes the result.
-            if not mine.made:
-                if self._next is mine:
-                    self._next = _CoalescedCallResult()
-                try:
-                    mine.answer = await self._make()
-                except Exception as error:
-                    mine.error = error
-                mine.made = True
+        await trio.lowlevel.checkpoint()
+        # If a caller is cancelled during the computation, another waiting caller computes the result.
+        while not mine.made:
+            if self._run_ended is not None:
+                await self._run_ended.wait()  # a lock would pass only one caller per turn of the event loop
+                continue
+            if self._next is mine:
+                self._next = _CoalescedCallResult()
+            self._run_ended = ended = trio.Event()
+            try:
+                mine.answer = await self._make()
+            except Exception as error:
+                mine.error = error
+            finally:
+                self._run_ended = None
+                ended.set()
+            mine.made = True
         if mine.error is not None:
             raise mine.error
         return mine.answer  # type: ignore[return-value]  # None only if `make` returned it
