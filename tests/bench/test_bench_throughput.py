@@ -1,4 +1,4 @@
-"""`benchmarks/throughput.py`, `group_reading.py` and `plain_messages.py`."""
+"""`benchmarks/throughput.py`, `group_reading.py`, `group_joins.py` and `plain_messages.py`."""
 
 import struct
 import subprocess
@@ -76,3 +76,8 @@ def test_member_and_subscriptions_read_all_events(part, monkeypatch, capsys):
     run(part, monkeypatch, "group_reading", "--messages=12000", "--turns=1")
     readers = [row[0] for row in rows(capsys.readouterr().out, "consumer groups")]
     assert readers == ["SubscribeBatches from the leaders", "Consume on one server"]
+
+
+def test_groups_that_start_together_settle(part, monkeypatch, capsys):
+    run(part, monkeypatch, "group_joins", "--members", "2", "20", "--partitions=3", "--turns=1")
+    assert [row[:2] for row in rows(capsys.readouterr().out, "joins")] == [["3", "2"], ["3", "20"]]
