@@ -11,6 +11,7 @@ Invariants:
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -376,6 +377,7 @@ def _stuck_groups(status: ClusterStatus) -> Iterator[HealthFinding]:
             detail,
             advice,
             skip,
+            since=time.time() - first.seconds,
             partitions=tuple((each.stream, each.partition) for each in partitions),
             lines=(f"{title}. {detail}", f"{advice} `{skip.line()}`"),
         )
