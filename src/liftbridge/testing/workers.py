@@ -48,8 +48,8 @@ def running(main: Callable[[], object], timeout: float) -> Iterator[None]:
             raise errors[0]
         if thread.is_alive():
             raise AssertionError(
-                f"the worker still runs {timeout:g} s after it was asked to stop; if it is no `async def`, "
-                "it can be stopped only in `client.work` or while its own thread calls the synchronous client"
+                f"the worker still runs {timeout:g} s after it was asked to stop; a plain function "
+                "can be stopped only in `client.work` or while its own thread calls the synchronous client"
             )
 
 

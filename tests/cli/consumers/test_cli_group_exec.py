@@ -1,13 +1,14 @@
 """`liftbridge subscribe --group --exec`, and the warning of a plain pipe."""
 
 import os
+import re
 import signal
 
 import pytest
 from calls import TIMEOUT, create, fresh, publish, publish_many
 from cli_support import cli, line_of, on_terminal, started
 
-QUICK_STOP = "patch('liftbridge.cli.messages.batch_program._FINISH_TIMEOUT', 0.01)\n"
+QUICK_STOP = "patch('liftbridge.cli.messages.execution.program._FINISH_TIMEOUT', 0.01)\n"
 
 
 def member_of(stream):
@@ -49,9 +50,9 @@ def test_program_gets_only_matching_messages_unchanged(shared, stubs):
 
 
 def test_failed_batch_is_retried_with_backoff(shared, member, tmp_path):
-    program = f"tee -a {tmp_path}/seen; test $(wc -l < {tmp_path}/seen) -ge 6"
+    program = f"tee -a {tmp_path}/seen; test $(wc -l < {tmp_path}/seen) -ge 5"
     done = cli(shared, *member, *batches_of(2), "--count", "4", "--exec", program)
-    assert done.out == "0\n1\n" * 3 + "2\n3\n"
+    assert done.out == "0\n1\n" + "0\n" * 3 + "1\n2\n3\n"
     assert "exited with status 1" in done.err
     assert [line.split("retrying in ")[1] for line in done.err.splitlines()] == ["0.5 s", "1 s"]
 
@@ -85,6 +86,25 @@ def test_program_that_finishes_after_a_signal_is_committed(shared, member, gate,
     assert cli(shared, *member, "--count", "1").out == "2\n"
 
 
+def test_signal_during_a_split_commits_only_what_has_succeeded(shared, member, gate):
+    program = f"test $(wc -l) = 1 && echo alone && cat {gate}"
+    with started(shared, *member, *batches_of(6), "--exec", program) as process:
+        assert line_of(process.stdout) == "alone\n"
+        process.terminate()
+        assert "waiting" in line_of(process.stderr)
+        gate.write_text("")
+        assert process.wait(TIMEOUT) == 0
+    assert cli(shared, *member, "--count", "1").out == "1\n"
+
+
+def test_pipeline_causes_a_warning_whose_advice_works(shared, member):
+    pipeline = "grep missing | cat"
+    warning = cli(shared, *member, "--count", "1", "--exec", pipeline).err
+    advice = re.search("`(.*pipefail.*)`", warning)[1].replace("FIRST | SECOND", pipeline)
+    with started(shared, *member, "--exec", advice) as process:
+        assert "status 1; offset 1 of partition 0 is not committed" in line_of(process.stderr)
+
+
 def test_stopped_program_is_not_committed_even_with_status_0(shared, member):
     program = "trap 'exit 0' TERM; sleep 600 & echo running; wait"
     with started(shared, *member, "--exec", program, prepare=QUICK_STOP) as process:
@@ -103,15 +123,14 @@ def test_failed_batch_is_not_retried_after_its_partition_has_moved(shared, stubs
     runs = tmp_path / "runs"
     failing = ("--exec", f"xargs echo failed >> {runs}; false")
     with started(shared, *member, *batches_of(2), *failing) as process:
-        assert "the batch of 2" in line_of(process.stderr)
+        assert "is not committed" in line_of(process.stderr)
         cli(shared, *member, "--count", "1", "--exec", f"xargs echo handled >> {runs}")
-        while "retrying" in (line := line_of(process.stderr)):
-            pass
-        assert "joining again" in line
-        publish(stubs, name, b"new")
-        assert "the batch of 2" in line_of(process.stderr)
+        moved = int(runs.read_text().partition("handled")[2].split()[0])
+        publish(stubs, name, b"new", partition=moved)
+        while f"offset 1 of partition {moved}" not in (line := line_of(process.stderr)):
+            assert "retrying" in line
     handled, *later = runs.read_text().partition("handled")[2].split()
-    assert set(later) == {"failed", "0", "1", "new"} - {handled}
+    assert "new" in later and handled not in later
 
 
 def test_member_that_was_frozen_does_not_retry_what_another_has_handled(shared, stubs):
@@ -140,6 +159,7 @@ def test_only_a_pipe_causes_the_warning(shared, member):
         (("--exec", "cat"), "needs --group"),
         (("--group", "g", "--exec", " "), "is empty"),
         (("--group", "g", "--batch-size", "5"), "need --exec"),
+        (("--group", "g", "--dead-letters"), "need --exec"),
     ],
 )
 def test_incomplete_flags_are_refused(shared, flags, problem):

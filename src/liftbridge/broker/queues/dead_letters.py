@@ -40,15 +40,13 @@ from liftbridge.log import BatchBuilder
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.protocol.names import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
+from liftbridge.protocol.dead_letters import dead_letter_headers
+from liftbridge.protocol.names import DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
 
 LETTERS = PeerRequest("queues.letters", pb.LettersRequest, or_status(pb.LettersAnswer))
 # The size limit for the dead letters in one request or response. A single dead letter may exceed it.
 MAX_BYTES = 1 << 20
-# Job headers that are not copied to the dead letter. The first two would delay its delivery to workers that
-# consume the dead-letter stream, and the TTL would make it expire after a restore.
-_TIMING_HEADERS = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
 
 logger = logging.getLogger("liftbridge.queues")
 
@@ -63,23 +61,7 @@ def queue_id(partition: PartitionReplica, group: str, letters: DeadLetterRange) 
 
 def letter_of(job: api_pb2.Message, queue: str, group: str, reason: str, deliveries: int) -> bytes:
     """Encode the dead letter of a job."""
-    headers = {
-        name: value
-        for name, value in job.headers.items()
-        if name not in ADDED_HEADERS and name.lower() not in _TIMING_HEADERS
-    }
-    about = {
-        "Id": queue,
-        "Reason": reason,
-        "Group": group,
-        "Stream": job.stream,
-        "Partition": job.partition,
-        "Offset": job.offset,
-        "Subject": job.subject,
-        "Timestamp": job.timestamp,
-        "Deliveries": deliveries,
-    }
-    headers |= {DEAD_LETTER_HEADER + name: str(value).encode() for name, value in about.items()}
+    headers = dead_letter_headers(job, queue, group, reason, deliveries)
     return api_pb2.Message(key=job.key, value=job.value, headers=headers).SerializeToString()
 
 

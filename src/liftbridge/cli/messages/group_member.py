@@ -1,10 +1,8 @@
 """`liftbridge subscribe --group`: prints the messages of a group member, or gives them to a program.
 
 Invariants:
-- The next batch is requested only after the last was printed or its program succeeded, because the request
+- The next batch is requested only after the last was printed or fed to the program, because the request
   marks it as handled. Messages that the filters skip count as handled with their batch.
-- A failed batch is retried only while the member has all its partitions. Otherwise the member leaves without
-  committing it and joins again, so that each partition continues from the group's position.
 - With `--until-end`, the ends of all partitions are fetched once, before the member joins. They also apply to
   partitions that it gets in a rebalance, and it waits for those that another member has yet to hand over.
 """
@@ -12,28 +10,24 @@ Invariants:
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from liftbridge.admin.deferred import lc, trio
+from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.reading.subscriptions import LastNStartPosition
 from liftbridge.admin.values import check_text, seconds
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument, integer
-from liftbridge.cli.messages.batch_program import BatchProgram
+from liftbridge.cli.messages.execution.feeder import ProgramFeeder
 from liftbridge.cli.messages.filters import SubscribeCommandFilter
 from liftbridge.cli.messages.formats import formatter_of
-from liftbridge.util.backoff import ExponentialBackoff
+from liftbridge.protocol.group_window import MAX_BATCH_RECORDS
 
 if TYPE_CHECKING:
-    from liftbridge.client import Message, StartPosition
+    from liftbridge.client import StartPosition
 
-_DEFAULT_BATCH_SIZE = 1000
-_FIRST_BACKOFF = 0.5  # seconds
-_MAX_BACKOFF = 30.0
 # Options that conflict with --group, because the consumer group decides what each member reads.
 _NOT_WITH_GROUP = ("partition", "all_partitions", "reverse", "resume", "read_replica", "follow")
 
@@ -53,13 +47,14 @@ def add_group_flags(parser: argparse.ArgumentParser) -> None:
         "--exec",
         metavar="PROGRAM",
         help="with --group, run this shell command with each batch on its standard input; commit the batch "
-        "if it exits with 0, and otherwise retry",
+        "if it exits with 0, and otherwise split it and retry the message that fails",
     )
     flags.add_argument(
         "--batch-size",
         type=integer(1),
         metavar="N",
-        help=f"give --exec at most N messages at a time (default: {_DEFAULT_BATCH_SIZE})",
+        help="give --exec at most N messages at a time (default: from 1 to 1000, following the program's "
+        "speed; 1000 with --batch-wait)",
     )
     flags.add_argument(
         "--batch-wait",
@@ -67,13 +62,20 @@ def add_group_flags(parser: argparse.ArgumentParser) -> None:
         metavar="SECONDS",
         help="wait this long for a batch of --exec to fill (default: do not wait)",
     )
+    flags.add_argument(
+        "--dead-letters",
+        action="store_true",
+        help="copy a message to STREAM.dead and continue, if --exec fails on it three times and succeeds "
+        "with another in between; up to 32 later messages are tried early for that, and --until-end fails "
+        "if the partition ends first",
+    )
 
 
 def group_flags_problem(options: argparse.Namespace) -> str | None:
     """Return what is wrong with the flags of `add_group_flags`, or None."""
     if options.exec is None:
-        if options.batch_size or options.batch_wait:
-            return "--batch-size and --batch-wait need --exec PROGRAM"
+        if options.batch_size or options.batch_wait or options.dead_letters:
+            return "--batch-size, --batch-wait and --dead-letters need --exec PROGRAM"
     elif options.group is None:
         return "--exec needs --group ID, which stores how far the program has got"
     elif not options.exec.strip():
@@ -94,26 +96,26 @@ async def subscribe_as_member(options: argparse.Namespace, client: lc.Client, ou
             "--exec PROGRAM commits them only after the program has succeeded"
         )
     membership: AbstractAsyncContextManager[lc.Consumer]
-    while not handler.is_done:
-        if ends is None:
-            membership = client.consumer(
-                options.group,
-                streams=[options.stream],
-                start=start,
-                subjects=filters.subjects,
-                keys=filters.keys,
-                headers=filters.headers,
-            )
-        else:
-            membership = client._consumer_until(ends, options.group, start=start, only=filters.in_server)
-        async with membership as consumer:
-            await handler.consume(consumer)
-            assigned = consumer.assignments.get(options.stream, ())
-        if ends is not None and handler.is_at_end and (others := ends.by_partition.keys() - assigned):
-            output.note(
-                f"other members of the group have {len(others)} of the {len(ends.by_partition)} partitions, "
-                "which may have unhandled messages; `liftbridge group describe` shows them"
-            )
+    if ends is None:
+        membership = client.consumer(
+            options.group,
+            streams=[options.stream],
+            start=start,
+            subjects=filters.subjects,
+            keys=filters.keys,
+            headers=filters.headers,
+        )
+    else:
+        membership = client._consumer_until(ends, options.group, start=start, only=filters.in_server)
+    async with membership as consumer:
+        feeder = None if options.exec is None else ProgramFeeder(options, client, consumer, output.note)
+        await handler.consume(consumer, feeder)
+        assigned = consumer.assignments.get(options.stream, ())
+    if ends is not None and handler.is_at_end and (others := ends.by_partition.keys() - assigned):
+        output.note(
+            f"other members of the group have {len(others)} of the {len(ends.by_partition)} partitions, "
+            "which may have unhandled messages; `liftbridge group describe` shows them"
+        )
 
 
 class _BatchHandler:
@@ -127,56 +129,32 @@ class _BatchHandler:
         self._filters = filters
         self._output = output
         self._format = formatter_of(options, several=True)
-        self._program = None if options.exec is None else BatchProgram(options.exec, output.note)
         # Messages are printed singly, so that the run after an interruption repeats at most one.
-        self._batch_size: int = 1 if options.exec is None else options.batch_size or _DEFAULT_BATCH_SIZE
-        self._batch_wait: float = options.batch_wait or 0.0
-        self._backoff = ExponentialBackoff(_FIRST_BACKOFF, _MAX_BACKOFF)
+        self._batch_size: int | None = 1 if options.exec is None else options.batch_size
 
     @property
     def is_done(self) -> bool:
         return self.is_at_end or self._remaining == 0
 
-    async def consume(self, consumer: lc.Consumer) -> None:
-        """Handle batches until `--count` or `--until-end` is reached, or the member has to join again."""
+    async def consume(self, consumer: lc.Consumer, feeder: ProgramFeeder | None) -> None:
+        """Handle batches until `--count` or `--until-end` is reached."""
         while not self.is_done:
-            # A batch is committed as a whole, so it must not extend beyond --count.
-            size = min(self._batch_size, self._remaining or self._batch_size)
-            batch = await consumer.batch(max_messages=size, max_wait=self._batch_wait)
+            size = self._batch_size
+            if self._remaining is not None and self._remaining < (size or MAX_BATCH_RECORDS):
+                size = self._remaining  # a batch is committed as a whole
+            batch = await consumer.batch(size, 0.0 if feeder is None else feeder.batch_wait)
             self.is_at_end = not batch
             matching = [message for message in batch if self._filters.matches(message)]
             if not matching:
                 continue
-            if self._program is None:
+            if feeder is None:
                 await self._output.stream(b"".join(map(self._format, matching)))
-            elif not await self._run_with_retries(self._program, consumer, matching):
-                return
+                handled_count = len(matching)
+            else:
+                handled_count = await feeder.feed(matching, partial(self._commit, consumer))
             if self._remaining is not None:
-                self._remaining -= len(matching)
+                self._remaining -= handled_count
         await self._commit(consumer)
-
-    async def _run_with_retries(
-        self, program: BatchProgram, consumer: lc.Consumer, batch: Sequence[Message]
-    ) -> bool:
-        """Run the program until it succeeds. Return False if the member loses a partition of the batch."""
-        data = b"".join(map(self._format, batch))
-        first = batch[0]
-        partitions = {message.partition for message in batch}
-        while failure := await program.run(data, partial(self._commit, consumer)):
-            delay = self._backoff.next_delay()
-            self._output.note(
-                f"the program {failure}; the batch of {len(batch)} that begins at offset {first.offset} of "
-                f"partition {first.partition} is not committed; retrying in {delay:g} s"
-            )
-            await trio.sleep(delay)
-            if not partitions.issubset(consumer.assignments.get(first.stream, ())):
-                self._output.note(
-                    "this member no longer has all partitions of the failed batch; "
-                    "joining again to continue from the group's position"
-                )
-                return False
-        self._backoff.reset()
-        return True
 
     async def _commit(self, consumer: lc.Consumer) -> None:
         """Store the position. Tolerate a lost partition, and an outage if another commit will follow."""

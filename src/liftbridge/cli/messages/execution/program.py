@@ -10,8 +10,9 @@ Invariants:
 from __future__ import annotations
 
 import os
+import re
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import IO
 
@@ -23,6 +24,16 @@ from liftbridge.admin.errors import CommandError, ExitStatus
 _FINISH_TIMEOUT = 5.0
 _TERMINATE_TIMEOUT = 2.0
 _SHELL_ERRORS = {126: "is not executable", 127: "was not found"}
+# Escapes, quotes, comments, arithmetic, the patterns of `case`, and other operators with a bar.
+_NOT_A_PIPE = (
+    r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|(?<!\S)#[^\n]*|\$\(\(.*?\)\)|(?:\sin\s|;;)[^();]*\)|\|\||>\|"""
+)
+
+
+def has_unchecked_pipeline(command: str) -> bool:
+    """Return whether a shell command has a pipeline of which only the last exit status counts."""
+    before, pipe, _ = re.sub(_NOT_A_PIPE, " ", command, flags=re.DOTALL).partition("|")
+    return bool(pipe) and not re.search(r"\bset\s[^;\n]*pipefail", before)
 
 
 class BatchProgram:
@@ -33,9 +44,15 @@ class BatchProgram:
         self._write_note = write_note
         # On Linux, opening /dev/stdin gives a separate file position, so such reads cannot be observed.
         self._warn_of_unread = "/dev/stdin" not in command
+        if has_unchecked_pipeline(command):
+            # `set -o pipefail` would be shorter, but many versions of /bin/sh lack it.
+            write_note(
+                "--exec has a pipeline, so a batch is committed even if a program before the last one fails; "
+                "to prevent that, write it as `bash -o pipefail -c 'FIRST | SECOND'`"
+            )
 
-    async def run(self, data: bytes, commit: Callable[[], Awaitable[None]]) -> str | None:
-        """Run the program on `data`. If it succeeds, call `commit`; otherwise return how it failed.
+    async def run(self, data: bytes, on_success: Callable[[], None]) -> str | None:
+        """Run the program on `data`. Return how it failed, or call `on_success`, even during a cancellation.
 
         Raises CommandError if it cannot be started.
         """
@@ -55,7 +72,7 @@ class BatchProgram:
             except BaseException:
                 with trio.CancelScope(shield=True):
                     if await self._finish_or_stop(process):
-                        await commit()
+                        on_success()
                 raise
             read = os.lseek(file.fileno(), 0, os.SEEK_CUR)
         if status in _SHELL_ERRORS:
@@ -66,7 +83,7 @@ class BatchProgram:
             )
         if status:
             return f"exited with status {status}" if status > 0 else f"was killed by signal {-status}"
-        await commit()
+        on_success()
         if read < len(data) and self._warn_of_unread:
             self._warn_of_unread = False
             self._write_note(

@@ -1,0 +1,60 @@
+"""Stores the messages that the program of `--exec` rejects in `<stream>.dead`, as a work queue does.
+
+Invariant: a letter's message id names its group and its original. A member that is killed before its commit
+therefore stores no second letter within the stream's `dedup-window`, and each group gets its own. A stream
+that a queue has created has no such window unless an operator sets one.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+from liftbridge.admin.deferred import lc
+from liftbridge.protocol.dead_letters import dead_letter_headers
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER
+
+
+async def store_dead_letter(
+    client: lc.Client, message: lc.Message, group: str, reason: str, deliveries: int
+) -> None:
+    """Return once all in-sync replicas have the dead letter. Raises LiftbridgeError."""
+    name = message.stream + DEAD_LETTER_SUFFIX
+    if name not in (await client.metadata([name])).streams:
+        await _create_stream(client, name, message.stream)
+    writer_id = f"exec/{message.partition}/{group}"
+    headers = {
+        header: value
+        for header, value in dead_letter_headers(message, writer_id, group, reason, deliveries).items()
+        if not header.startswith("Nats-Expected-")  # these conditions were about the original stream
+    }
+    headers[MESSAGE_ID_HEADER] = f"{writer_id}/{message.offset}/{message.timestamp}".encode()
+    await client.publish(
+        name, message.value, key=message.key, headers=headers, partition=0, ack_policy=lc.AckPolicy.ALL
+    )
+
+
+async def _create_stream(client: lc.Client, name: str, source: str) -> None:
+    """Create a dead-letter stream that is as durable as its source, and keeps messages as long."""
+    replicas = (await client.stream(source)).partitions[0].replicas
+    description = (await client.cluster.streams([source])).get(source)
+    if description is None or (settings := description.settings) is None:
+        raise lc.UnavailableError.of(lc.Reason.UNAVAILABLE, f"no server reports the settings of {source!r}")
+    with suppress(lc.StreamExistsError):  # another member was faster
+        await client.create_stream(
+            name,
+            # Backups recognize a dead-letter stream by this form. With its name as the subject, a source that
+            # records `<stream>.*` would get its own dead letters.
+            f"_exec.dead.{os.urandom(16).hex()}",
+            replication_factor=len(replicas),
+            retention_max_age=settings.retention_max_age,
+            retention_max_bytes=0,
+            retention_max_messages=0,
+            compact_enabled=False,
+            optimistic_concurrency_control=False,
+            encryption=settings.encryption,
+            min_isr=settings.min_isr,
+            sync_policy=settings.sync_policy,
+            compression=settings.compression,
+            nats_copies=None if settings.nats_copies is None else False,
+        )

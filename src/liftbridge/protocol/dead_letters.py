@@ -1,0 +1,52 @@
+"""The headers of a dead letter, which are the same for work queues and `liftbridge subscribe --exec`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Protocol
+
+from liftbridge.protocol.names import ADDED_HEADERS, DEAD_LETTER_HEADER
+
+# Headers that are not copied to the dead letter. The first two would delay its delivery to workers that
+# consume the dead-letter stream, and the TTL would make it expire after a restore.
+_TIMING_HEADERS = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
+
+
+class StoredMessage(Protocol):
+    """A message of the API or of the client."""
+
+    @property
+    def stream(self) -> str: ...
+    @property
+    def partition(self) -> int: ...
+    @property
+    def offset(self) -> int: ...
+    @property
+    def subject(self) -> str: ...
+    @property
+    def timestamp(self) -> int: ...
+    @property
+    def headers(self) -> Mapping[str, bytes]: ...
+
+
+def dead_letter_headers(
+    message: StoredMessage, writer_id: str, group: str, reason: str, deliveries: int
+) -> dict[str, bytes]:
+    """Return the headers of a message's dead letter. A queue finds its own letters by `writer_id`."""
+    headers = {
+        name: value
+        for name, value in message.headers.items()
+        if name not in ADDED_HEADERS and name.lower() not in _TIMING_HEADERS
+    }
+    about = {
+        "Id": writer_id,
+        "Reason": reason,
+        "Group": group,
+        "Stream": message.stream,
+        "Partition": message.partition,
+        "Offset": message.offset,
+        "Subject": message.subject,
+        "Timestamp": message.timestamp,
+        "Deliveries": deliveries,
+    }
+    return headers | {DEAD_LETTER_HEADER + name: str(value).encode() for name, value in about.items()}
