@@ -156,7 +156,7 @@ async def test_broken_call_keeps_its_partitions_until_it_expires(cluster):
     async with consume("s2") as call:
         await next_of(call, ConsumeResponse.RECORDS)
     async with cluster.client() as client, member(client) as second:
-        await trio.sleep(5)
+        await trio.sleep(60)
         assert not second.assignments
         await until(lambda: second.assignments == {STREAM: (0, 1)})
 

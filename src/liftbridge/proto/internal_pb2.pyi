@@ -424,12 +424,6 @@ class ReleasePartitions(_message.Message):
     partitions: _containers.RepeatedCompositeFieldContainer[RevokedPartition]
     def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[RevokedPartition, _Mapping]]] = ...) -> None: ...
 
-class EncodedRecordBatch(_message.Message):
-    __slots__ = ("records",)
-    RECORDS_FIELD_NUMBER: _ClassVar[int]
-    records: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, records: _Optional[_Iterable[bytes]] = ...) -> None: ...
-
 class LeaveGroup(_message.Message):
     __slots__ = ("group_id", "consumer_id", "joined", "expired")
     GROUP_ID_FIELD_NUMBER: _ClassVar[int]

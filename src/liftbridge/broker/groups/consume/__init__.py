@@ -4,5 +4,5 @@
 partitions has a `PartitionFeed` (`feed.py`), which passes records to the client's `ResponseQueue`
 (`responses.py`). `cluster_calls.py` reaches the coordinator, the cursors and the leaders.
 
-Tests: tests/virtual/test_virtual_handovers.py.
+Tests: tests/virtual/test_virtual_handovers.py, tests/virtual/test_virtual_slow_members.py.
 """
