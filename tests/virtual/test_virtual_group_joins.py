@@ -70,3 +70,18 @@ async def test_join_succeeds_if_the_member_that_it_replaces_leaves(cluster):
         tasks.start_soon(leave, one, "old")
         await join(other, "new")
     await leave(other, "new")
+
+
+@scenario
+async def test_burst_of_joins_through_two_followers_takes_few_operations(cluster):
+    servers = await form(cluster)
+    epochs = set()
+
+    async def join_as(server, name):
+        member = {"groupId": "g", "consumerId": name, "instance": name}
+        epochs.add((await rpc(server, "JoinConsumerGroup", **member, streams=[STREAM])).epoch)
+
+    async with trio.open_nursery() as tasks:
+        for number in range(100):
+            tasks.start_soon(join_as, servers[number % 2], f"c{number}")
+    assert len(epochs) <= 10

@@ -130,7 +130,7 @@ class ConsumerGroupManager:
 
         if instance:
             check_ids(instance=instance)
-            await self._controller.refresh()
+            await self._controller.refresh_shared()
         while not has_joined():
             self._changes.check_room()
             try:
@@ -139,7 +139,7 @@ class ConsumerGroupManager:
                 if error.code is not Reason.FAILED_PRECONDITION:
                     raise
                 # Another join or an expiry of this consumer may have reached the controller first.
-                await self._controller.refresh()
+                await self._controller.refresh_shared()
                 if join_index() == seen_join_index and not has_joined():
                     raise
         return require_group(self._state, group_id)

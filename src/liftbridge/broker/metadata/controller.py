@@ -366,6 +366,12 @@ class MetadataController:
         """
         await self.change(None, seconds=seconds)
 
+    async def refresh_shared(self) -> None:
+        """Act like `refresh`, but share the request with concurrent callers, of which there may be many."""
+        with trio.move_on_after(CONTROLLER_TIMEOUT):
+            return await self._shared_refresh.ask()
+        raise _no_controller_error()
+
     async def wait_current(self) -> None:
         """Wait like `refresh`, but without a time limit. Concurrent callers share their requests.
 
