@@ -98,7 +98,10 @@ def _build(commit: str, target: Path) -> None:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(target)
     wire = "native._wire" if (target / "src/liftbridge/native/_wire.pyx").exists() else "_wire"
-    for extension in ("_log", wire):
+    extensions = ["_log", wire]
+    if (target / "src/liftbridge/native/_replication.pyx").exists():
+        extensions += ["native._replication", "native._table"]  # which servers and clients need since 0.7.0
+    for extension in extensions:
         subprocess.run(
             [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"],
             cwd=target,
