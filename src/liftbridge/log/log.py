@@ -58,6 +58,7 @@ class Log(LogOffsets):
 
     __slots__ = (
         "__weakref__",
+        "_has_closed",
         "_holes",
         "maintenance",
         "reader",
@@ -72,6 +73,7 @@ class Log(LogOffsets):
         super().__init__(state, LogWriter(state))
         self.scanned_bytes = found.scanned_bytes
         self.truncated_bytes = found.truncated_bytes
+        self._has_closed = False  # unlike `state.closed`, set after the last write of `close`
         self._holes = LogHoles(state, found)
         self.reader = LogReader(state, self.writer)
         kept = tuple(filter(is_set_aside, found.names))
@@ -157,7 +159,10 @@ class Log(LogOffsets):
             with self.reader.opening, self.writer.sync_lock, state.lock:
                 if not state.closed:
                     state.closed = True
-                    self.writer.close()
+                    try:
+                        self.writer.close()
+                    finally:
+                        self._has_closed = True
                     for sealed in state.segments.sealed:
                         state.shared.open_segments.forget(sealed)
 
@@ -179,7 +184,7 @@ class Log(LogOffsets):
         Returns whether the call is worth repeating, because the log is busy or still syncs its offsets.
         """
         state = self._state
-        if not state.lock.acquire(blocking=state.closed):
+        if not state.lock.acquire(blocking=self._has_closed):
             return True
         try:
             if state.promise.is_frozen:
