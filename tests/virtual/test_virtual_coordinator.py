@@ -105,6 +105,28 @@ async def test_next_coordinator_finishes_a_start_without_skipping(cluster, how, 
 
 
 @scenario
+async def test_python_member_begins_only_when_its_start_cannot_move(cluster):
+    async def start_cursors_later():
+        await trio.sleep(12)
+        cluster.start("s3")
+
+    await form_quiet(cluster, CURSORS)
+    await create("s1")
+    await place(STREAM, "s2")
+    await place("__cursors", "s3")
+    await stop(cluster, "s3")
+    cluster.tasks.start_soon(start_cursors_later)
+    async with cluster.client("s1") as client:
+        async with client.consumer("g", streams=[STREAM], start="new"):
+            pass
+        await send_all("s1", [b"first"])
+        await trio.sleep(20)
+        async with client.consumer("g", streams=[STREAM], start="new") as messages:
+            with trio.fail_after(10):
+                assert (await anext(messages)).value == b"first"
+
+
+@scenario
 async def test_earliest_needs_no_leader(cluster):
     await form_with_old_messages(cluster)
     await stop(cluster, "s3")

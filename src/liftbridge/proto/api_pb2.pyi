@@ -922,20 +922,22 @@ class PartitionAssignment(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class FetchConsumerGroupAssignmentsResponse(_message.Message):
-    __slots__ = ("epoch", "assignments", "revoked", "allCooperative", "incomplete", "startsStored")
+    __slots__ = ("epoch", "assignments", "revoked", "allCooperative", "incomplete", "startsStored", "startPending")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_FIELD_NUMBER: _ClassVar[int]
     ALLCOOPERATIVE_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     STARTSSTORED_FIELD_NUMBER: _ClassVar[int]
+    STARTPENDING_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     assignments: _containers.RepeatedCompositeFieldContainer[PartitionAssignment]
     revoked: _containers.RepeatedCompositeFieldContainer[PartitionAssignment]
     allCooperative: bool
     incomplete: bool
     startsStored: bool
-    def __init__(self, epoch: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., allCooperative: bool = ..., incomplete: bool = ..., startsStored: bool = ...) -> None: ...
+    startPending: bool
+    def __init__(self, epoch: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., allCooperative: bool = ..., incomplete: bool = ..., startsStored: bool = ..., startPending: bool = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
     __slots__ = ("open", "commit", "starts")

@@ -549,10 +549,10 @@ class ApiServicer(PublishServicer):
     ) -> api_pb2.FetchConsumerGroupAssignmentsResponse | EncodedGrpcMessages:
         # Fail at once if the coordinator is down, instead of waiting for a new one. It is replaced only after
         # members have noticed the failure and reported it.
-        local = partial(self._assignments, input_message)
+        local = partial(self.fetch_assignments, input_message)
         return await self.forwarder.unary(request, input_message, local, waits=False)
 
-    async def _assignments(
+    async def fetch_assignments(
         self, input_message: api_pb2.FetchConsumerGroupAssignmentsRequest
     ) -> api_pb2.FetchConsumerGroupAssignmentsResponse:
         self._refuse_if_cut_off()  # the group may have another coordinator

@@ -53,6 +53,7 @@ class _Assignment(NamedTuple):
     incomplete: bool
     all_cooperative: bool
     starts_stored: bool
+    start_pending: bool
 
 
 class _WaitingHeartbeat(NamedTuple):
@@ -82,7 +83,12 @@ class _Group:
             ready = sum(partition in self.starts[stream].stored for stream, partition in granted)
         incomplete = ready < sum(map(len, member.share.values()))
         stored = needs_starts and ready == len(granted)
-        return _Assignment(member.joined, granted, member.revoked, incomplete, self.all_cooperative, stored)
+        pending = needs_starts and any(
+            self.starts[name].is_pending and not self.starts[name].is_durable for name in member.share
+        )
+        return _Assignment(
+            member.joined, granted, member.revoked, incomplete, self.all_cooperative, stored, pending
+        )
 
     def wake_changed(self) -> None:
         for changed, (consumer_id, needs_starts, known) in self.waiting.items():
@@ -253,4 +259,5 @@ def _response(
         allCooperative=assignment.all_cooperative,
         incomplete=is_extended and assignment.incomplete,
         startsStored=assignment.starts_stored,
+        startPending=assignment.start_pending,
     )

@@ -62,11 +62,6 @@ class GroupStartPositionWriter:
         self._listing = listing
         self._offsets = offsets
 
-    def on_operation(self, *_: object) -> None:
-        """Do nothing. `GroupHeartbeatHandler` follows the metadata."""
-
-    forget_empty = on_operation
-
     @property
     def is_supported(self) -> bool:
         """Whether this cluster can store starts at all."""
@@ -130,6 +125,7 @@ class GroupStartPositionWriter:
         for cursor, value in (_COUNT_CURSOR, count), (_TIME_CURSOR, subscribed_ns):
             if begun.get((name, cursor), NO_POSITION) != value:
                 await self._cursors.put(name, cursor, BEGUN_CURSORS + group, value)
+        start.is_durable = True
         if is_finished and start.inherited is None:
             start.finished_count = count
             start.first_attempt_at = math.inf

@@ -40,7 +40,8 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerifier
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
-from liftbridge.broker.groups.consumer_groups import REPORT, ConsumerGroupManager
+from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
+from liftbridge.broker.groups.coordinators import REPORT
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, create_internal_streams
 from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister
@@ -151,7 +152,6 @@ class ApiService(BaseServerService):
         )
         missing_cursors = CursorInitializer(state, cursors, requests)
         group_starts = GroupStartPositionWriter(state, cursors, missing_cursors, listing, offsets)
-        controller.subscribe(group_starts.on_operation, group_starts.forget_empty)
         backlogs = BacklogLookup(state, streams, self._losses, requests)
         has_metrics = config.http.listen is not None
         self._group_lags = GroupLagMonitor(broker, state, listing, offsets, backlogs, all_groups=has_metrics)

@@ -19,7 +19,7 @@ import trio
 
 from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.forwarding.errors import WrongServerError
-from liftbridge.broker.groups.coordinators import REPORT, CoordinatorElection
+from liftbridge.broker.groups.coordinators import CoordinatorElection
 from liftbridge.broker.groups.expiry import MemberExpiry
 from liftbridge.broker.groups.group_fencing import GroupSubscriptionFencer
 from liftbridge.broker.groups.handovers import HandoverSupervisor
@@ -53,8 +53,6 @@ from liftbridge.core.metadata.validation import shown
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import retrying
-
-__all__ = ["REPORT", "ConsumerGroupManager"]
 
 
 class ConsumerGroupManager:

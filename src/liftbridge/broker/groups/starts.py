@@ -36,6 +36,7 @@ class StreamStart:
         subscribed_ns: when the group subscribed to the stream.
         requested: the `start` of the first heartbeat that had one.
         is_delayed: whether a member may have had an answer, after which the end of a log is too late a start.
+        is_durable: whether the positions or the time of the subscription are known to be stored.
         stored: the partitions that are known to have a position.
         finished_count: for how many partitions nothing remains to be stored.
         inherited: the group when this server became its coordinator, until the positions have been read.
@@ -48,6 +49,7 @@ class StreamStart:
     count: int = 0
     requested: api_pb2.GroupStart | None = None
     is_delayed: bool = False
+    is_durable: bool = False
     stored: set[int] = field(default_factory=set)
     finished_count: int = 0
     inherited: ConsumerGroupRecord | None = None

@@ -263,7 +263,15 @@ class Consumer:
         The coordinator has then stored the group's start position, so with `start="new"` the group receives
         every message that is published from now on.
         """
-        await self._driver.polled.wait()
+        with anyio.move_on_after(self._settings.options.retry_timeout):
+            await self._driver.begun.wait()
+            return
+        logger.warning(
+            "consumer %s: the cluster has not stored the start of group %s yet. If the group is new, it may "
+            "skip what is published until then; see `liftbridge cluster status`",
+            self.id,
+            self.group,
+        )
 
     async def leave(self) -> None:
         """Store the final positions and leave the group, logging any errors. Leaving the block calls this."""

@@ -46,7 +46,7 @@ class MemberDriver:
     """A member between `join` and `leave`, which works while `run` does.
 
     Attributes:
-        polled: Set after the first heartbeat, by which the coordinator has fixed the group's start.
+        begun: Set after the first heartbeat, but for a start at the end of a log only once that is stored.
     """
 
     def __init__(self, settings: MemberSettings, inbox: Inbox) -> None:
@@ -60,7 +60,8 @@ class MemberDriver:
             settings.router, settings.options.timeout, self.member, settings.streams
         )
         self.reader = PartitionReader(settings, self.member, inbox)
-        self.polled = anyio.Event()
+        self.begun = anyio.Event()
+        self._starts_at_end = start.position in (api_pb2.NEW_ONLY, api_pb2.LATEST)
         self._now = settings.router.tasks.now
         self._waiting = anyio.CancelScope()
         self._seen_steps = -1  # the last value of `Inbox.steps`
@@ -107,7 +108,7 @@ class MemberDriver:
                 tasks.cancel_scope.cancel()
         finally:
             self.member.lease_end = -math.inf
-            self.polled.set()
+            self.begun.set()
             self._inbox.on_change()
 
     async def leave(self, cause: str = "") -> None:
@@ -172,8 +173,8 @@ class MemberDriver:
                 return
             except RpcError as error:
                 retries_now = await self._recover(error)
-            if not retries_now:
-                self.polled.set()
+            if not (retries_now or self._starts_at_end):
+                self.begun.set()
             await anyio.sleep(MIN_HEARTBEAT_INTERVAL)
             if not (retries_now or self.member.has_released):
                 with anyio.CancelScope() as self._waiting:
@@ -192,6 +193,8 @@ class MemberDriver:
                 reading = anyio.CancelScope()
                 owned.stop_reading = reading.cancel
                 tasks.start_soon(protected(self._own), owned, reading)
+            if not response.startPending:
+                self.begun.set()
             self.reader.on_assignment(self.member.assignment.granted)
             self._inbox.on_change()
 

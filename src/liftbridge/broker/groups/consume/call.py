@@ -267,7 +267,8 @@ class ConsumeCall:
         elif not is_temporary(error):
             self._fail(error, 0)
         elif (group := self._cluster.controller.state.groups.get(member.group)) is not None:
-            # This server's metadata may be older than the member's last assignment.
+            # This server's metadata may be older than the member's last assignment. It reports no
+            # coordinator, because the call ends with its lease, and the controller replaces a failed one.
             known = group.coordinator, max(group.epoch, member.epoch)
             if member.on_heartbeat_failed(known, trio.current_time(), is_refused=False) is Recovery.RETRY_NOW:
                 return 0.0

@@ -57,7 +57,7 @@ class LocalHandlers(Protocol):
 
     forwarder: RpcForwarder
 
-    async def _assignments(
+    async def fetch_assignments(
         self, message: api_pb2.FetchConsumerGroupAssignmentsRequest, /
     ) -> api_pb2.FetchConsumerGroupAssignmentsResponse: ...
 
@@ -98,7 +98,9 @@ class ClusterCalls:
         timeout = message.waitMs / 1000 + self.member.lease_duration / 3
         context = self._context("FetchConsumerGroupAssignments", timeout)
         response_type = api_pb2.FetchConsumerGroupAssignmentsResponse
-        return await self._unary(context, message, partial(self._local._assignments, message), response_type)
+        return await self._unary(
+            context, message, partial(self._local.fetch_assignments, message), response_type
+        )
 
     async def fetch_position(self, owned: OwnedPartition) -> int:
         message = api_pb2.FetchCursorRequest(
