@@ -82,6 +82,30 @@ async def test_loss_counts_once_and_stays_visible_after_the_group_has_passed_it(
 
 
 @scenario
+async def test_loss_before_the_first_commit_stays_visible(cluster):
+    await form(cluster)
+    async with cluster.client() as client:
+        await client.cluster.reset_group("g", "earliest", stream=STREAM)
+        await client.cluster.purge_stream(STREAM, before_offset=7)
+        assert await read(client, 3) == [7, 8, 9]
+        assert (await progress(client)).lost == 7
+
+
+@scenario
+async def test_loss_of_a_running_member_is_what_it_never_received(cluster):
+    await form(cluster)
+    async with cluster.client() as client, member(client) as consumer:
+        received = await consumer.batch(1)
+        for _ in range(150):  # more than the member buffers
+            await client.publish(STREAM, bytes(200_000))
+        await client.cluster.purge_stream(STREAM, before_offset=159)
+        while received[-1].offset < 159:
+            received = [*received, *await consumer.batch(100)]
+        await consumer.checkpoint()
+        assert (await progress(client)).lost == 160 - len(received) > 0
+
+
+@scenario
 async def test_compaction_is_no_loss(cluster):
     await form(cluster)
     async with cluster.client() as client:

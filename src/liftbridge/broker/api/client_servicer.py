@@ -296,7 +296,9 @@ class ApiServicer(PublishServicer):
             self._check_reader(partition, input_message)
             report_gaps = reader is not None or metadata_value(request.context, GAPS_HEADER) is not None
             subscription = await _resolve_range(partition, input_message, report_gaps=report_gaps)
-            with self._subscriptions.listed(partition, subscription, consumer, context or request.context):
+            with self._subscriptions.listed(
+                partition, subscription, input_message, context or request.context
+            ):
                 if reader is None:
                     await self._send_range(partition, subscription, input_message, request)
                     return

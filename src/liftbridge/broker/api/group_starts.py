@@ -87,11 +87,17 @@ class GroupStartPositionWriter:
                 start.subscribed_ns = max(0, min(start.subscribed_ns, subscribed_ns))
                 start.is_delayed = True
         missing = [(name, partition) for name, start in starts.items() for partition in start.missing]
-        first_offsets = {where: 0 for where in missing if starts[where[0]].starts_at_oldest(where[1])}
+        at_oldest = [where for where in missing if starts[where[0]].starts_at_oldest(where[1])]
+        first_offsets = dict.fromkeys(at_oldest, 0)
         if is_listed:  # or else they may be added partitions
             others = [where for where in missing if where not in first_offsets]
             with _collecting(problems):
                 first_offsets |= await self._first_offsets(others, starts, problems)
+            # What was removed before the group began must not count as its loss.
+            earliest = [where for where in at_oldest if where[1] < starts[where[0]].initial_count]
+            with _collecting(problems):
+                bounds = await self._offsets.bounds_of(earliest)
+                first_offsets |= {where: bounds[where].first for where in earliest if where in bounds}
         with _collecting(problems):
             await self._store_positions(group, starts, first_offsets)
         for name, start in starts.items():

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from liftbridge.broker.api.group_losses import GroupLossCounter
 from liftbridge.broker.authz.authorizer import RpcAuthorizer, identity_of
@@ -74,12 +75,20 @@ class SubscriptionRegistry:
         self,
         partition: PartitionReplica,
         subscription: SubscriptionRange,
-        consumer: api_pb2.Consumer,
+        request: api_pb2.SubscribeRequest,
         context: CallContext,
     ) -> Iterator[None]:
-        """Register a subscription for the duration of the block."""
-        if consumer.groupId and subscription.due is not None:
-            self._losses.record_gap(consumer.groupId, partition, subscription.due, subscription.start)
+        """Register a subscription for the duration of the block, and record what its group loses."""
+        consumer = request.consumer
+        if consumer.groupId and not subscription.reverse:
+            on_gap = subscription.position.on_gap = partial(
+                self._losses.record_gap, consumer.groupId, partition
+            )
+            if request.startPosition == api_pb2.OFFSET:
+                on_gap(request.startOffset, subscription.start)
+            elif request.startPosition == api_pb2.EARLIEST and subscription.due is not None:
+                # Members that ask for gap reports have a stored start, so this one is at FROM_OLDEST.
+                on_gap(0, subscription.start)
         name = partition.stream.name
         entry = _OpenSubscription(partition, subscription, consumer, context, time.time_ns())
         entries = self._by_stream.setdefault(name, set())

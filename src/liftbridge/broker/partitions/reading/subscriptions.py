@@ -70,11 +70,12 @@ class DeliveryPosition:
     """The delivery position of a subscription.
 
     `task_offset` is how far its task has come. While the task sleeps, `tail` sends new messages and advances
-    its own offset.
+    its own offset. `on_gap` is called with the start and end of removed offsets that delivery jumps over.
     """
 
     task_offset: int | None = None
     tail: _LiveMessageSender | Watcher | None = None
+    on_gap: Callable[[int, int], None] = lambda first, end: None
 
     def next_offset(self, start: int) -> int:
         """Return the offset that is sent next."""
@@ -193,6 +194,7 @@ async def forward(
         log = partition.log
         begin = _begin(partition)
         if offset < begin:
+            subscription.position.on_gap(offset, begin)
             offset = begin if subscription.stop is None else min(begin, subscription.stop + 1)
             if subscription.due is not None:
                 yield _gap(offset, scan)
@@ -228,6 +230,7 @@ async def forward(
             # The log start moved during the read. Report a gap, but only up to the first message read.
             begin = min(log.start_offset, _first_read(bytes(messages.data), offset, scan))
             if begin > first:
+                subscription.position.on_gap(first, begin)
                 yield _gap(begin, scan)
                 first = begin
         if scan is not None:
