@@ -30,7 +30,7 @@ from liftbridge.core.metadata.stream_operations import SkipMessageOperation
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
-from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
+from liftbridge.protocol.names import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
 from liftbridge.protocol.reasons import Reason
 
 
@@ -179,6 +179,7 @@ class GroupAdmin:
         positions = await self._stored(group) if CURSORS_STREAM in self._state.streams else {}
         await clear_skips(self._controller, group, lambda *_: True)
         await self._replace_positions(group, dict.fromkeys(positions, NO_POSITION))
+        await self._delete_starts(group)
         await self._controller.refresh()
         self._check_inactive(group, "they joined while its positions were deleted")
         return len(positions)
@@ -194,9 +195,16 @@ class GroupAdmin:
         positions = {where: NO_POSITION for where in stored if where[0] == stream}
         await clear_skips(self._controller, group, lambda where, _: where[0] == stream)
         await self._replace_positions(group, positions)
+        await self._delete_starts(group, stream)
         await self._controller.refresh()
         self._check_unsubscribed(group, stream, "; it joined while the positions were deleted")
         return len(positions)
+
+    async def _delete_starts(self, group: str, stream: str = "") -> None:
+        """Delete the cursors of `group_starts.py`, so that a later start does not continue this one."""
+        begun, _ = await self._listing.of_cursor(BEGUN_CURSORS + group)
+        deleted = {where: NO_POSITION for where in begun if stream in ("", where[0])}
+        await self._cursors.put_all(BEGUN_CURSORS + group, deleted)
 
     async def _replace_positions(self, group: str, positions: Mapping[StreamPartition, int]) -> None:
         await self._cursors.put_all(GROUP_CURSORS + group, positions)
