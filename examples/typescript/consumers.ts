@@ -62,6 +62,8 @@ export async function* responses<T>(stream: NodeJS.ReadableStream & { cancel(): 
 export interface Member {
   group: string;
   streams: string[];
+  /** Limits one call of `handle`; a minute by default. The group also waits this long for a member that was killed. */
+  timeoutMs?: number;
   /** Gets records of one partition, which are committed unless it throws. */
   handle(batch: api.ConsumeResponse): unknown;
   /** Returns the first offset to read in an assigned partition, instead of the group's position. */
@@ -72,7 +74,8 @@ const MAX_SILENCE_MS = 20_000; // an idle call has a heartbeat every 5 s
 
 /** Runs a member until one of its functions throws, or until the first response after `stop` has aborted. */
 export async function consume(client: api.APIClient, member: Member, stop?: AbortSignal) {
-  const open = { groupId: member.group, consumerId: randomUUID(), streams: member.streams };
+  const { group, streams, timeoutMs } = member;
+  const open = { groupId: group, consumerId: randomUUID(), streams, timeoutMs };
   const failure = new AbortController();
   const signal = AbortSignal.any(stop ? [stop, failure.signal] : [failure.signal]);
 

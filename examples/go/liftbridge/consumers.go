@@ -77,6 +77,8 @@ func sleep(ctx context.Context, delay time.Duration) {
 type Member struct {
 	Group   string
 	Streams []string
+	// Timeout limits one call of Handle; 0 means a minute. The group also waits this long for a member that was killed.
+	Timeout time.Duration
 	// Handle gets records of one partition, which are committed if it returns nil.
 	Handle func(batch *ConsumeResponse) error
 	// Start is optional. It returns the first offset to read in an assigned partition, instead of the group's position.
@@ -86,7 +88,8 @@ type Member struct {
 // Consume runs a member until one of its functions fails, or until the first response after ctx has ended.
 func Consume(ctx context.Context, client APIClient, member Member) error {
 	const silence = 20 * time.Second // an idle call has a heartbeat every 5 s
-	open := &ConsumeOpen{GroupId: member.Group, ConsumerId: rand.Text(), Streams: member.Streams}
+	open := &ConsumeOpen{GroupId: member.Group, ConsumerId: rand.Text(), Streams: member.Streams,
+		TimeoutMs: uint32(member.Timeout.Milliseconds())}
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	return Retry(ctx, func(ctx context.Context, trailer grpc.CallOption) error {

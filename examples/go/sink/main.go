@@ -15,6 +15,7 @@ import (
 	"os/signal"
 	"slices"
 	"syscall"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -90,7 +91,7 @@ func main() {
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	member := lb.Member{Group: "sink", Streams: []string{os.Args[2]}, Handle: store, Start: start}
+	member := lb.Member{Group: "sink", Streams: []string{os.Args[2]}, Timeout: 10 * time.Second, Handle: store, Start: start}
 	if err = lb.Consume(ctx, lb.NewAPIClient(conn), member); ctx.Err() == nil {
 		log.Fatal(err)
 	}

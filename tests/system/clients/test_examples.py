@@ -94,6 +94,10 @@ def _cluster(tmp_path_factory):
         yield servers, address
 
 
+def has_caught_up(client, group):
+    return {position.lag for position in client.cluster.groups([group]).groups[group].positions} == {0}
+
+
 def all_in_sync(servers):
     streams = metadata(servers.any_api()).streamMetadata
     return all(len(partition.isr) == 3 for stream in streams for partition in stream.partitions.values())
@@ -145,6 +149,8 @@ def test_members_share_the_orders_and_hand_them_over_without_repeats(command, cl
             until(lambda: order_more(first, second))
             until(lambda: assigned() == [1, 2])
             assert billed(first, second) == sorted(items)
+            # A member that is killed with uncommitted records would keep its partitions for a while.
+            until(lambda: has_caught_up(client, group))
         order_more(first)
         until(lambda: assigned() == [3])
 
@@ -232,9 +238,6 @@ def test_slow_members_clear_a_backlog_through_a_rolling_restart(slow_commands, c
         goal = min(len(handlings(member)) + count, BACKLOG // 2)
         until(lambda: len(handlings(member)) >= goal)
 
-    def lag():
-        return sum(position.lag for position in client.cluster.groups(["slow"]).groups["slow"].positions)
-
     partitions = range(len(slow_commands))
     with sync.connect(cluster[1]) as client, contextlib.ExitStack() as stack:
         client.create_stream("slow", partitions=len(partitions), replication_factor=3)
@@ -254,7 +257,7 @@ def test_slow_members_clear_a_backlog_through_a_rolling_restart(slow_commands, c
             server.start()
         for count in range(0, len(partitions) * BACKLOG + 1, 100):
             until(lambda count=count: len(handlings(*members)) >= count)
-        until(lambda: lag() == 0)
+        until(lambda: has_caught_up(client, "slow"))
         assert all(member.items("retrying:") for member in members)
         handled = handlings(*members)
     for partition in partitions:
