@@ -330,6 +330,23 @@ def test_the_warnings_of_a_new_stream_are_shown(tab):
         page.get_by_role("heading", name="warned", exact=True).wait_for()
 
 
+@pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
+def test_a_group_shows_its_lost_and_skipped_messages(tab, shared, stubs, size):
+    name = create(stubs)
+    with sync.connect(shared.address) as client:
+        for _ in range(6):
+            client.publish(name, b"event")
+        client.set_cursor(f"__group:{name}", name, 0, 0)
+        client.cluster.purge_stream(name, before_offset=3)
+        client.cluster.skip_message(name, partition=0, offset=4)
+    with tab.at(f"groups?search={name}", size) as page:
+        page.get_by_text("2 lost").wait_for()
+        page.get_by_role("link", name=name).first.click()
+        page.get_by_text("removed 2 messages that this group had not read").wait_for()
+        page.get_by_text("skips 4").wait_for()
+        assert page.evaluate("document.documentElement.scrollWidth") <= size[0], "it scrolls sideways"
+
+
 def test_a_group_is_deleted(tab, stubs):
     name = create(stubs)
     cursor = {"stream": name, "cursorId": "__group:forgotten"}

@@ -158,6 +158,53 @@ async def test_status_names_only_the_stuck_group_and_stays_healthy(cluster):
 
 
 @scenario
+async def test_expired_messages_neither_make_a_group_stuck_nor_hide_that_it_is(cluster):
+    await form(cluster)
+    async with cluster.client() as client:
+        await commit(client, 9)
+        for _ in range(100):
+            await client.publish(STREAM, bytes(50_000), headers={"Nats-TTL": b"1s"})
+        await trio.sleep(5)
+        async with member(client):
+            await trio.sleep(150)
+            position = await progress(client)
+            assert (position.lag, position.lag_seconds, position.lost) == (0, 0, 0)
+            assert not (await client.cluster.status()).stuck_groups
+            await client.publish(STREAM, b"waits")
+            await trio.sleep(150)
+            assert [each.offset for each in (await client.cluster.status()).stuck_groups] == [110]
+
+
+@scenario
+async def test_new_group_has_not_lost_what_was_removed_before_its_start(cluster):
+    await form(cluster)
+    async with cluster.client() as client:
+        await client.cluster.purge_stream(STREAM, before_offset=7)
+        for group, start in {"oldest": "earliest", "zero": 0, "two": 2}.items():
+            async with member(client, group, start=start) as consumer:
+                await consumer.batch(1)
+                assert (group, (await progress(client, group)).lost) == (group, 0)
+
+
+@scenario
+async def test_idle_group_loses_nothing_in_a_later_stream_of_the_same_name(cluster):
+    await form(cluster)
+    async with cluster.client() as client:
+        await read(client, 2)
+        async with member(client):
+            await trio.sleep(15)
+        await trio.sleep(150)
+        assert (await client.stream("__cursors")).partitions[0].paused
+        assert 'group="g"' in cluster.metrics("s1")
+        await client.delete_stream(STREAM)
+        await create("s1", replicationFactor=1)
+        await send_all("s1", [b"event"] * 10)
+        await client.cluster.purge_stream(STREAM, before_offset=7)
+        await trio.sleep(15)
+        assert 'group="g"' not in cluster.metrics("s1")
+
+
+@scenario
 async def test_skipped_message_is_neither_delivered_nor_counted_until_a_reset(cluster):
     await form(cluster, 3)
     async with cluster.client("s3") as client:

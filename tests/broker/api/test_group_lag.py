@@ -87,6 +87,7 @@ def waiting(partition, offset, owner="one", age=1000):
     ("observed", "stuck"),
     [
         pytest.param(lambda step: [waiting(0, step // 6)], [], id="slow"),
+        pytest.param(lambda step: [waiting(0, -1), waiting(1, -2)], [1], id="no stored start"),
         pytest.param(lambda step: [waiting(0, 0, "one" * (step > 25))], [], id="just joined"),
         pytest.param(lambda step: [waiting(0, 0, "one" * (step % 2))], [0], id="crashes"),
         pytest.param(lambda step: [waiting(0, 0), waiting(1, step)], [], id="busy elsewhere"),

@@ -33,15 +33,13 @@ from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest, Request
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.log import Log, LogError
-from liftbridge.log.counting import count_messages
+from liftbridge.log.counting import READ_BYTES, count_messages
 from liftbridge.proto import positions_pb2
 
 COUNT = PeerRequest("partitions.count", positions_pb2.BacklogQuery, positions_pb2.Backlogs)
 FORGET_LOSSES = PeerRequest("partitions.forget-losses", positions_pb2.ForgetLosses, NOTHING)
 REQUEST_TIMEOUT = 3.0
 POSITIONS_PER_REQUEST = 2_000
-# Bounds the search for the oldest message in a long run of expired ones.
-MAX_EMPTY_READS = 16
 
 
 class ReaderPosition(NamedTuple):
@@ -185,16 +183,18 @@ def _count(backlog: positions_pb2.Backlog, log: Log, offsets: range, skipped: Co
 def _find_oldest(backlog: positions_pb2.Backlog, log: Log, offsets: range, skipped: Collection[int]) -> None:
     """Set the first message in `backlog` that its group would receive. Blocks."""
     offset = offsets.start
-    for _ in range(MAX_EMPTY_READS + len(skipped)):
-        frames, offset = log.reader.read_frames(offset, offsets.stop, b"", 1)
+    read_bytes = 1
+    while backlog.messages:
+        frames, next_offset = log.reader.read_frames(offset, offsets.stop, b"", read_bytes)
         for message in messages_in(frames):
             if message.offset not in skipped:
                 backlog.oldest_offset = message.offset
                 backlog.oldest_time = message.timestamp
                 return
-        if offset >= offsets.stop:
+        if not offset < next_offset < offsets.stop:
             backlog.messages = 0  # the count includes erased messages that are still in the files
-            return
+        offset = next_offset
+        read_bytes = READ_BYTES  # many expired messages may follow
 
 
 def _removed(position: int, start_offset: int) -> range:

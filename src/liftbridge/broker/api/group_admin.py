@@ -12,7 +12,7 @@ Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/t
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from liftbridge.broker.api.backlogs import Backlog, BacklogLookup, ReaderPosition
 from liftbridge.broker.api.group_skips import check_skippable, clear_skips
@@ -176,13 +176,9 @@ class GroupAdmin:
         check_ids(groupId=group)
         await self._controller.refresh()
         self._check_inactive(group)
-        positions = await self._stored(group) if CURSORS_STREAM in self._state.streams else {}
-        await clear_skips(self._controller, group, lambda *_: True)
-        await self._replace_positions(group, dict.fromkeys(positions, NO_POSITION))
-        await self._delete_starts(group)
-        await self._controller.refresh()
+        count = await self._delete_in(group, lambda _: True)
         self._check_inactive(group, "they joined while its positions were deleted")
-        return len(positions)
+        return count
 
     async def delete_stream(self, group: str, stream: str) -> int:
         """Delete a group's positions in a stream that no member reads. Otherwise like `delete`."""
@@ -191,20 +187,23 @@ class GroupAdmin:
             raise invalid("name the stream whose positions are to be deleted")
         await self._controller.refresh()
         self._check_unsubscribed(group, stream)
-        stored = await self._stored(group) if CURSORS_STREAM in self._state.streams else {}
-        positions = {where: NO_POSITION for where in stored if where[0] == stream}
-        await clear_skips(self._controller, group, lambda where, _: where[0] == stream)
-        await self._replace_positions(group, positions)
-        await self._delete_starts(group, stream)
-        await self._controller.refresh()
+        count = await self._delete_in(group, lambda where: where[0] == stream)
         self._check_unsubscribed(group, stream, "; it joined while the positions were deleted")
-        return len(positions)
+        return count
 
-    async def _delete_starts(self, group: str, stream: str = "") -> None:
-        """Delete the cursors of `group_starts.py`, so that a later start does not continue this one."""
+    async def _delete_in(self, group: str, is_chosen: Callable[[StreamPartition], bool]) -> int:
+        """Delete a group's state in some partitions, refresh the metadata, and count the positions."""
+        stored = await self._stored(group) if CURSORS_STREAM in self._state.streams else {}
+        positions = dict.fromkeys(filter(is_chosen, stored), NO_POSITION)
+        await clear_skips(self._controller, group, lambda where, _: is_chosen(where))
+        await self._replace_positions(group, positions)
+        # With the cursors of `group_starts.py`, a later start would continue this one.
         begun, _ = await self._listing.of_cursor(BEGUN_CURSORS + group)
-        deleted = {where: NO_POSITION for where in begun if stream in ("", where[0])}
-        await self._cursors.put_all(BEGUN_CURSORS + group, deleted)
+        await self._cursors.put_all(
+            BEGUN_CURSORS + group, dict.fromkeys(filter(is_chosen, begun), NO_POSITION)
+        )
+        await self._controller.refresh()
+        return len(positions)
 
     async def _replace_positions(self, group: str, positions: Mapping[StreamPartition, int]) -> None:
         await self._cursors.put_all(GROUP_CURSORS + group, positions)

@@ -7,7 +7,8 @@ reports the lag, but only if it stores another of the group's cursors for the sa
 
 A metrics scrape must not wait for other servers, so a background task refreshes the values. Idle partitions
 of `__cursors` are paused, and the task must not keep resuming them. The positions in a paused partition
-cannot change, so the task reuses those that it last read, except after a restart or a leader change.
+cannot change, so the task reuses those that it last read, except after a restart, a leader change or the
+deletion of one of their streams.
 
 Without an HTTP endpoint, the task observes only groups that have had members lately.
 
@@ -17,6 +18,7 @@ Tests: tests/system/server/test_server_group_admin.py.
 from __future__ import annotations
 
 import logging
+from typing import NamedTuple
 
 import trio
 
@@ -46,6 +48,14 @@ MAX_STUCK_LISTED = 100
 logger = logging.getLogger("liftbridge.groups")
 
 
+class _CachedPositions(NamedTuple):
+    """The positions in a partition of `__cursors`, with the state in which they were read."""
+
+    positions: ConsumerGroupPositions
+    version: tuple[int, int | None]  # the leader epoch and the high watermark
+    deletions: dict[str, int]  # `ClusterState.deletion_of` for each stream with a position
+
+
 class GroupLagMonitor:
     """The task that refreshes `current`: the progress of the groups whose cursors this server stores."""
 
@@ -68,8 +78,7 @@ class GroupLagMonitor:
         self._all_groups = all_groups
         self._detector = StuckGroupDetector()
         self._active_at: dict[str, float] = {}
-        # By partition of `__cursors`: its leader epoch and high watermark, and the positions at that point.
-        self._known: dict[int, tuple[object, ConsumerGroupPositions]] = {}
+        self._cached: dict[int, _CachedPositions] = {}
         self._problem = ""
 
     async def run(self) -> None:
@@ -164,7 +173,7 @@ class GroupLagMonitor:
         cursors = self._state.streams.get(CURSORS_STREAM)
         for partition in () if cursors is None else cursors.partitions:
             if partition.leader != self._broker or not (self._all_groups or self._active_at):
-                self._known.pop(partition.id, None)
+                self._cached.pop(partition.id, None)
                 continue
             stored = await self._positions_in(partition)
             merged.commit_ns.update(stored.commit_ns)
@@ -175,12 +184,19 @@ class GroupLagMonitor:
 
     async def _positions_in(self, partition: PartitionRecord) -> ConsumerGroupPositions:
         version = partition.leader_epoch, self._offsets.local_high_watermark((CURSORS_STREAM, partition.id))
-        known = self._known.get(partition.id)
-        if partition.paused and known is not None and known[0] == version:
-            return known[1]
+        cached = self._cached.get(partition.id)
+        if (
+            partition.paused
+            and cached is not None
+            and cached.version == version
+            and all(self._state.deletion_of(name) == index for name, index in cached.deletions.items())
+        ):
+            return cached.positions
         stored = await self._listing.of_partition(partition.id)
         if stored.problems and stored.problems[0] != self._problem:
             self._problem = stored.problems[0]
             logger.warning("the metrics lack the lag of some consumer groups: %s", self._problem)
-        self._known[partition.id] = version, stored
+        streams = {name for _, (name, _) in stored.commit_ns}
+        deletions = {name: self._state.deletion_of(name) for name in streams}
+        self._cached[partition.id] = _CachedPositions(stored, version, deletions)
         return stored

@@ -6,7 +6,8 @@ clock makes a group stuck. Time without an owner is left out but does not restar
 crashes on one message again and again is noticed.
 
 A member that advances through a backlog in one partition may take long to reach its others. They are not
-stuck meanwhile.
+stuck meanwhile. Nor is a partition without a position: a client that stores no start may have begun at its
+end.
 
 Tests: tests/broker/api/test_group_lag.py, tests/virtual/test_virtual_group_operations.py.
 """
@@ -18,6 +19,7 @@ from typing import NamedTuple
 
 from liftbridge.broker.api.backlogs import Backlog, ReaderPosition
 from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
+from liftbridge.broker.internal_streams.cursors import NO_POSITION
 
 STUCK_SECONDS = 120.0
 # A member is busy if it advances in a partition, and still lags there by this much.
@@ -47,7 +49,9 @@ class StuckGroupDetector:
 
     def observe(self, progress: Sequence[GroupProgress], elapsed: float) -> None:
         """Update `stuck` from all positions, `elapsed` seconds after the previous call."""
-        waiting = [each for each in progress if each.backlog.oldest_ns]
+        waiting = [
+            each for each in progress if each.backlog.oldest_ns and each.position.offset != NO_POSITION
+        ]
         busy = {(each.position.group, each.owner) for each in waiting if self._is_busy(each)}
         waited = {}
         for position, _, owner, _ in waiting:
