@@ -2,11 +2,14 @@
 
 import json
 import re
+import signal
+from datetime import timedelta
 
 import pytest
 from calls import TIMEOUT, create, fresh, publish, publish_many, read_all
 from cli_support import advised, cli, line_of, started
-from servers import until
+from secured import Files
+from servers import NO_FAILOVER, Servers, until
 
 from liftbridge.client import sync
 
@@ -99,6 +102,14 @@ def test_first_and_adjacent_bad_messages_become_dead_letters(shared, client, tmp
     assert sink.positions(client) == [19]
 
 
+def test_skipped_message_is_not_tried_early(shared, client, tmp_path):
+    sink = Sink(shared, tmp_path, ["bad", "skipped", "last"])
+    client.cluster.reset_group(sink.group, "earliest", stream=sink.stream)
+    client.cluster.skip_message(sink.group, partition=0, offset=1)
+    sink.run("--dead-letters")
+    assert (sink.rows(), sink.dead()) == (["last"], ["bad"])
+
+
 def test_bad_last_message_waits_for_a_later_one(shared, stubs, tmp_path):
     sink = Sink(shared, tmp_path, ["first", "bad"])
     assert "offset 1 of partition 0 is left for the next run" in sink.run("--dead-letters", status=1).err
@@ -168,3 +179,65 @@ def test_dead_letters_of_a_closed_stream(shared, tmp_path, action):
     cli(shared, "stream", action, sink.stream)
     sink.run("--dead-letters")
     assert (sink.rows(), sink.dead()) == (["good"], ["bad"])
+
+
+class TokenServers(Servers):
+    """Three servers on which `admin` manages `orders`, and `sink` may store its dead letters."""
+
+    def __init__(self, directory):
+        self.files = files = Files(directory / "files")
+        files.put("sink.token", files.add_token("sink"))
+        (files.directory / "sink.token").chmod(0o600)
+        self._admin_token = files.add_token("admin")
+        self.ca = str(files.directory / "ca.pem")
+        self.allow()
+        config = files.config(
+            tls_client_auth_enabled=False,
+            tls_client_authz_tokens=str(files.tokens),
+            tls_client_authz_groups_enabled=True,
+            clustering_secret="a secret that only these servers share",
+            clustering_tls_ca=self.ca,
+            cursors_stream_partitions=1,
+        )
+        super().__init__(directory, 3, config | NO_FAILOVER)
+
+    def allow(self, *rules):
+        rights = {
+            "admin, *": "FetchMetadata DescribeStreams",
+            "admin, orders": "CreateStream RecordSubject Publish",
+            "admin, orders.dead": "Subscribe",
+            "sink, *": "FetchMetadata DescribeGroups DescribeStreams",
+            "sink, g": "JoinConsumerGroup FetchConsumerGroupAssignments LeaveConsumerGroup",
+            "sink, orders": "Subscribe FetchCursor SetCursor FetchPartitionMetadata",
+            "sink, orders.dead": "CreateStream Publish",
+        }
+        granted = (f"p, {who}, {action}" for who, actions in rights.items() for action in actions.split())
+        self.files.write_policy(*granted, *rules)
+
+    def admin(self):
+        return sync.connect(self[0].address, tls=sync.tls_context(ca=self.ca), token=self._admin_token)
+
+    def wait_members(self, count):
+        with self.admin() as client:
+            until(lambda: len(client.metadata().brokers) == count, alive=self.alive)
+
+
+def test_dead_letters_are_as_durable_as_their_source_and_need_only_the_documented_rights(tmp_path):
+    durability = {"min_isr": 3, "sync_policy": "always", "retention_max_age": timedelta(days=90)}
+    with TokenServers(tmp_path) as servers, servers.admin() as client:
+        client.create_stream("orders", replication_factor=3, **durability)
+        for value in b"bad", b"good":
+            client.publish("orders", value, ack_policy=sync.AckPolicy.ALL)
+        login = "--tls-ca", servers.ca, "--token-file", str(servers.files.directory / "sink.token")
+        command = "subscribe", "orders", "--group", "g", "--raw", "--exec", "! grep bad", "--dead-letters"
+        with started(servers[0], *command, "--until-end", *login, prepare=QUICK_RETRIES) as process:
+            subject = re.search(r"_exec\.dead\.\w+", note_with(process, "cannot take its dead letter"))[0]
+            servers.allow(f"p, sink, {subject}, RecordSubject")
+            for server in servers.all:
+                server.process.send_signal(signal.SIGHUP)
+            assert process.wait(TIMEOUT) == 0
+        assert len(client.stream("orders.dead").partitions[0].isr) == 3
+        settings = client.cluster.streams(["orders.dead"])["orders.dead"].settings
+        assert {name: getattr(settings, name) for name in durability} == durability
+        with client.subscribe("orders.dead", start="earliest") as letters:
+            assert next(letters).value == b"bad"

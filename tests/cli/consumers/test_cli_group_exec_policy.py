@@ -53,6 +53,14 @@ def test_outage_of_an_hour_costs_few_runs_and_blames_nothing(partitions):
     assert not any(history.time_to_retry(message(partition), now) for partition in deliveries)
 
 
+def test_retry_does_not_wait_for_the_turns_of_partitions_that_were_handed_over():
+    history = FailureHistory(dead_letters=False)
+    for partition in range(100):
+        history.record_failure(message(partition), 0.0)
+    assert history.time_to_retry(message(99), 30.0)
+    assert not history.time_to_retry(message(99), 61.0)
+
+
 def test_partition_whose_own_target_is_down_is_not_drained():
     history = FailureHistory(dead_letters=True)
     offset = 0

@@ -7,7 +7,7 @@ that a queue has created has no such window unless an operator sets one.
 
 from __future__ import annotations
 
-import os
+import hashlib
 from contextlib import suppress
 
 from liftbridge.admin.deferred import lc
@@ -36,7 +36,9 @@ async def store_dead_letter(
 
 async def _create_stream(client: lc.Client, name: str, source: str) -> None:
     """Create a dead-letter stream that is as durable as its source, and keeps messages as long."""
-    replicas = (await client.stream(source)).partitions[0].replicas
+    original = await client.stream(source)
+    # Every attempt has the same subject, so that a policy can grant the one that a refusal names.
+    origin = hashlib.sha256(f"{source}/{original.creation_timestamp}".encode()).hexdigest()[:32]
     description = (await client.cluster.streams([source])).get(source)
     if description is None or (settings := description.settings) is None:
         raise lc.UnavailableError.of(lc.Reason.UNAVAILABLE, f"no server reports the settings of {source!r}")
@@ -45,8 +47,8 @@ async def _create_stream(client: lc.Client, name: str, source: str) -> None:
             name,
             # Backups recognize a dead-letter stream by this form. With its name as the subject, a source that
             # records `<stream>.*` would get its own dead letters.
-            f"_exec.dead.{os.urandom(16).hex()}",
-            replication_factor=len(replicas),
+            f"_exec.dead.{origin}",
+            replication_factor=len(original.partitions[0].replicas),
             retention_max_age=settings.retention_max_age,
             retention_max_bytes=0,
             retention_max_messages=0,

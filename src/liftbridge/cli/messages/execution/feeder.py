@@ -171,6 +171,12 @@ class ProgramFeeder:
     async def _read_after(self, suspect: Message, count: int) -> list[Message]:
         """Return up to `count` matching messages that follow a suspect, also beyond the current batch."""
         filters = self._filters
+        # This subscription is not the group's, so the server does not omit what an operator has skipped.
+        omitted = {suspect.offset}
+        for group in (await self._client.cluster.groups([self._options.group])).groups.values():
+            for position in group.positions:
+                if (position.stream, position.partition) == (suspect.stream, suspect.partition):
+                    omitted.update(position.skipped)
         later: list[Message] = []
         async with self._client.subscribe(
             suspect.stream,
@@ -183,7 +189,7 @@ class ProgramFeeder:
             headers=filters.headers,
         ) as messages:
             async for message in messages:
-                if message.offset > suspect.offset and filters.matches(message):
+                if message.offset not in omitted and filters.matches(message):
                     later.append(message)
                 if len(later) == count:
                     break

@@ -6,7 +6,8 @@ alone is therefore only a suspect. It is bad if it fails both before and after a
 Invariants:
 - No run succeeds during an outage, so one outage never makes a good message bad, whenever it begins or ends.
 - After a dead letter, only a success in the same partition counts, since each may have its own target.
-- While nothing succeeds, the retries of all partitions share one backoff.
+- While nothing succeeds, the retries of all partitions share one backoff. They take turns, but do not wait
+  long for that of a partition that the member has lost.
 """
 
 from __future__ import annotations
@@ -89,6 +90,7 @@ class FailureHistory:
         self._dead_letters = dead_letters
         self._partitions: dict[int, _FailingPartition] = {}
         self._successes = 0
+        self._last_failure_at = 0.0
         self._shared_backoff = _new_backoff()
         self._retry_times: dict[int, float] = {}  # of the partitions that have failed since the last progress
 
@@ -108,6 +110,8 @@ class FailureHistory:
         state = self._partitions.get(message.partition)
         if state is None or state.suspect.message != message:
             return 0.0
+        if now - self._last_failure_at > 2 * _MAX_BACKOFF:  # an earlier turn was not taken
+            return 0.0
         return max(0.0, self._retry_times.get(message.partition, now) - now)
 
     def next_delay(self, partition: int) -> float:
@@ -122,14 +126,14 @@ class FailureHistory:
             suspect = state.suspect
         state.suspect = suspect
         suspect.failures += 1
+        self._last_failure_at = now
         last_turn = max([now, *self._retry_times.values()])
         self._retry_times[message.partition] = last_turn + self._shared_backoff.next_delay()
         worked = message in state.failed_before_probe or (
             self._successes > suspect.successes_before and not state.follows_dead_letter
         )
-        return judge(
-            suspect.failures, target_worked=worked, dead_letters=self._dead_letters
-        ), suspect.failures
+        verdict = judge(suspect.failures, target_worked=worked, dead_letters=self._dead_letters)
+        return verdict, suspect.failures
 
     def record_success(self) -> None:
         self._successes += 1
@@ -146,7 +150,7 @@ class FailureHistory:
         self._reset_retries()
 
     def forget(self, partition: int) -> None:
-        """Also forget its probe, which is then repeated behind any good message that it has overtaken."""
+        """Drop a partition's suspect and probe. A probe that has overtaken a good message thus runs again."""
         self._partitions.pop(partition, None)
 
     def _reset_retries(self) -> None:
