@@ -68,16 +68,16 @@ def test_missing_position_is_resolved_only_with_old_servers(cooperative, starts_
     assert member.open(owned, created=1, cursor=-1) == last
 
 
-@pytest.mark.parametrize(("created", "last"), [(1, 9), (2, 3)])
-def test_unstored_progress_is_kept_unless_the_stream_was_recreated(created, last):
+@pytest.mark.parametrize(("created", "cursor", "last"), [(1, 3, 9), (2, 3, 3), (1, 1, 1)])
+def test_unstored_progress_is_kept_unless_recreated_or_reset(created, cursor, last):
     member, owned = owner()
     member.open(owned, created=1, cursor=3)
     owned.position.handled = 9
-    member.on_removed()
+    member.lose_all()
     assert not owned.needs_storing
     member.release(owned)
     (again,) = answer(member, 1, 2, [KEY])
-    assert member.open(again, created, cursor=3) == last
+    assert member.open(again, created, cursor) == last
 
 
 @pytest.mark.parametrize(
@@ -94,3 +94,9 @@ def test_recovery_after_a_failed_heartbeat(group, now, is_refused, recovery):
     member, owned = owner()
     assert member.on_heartbeat_failed(group, now, is_refused=is_refused) is recovery
     assert owned.lost == (recovery is Recovery.JOIN_AGAIN)
+
+
+def test_member_that_returns_does_not_start_at_new_messages_again():
+    member, _ = owner(startsStored=True)
+    member.lose_all()
+    assert member.plain_heartbeat().start.position == api_pb2.EARLIEST

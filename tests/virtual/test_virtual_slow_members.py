@@ -63,6 +63,34 @@ async def test_client_that_collects_until_a_timer_expires_gets_a_large_window(cl
 
 
 @scenario
+async def test_client_that_collects_a_number_of_records_advances(cluster):
+    await form(cluster)
+    async with consume("s2", timeoutMs=6000) as call:
+        count = 0
+        while count < 2 * COUNT:
+            response = await call.receive()
+            count += len(response.records)
+            assert not (count and response.kind == ConsumeResponse.HEARTBEAT), "its commit covers records"
+            if count % 10 == 0:
+                await call.send(commit=response.id)
+
+
+@pytest.mark.parametrize("moment", ["joining", "leaving"])
+@scenario
+async def test_cancelled_call_leaves_no_member_behind(cluster, moment):
+    await form(cluster)
+    for attempt in range(8):
+        async with consume("s2") as call:
+            if moment == "leaving":
+                await handle(call, [], 1)
+                await call.half_close()
+            await trio.sleep(attempt / 1000)
+        await trio.sleep(1)
+        async with cluster.client() as client:
+            assert not any(group.members for group in (await client.cluster.groups()).groups.values())
+
+
+@scenario
 async def test_stopping_server_waits_for_commits_and_the_member_resumes_at_once(cluster):
     await form(cluster)
     handled = []

@@ -64,6 +64,7 @@ class Assignment:
     all_cooperative: bool = False
     incomplete: bool = False
     starts_stored: bool = False
+    start_pending: bool = False
 
 
 @dataclass(eq=False)
@@ -118,7 +119,11 @@ class Member:
         self.coordinator_timeout = response.coordinatorTimeout / 1e9
         self._answered_at = now
 
-    def on_removed(self) -> None:
+    def lose_all(self) -> None:
+        """Note that the member has left its group, or was removed."""
+        if self.assignment.starts_stored and not self.assignment.incomplete:
+            # The group may end meanwhile. What lacks a position when it returns is newer than its start.
+            self.start = api_pb2.GroupStart(position=api_pb2.EARLIEST)
         self.assignment = Assignment()
         self.lease_end = -math.inf
         self._revoke_unassigned()
@@ -174,13 +179,17 @@ class Member:
             response.allCooperative,
             response.incomplete,
             response.startsStored,
+            response.startPending,
         )
         self.failed_heartbeats = 0
         self._answered_at = now
         self._informed_until = sent + self.handover_timeout
         self.lease_end = sent + self.lease_duration if self.cooperative else math.inf
         self._revoke_unassigned()
-        granted = {key: OwnedPartition(*key) for key in sorted(self.assignment.granted - self.owned.keys())}
+        granted = {
+            key: OwnedPartition(*key, has_start=response.startsStored)
+            for key in sorted(self.assignment.granted - self.owned.keys())
+        }
         self.owned.update(granted)
         return list(granted.values())
 
@@ -197,7 +206,7 @@ class Member:
             self.coordinator, self.epoch = group
             return Recovery.RETRY_NOW
         if group is None or is_refused:
-            self.on_removed()
+            self.lose_all()
             return Recovery.JOIN_AGAIN
         is_overdue = now - self._answered_at > self.coordinator_timeout
         return Recovery.REPORT_COORDINATOR if is_overdue else Recovery.RETRY_LATER
@@ -239,7 +248,10 @@ class Member:
         if last != -1 or not self.cooperative:
             return last
         # A start that was stored is gone only if the stream was recreated since.
-        return FROM_OLDEST if self.assignment.starts_stored else None
+        if owned.has_start:
+            return FROM_OLDEST
+        owned.has_start = self.assignment.starts_stored
+        return None
 
     def rewind(self, owned: OwnedPartition, next_offset: int) -> str:
         """Go back to the offset at which a truncated log continues, and return an explanation.

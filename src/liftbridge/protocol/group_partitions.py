@@ -38,7 +38,8 @@ class Position:
 
         Returns the offset after which reading continues, -1 if there is no position, or FROM_OLDEST.
         """
-        if self.handled == self.stored or self.handled <= cursor:
+        was_reset = cursor < self.stored
+        if was_reset or self.handled == self.stored or self.handled <= cursor:
             self.handled = -1
         self.stored = cursor
         return cursor if self.handled == -1 else self.handled
@@ -65,6 +66,8 @@ class OwnedPartition:
     position: Position = field(default_factory=lambda: Position(0))
     at_end: bool = False
     """Whether it has nothing more to deliver, because it is read-only."""
+    has_start: bool = False
+    """Whether the group's start was known to be stored before the cursor was fetched."""
     has_own_start: bool = False
     """Whether the program has supplied the start position."""
     stop_reading: Callable[[], None] = lambda: None

@@ -1,29 +1,42 @@
 """Decides how many records a group member gets at a time, so that it holds a few seconds of work.
 
-The window starts at one record and follows the time that the handler needs. That time has two parts: a cost
+Batches start at one record and follow the time that the handler needs. That time has two parts: a cost
 for each record, and a fixed cost for each batch, such as a transaction or an upload. Smaller batches do not
 reduce the second part, so the records of a batch may take as long as its fixed cost, and at least a second.
 Only batches of different sizes tell the parts apart, so a handler that gets single records occasionally gets
 two.
 
-Invariants:
-- The window shrinks at once, but grows by no more than what was just committed.
-- It always has room for one record.
+A `Consume` client may instead collect several batches until it has enough records or a timer expires. Its
+commits say little about its speed, so it gets as much as it has shown to finish within its timeout.
+
+Invariant: the window shrinks at once, and always has room for one record.
 
 Tests: tests/protocol/test_group_window.py.
 """
 
 from __future__ import annotations
 
+import enum
 import math
 
 MAX_BATCH_RECORDS = 1_000
-MAX_BATCHES = 1_000  # bounds the bookkeeping for a member that gets many small batches
+_MAX_RECORDS = 5_000
+_MAX_BATCHES = 1_000  # bounds the bookkeeping for a member that gets many small batches
+_COLLECTING_FRACTION = 3 / 4  # of the timeout, which is the work that a collecting client may hold
+_STALL_FRACTION = 5 / 6  # of the timeout, after which a silent client may be waiting for more records
 _BATCH_SECONDS = 1.0
 _WINDOW_SECONDS = 3.0
 _FULL_BATCHES = 5  # a window has at most the records of this many full batches
 _MAX_PROBE_INTERVAL = 64  # in commits
 _MIN_SECONDS = 1e-9
+
+
+class _Mode(enum.Enum):
+    UNKNOWN = enum.auto()  # the client gets at least two batches, which shows how it commits
+    SEQUENTIAL = enum.auto()
+    COLLECTING = enum.auto()
+    STALLED = enum.auto()
+    FIXED = enum.auto()
 
 
 class WorkWindow:
@@ -35,34 +48,72 @@ class WorkWindow:
     """
 
     def __init__(self, timeout: float = math.inf, fixed_records: int = 0) -> None:
-        self.is_fixed = fixed_records > 0
-        self.max_records = fixed_records or 1
-        self.max_batches = MAX_BATCHES if self.is_fixed else 1
-        self.batch_records = min(self.max_records, MAX_BATCH_RECORDS)
-        self._max_seconds = timeout / 2
+        self._mode = _Mode.UNKNOWN
+        self.max_records = self.max_batches = 2
+        self.batch_records = 1
+        if fixed_records:
+            self._fix(fixed_records)
+        self._timeout = timeout
         self._first_record_seconds = 0.0  # including the fixed cost of a batch
         self._next_record_seconds = math.inf
         self._probe_interval = 1
         self._commits_until_probe = 1
 
-    def on_commit(self, records: int, batches: int, seconds: float) -> None:
-        """Adapt to a handler that has needed `seconds` for `records`, which came in `batches`."""
-        if self.is_fixed or not records:
+    def _fix(self, records: int) -> None:
+        self._mode = _Mode.FIXED
+        self.max_records = records
+        self.max_batches = _MAX_BATCHES
+        self.batch_records = min(records, MAX_BATCH_RECORDS)
+
+    @property
+    def stall_timeout(self) -> float:
+        """The seconds without a commit after which to call `on_stall`."""
+        may_collect = self._mode in (_Mode.UNKNOWN, _Mode.COLLECTING)
+        return self._timeout * _STALL_FRACTION if may_collect else math.inf
+
+    def on_stall(self) -> None:
+        """Open the window for a client that is about to time out, in case it waits for more records."""
+        self._mode = _Mode.STALLED
+        self.max_records = self.max_batches = _MAX_RECORDS
+
+    def on_commit(self, records: int, batches: int, seconds: float, *, has_more: bool = True) -> None:
+        """Adapt to a handler that has needed `seconds` for `records`, which came in `batches`.
+
+        `has_more` is false if it has no other batch.
+        """
+        if self._mode is _Mode.FIXED or not records:
             return
-        size = records / batches
-        batch_seconds = max(seconds / batches, _MIN_SECONDS)
-        self._estimate_costs(size, batch_seconds)
-        rate = size / batch_seconds
+        seconds = max(seconds, _MIN_SECONDS)
+        if batches > 1 and self._mode is _Mode.STALLED:
+            self._fix(_MAX_RECORDS)
+        elif batches > 1 or self._mode is _Mode.COLLECTING:
+            self._mode = _Mode.COLLECTING
+            self._adapt_to_collector(records, seconds)
+        else:
+            self._adapt_to_batch(records, seconds)
+            self._mode = _Mode.SEQUENTIAL if has_more or self._mode is _Mode.SEQUENTIAL else _Mode.UNKNOWN
+            if self._mode is _Mode.UNKNOWN:
+                self.max_batches = max(self.max_batches, 2)
+
+    def _adapt_to_collector(self, records: int, seconds: float) -> None:
+        fitting = records / seconds * self._timeout * _COLLECTING_FRACTION
+        self.max_records = max(2, int(min(fitting, self.max_records + 3 * records, _MAX_RECORDS)))
+        self.max_batches = _MAX_BATCHES
+        self.batch_records = max(1, self.max_records // _FULL_BATCHES)
+
+    def _adapt_to_batch(self, size: int, seconds: float) -> None:
+        self._estimate_costs(size, seconds)
+        rate = size / seconds
         wanted = max(rate * _BATCH_SECONDS, min(self._amortizing_size, max(self.batch_records, 2 * size)))
         if wanted < 2 and size == 1 and self._count_down_to_probe():
             wanted = 2
-        limit = min(rate * self._max_seconds, self.batch_records + records, MAX_BATCH_RECORDS)
+        limit = min(rate * self._timeout / 2, self.batch_records + size, MAX_BATCH_RECORDS)
         self.batch_records = max(1, int(min(wanted, limit)))
-        self.max_records = min(_FULL_BATCHES * self.batch_records, self.max_records + records)
-        fitting = int(min(_WINDOW_SECONDS, self._max_seconds) / batch_seconds)
-        self.max_batches = max(1, min(fitting, self.max_batches + batches, MAX_BATCHES))
+        self.max_records = min(_FULL_BATCHES * self.batch_records, self.max_records + size)
+        fitting = int(min(_WINDOW_SECONDS, self._timeout / 2) / seconds)
+        self.max_batches = max(1, min(fitting, self.max_batches + 1, _MAX_BATCHES))
 
-    def _estimate_costs(self, size: float, seconds: float) -> None:
+    def _estimate_costs(self, size: int, seconds: float) -> None:
         if size >= 2:
             self._first_record_seconds = min(self._first_record_seconds, seconds)
             self._next_record_seconds = max((seconds - self._first_record_seconds) / (size - 1), _MIN_SECONDS)

@@ -32,8 +32,9 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.group_partitions import cursor_before
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.protocol.names import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
+from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
 
 # A delayed start lies this long before the subscription, because clocks differ, and because a message gets
 # its timestamp before its ack, with a failover between them at worst.
@@ -114,7 +115,7 @@ class GroupStartPositionWriter:
         self, group: str, starts: Mapping[str, StreamStart], first_offsets: Mapping[StreamPartition, int]
     ) -> None:
         positions = {
-            (name, partition): offset - 1 if offset > 0 else FROM_OLDEST
+            (name, partition): cursor_before(offset)
             for (name, partition), offset in first_offsets.items()
             if self._exists(name, starts[name])
         }

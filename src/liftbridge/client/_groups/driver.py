@@ -64,6 +64,7 @@ class MemberDriver:
         self._starts_at_end = start.position in (api_pb2.NEW_ONLY, api_pb2.LATEST)
         self._now = settings.router.tasks.now
         self._waiting = anyio.CancelScope()
+        self._has_stopped = False
         self._seen_steps = -1  # the last value of `Inbox.steps`
         self._blocked_deadline = math.inf
 
@@ -107,6 +108,7 @@ class MemberDriver:
                 await self._poll(tasks)
                 tasks.cancel_scope.cancel()
         finally:
+            self._has_stopped = True
             self.member.lease_end = -math.inf
             self.begun.set()
             self._inbox.on_change()
@@ -120,8 +122,8 @@ class MemberDriver:
             await self.checkpoint()
         except LiftbridgeError as error:
             logger.warning("consumer %s: the last positions are not stored: %s", settings.consumer, error)
-        if cause:
-            self.member.on_removed()  # the program may still request messages
+        if not self._has_stopped:
+            self.member.lose_all()  # the program may still request messages
         try:
             await self.membership.leave(cause)
         except LiftbridgeError as error:
@@ -193,7 +195,7 @@ class MemberDriver:
                 reading = anyio.CancelScope()
                 owned.stop_reading = reading.cancel
                 tasks.start_soon(protected(self._own), owned, reading)
-            if not response.startPending:
+            if not self.member.assignment.start_pending:
                 self.begun.set()
             self.reader.on_assignment(self.member.assignment.granted)
             self._inbox.on_change()

@@ -74,7 +74,7 @@ class GroupMemberRecord:
         instance: identifies this run of the consumer. Empty if its client has sent none.
         handover_timeout_ms: how long it may keep a revoked partition; 0 if it is not cooperative.
         revoked: the partitions that it has yet to release, in the order of their epochs.
-        work_timeout_ms: how much longer than `groups.consumer.timeout` it stays a member while silent.
+        work_timeout_ms: how much longer than `groups.consumer.timeout` it keeps its partitions while silent.
     """
 
     consumer_id: str

@@ -3,6 +3,7 @@
 The client may work on its records for `timeoutMs` after its last commit, and may not notice before then that
 the call has ended. The member therefore leaves its group only if the client has no records or has exceeded
 that time. Otherwise the coordinator keeps the partitions for that long, or until the client calls again.
+A member with an id of its own also stays when the server stops, so that it resumes without a handover.
 
 Invariant: a revoked partition is released only when the client has committed the revocation, and its position
 is stored.
@@ -37,6 +38,8 @@ from liftbridge.protocol.reasons import Reason
 DEFAULT_TIMEOUT = 60.0
 # The coordinator need not limit a handover, because this server ends a call that makes no progress.
 HANDOVER_TIMEOUT_MS = 0xFFFFFFFF
+# A client with a huge timeout must not keep its partitions for days after it has crashed.
+MAX_WORK_TIMEOUT = 900.0
 HEARTBEAT_INTERVAL = 5.0
 CHECKPOINT_INTERVAL = 1.0
 # The timeout for storing the positions of a broken call. A shutdown may be delayed by this much.
@@ -79,6 +82,7 @@ class ConsumeCall:
         self._failure: RpcFailedError | None = None
         self._drain_deadline = math.inf
         self._awaits_reconnect = False
+        self._has_closed = False  # the client has closed its side, and handles no more records
         self._changed = AutoResetEvent()
         self._waiting_heartbeat = trio.CancelScope()
 
@@ -123,8 +127,11 @@ class ConsumeCall:
                 instance=member.instance,
                 replace=True,
                 handover_timeout_ms=HANDOVER_TIMEOUT_MS,
-                work_timeout_ms=round(self._timeout * 1000),
+                work_timeout_ms=round(min(self._timeout, MAX_WORK_TIMEOUT) * 1000),
             )
+        except trio.Cancelled:
+            await self._abandon()  # the join may still take effect
+            raise
         except MetadataError as error:
             if error.code is Reason.INTERNAL:  # there is no controller, or the outcome is unknown
                 raise rpc_error(Reason.UNAVAILABLE, f"{error.text}; call again") from error
@@ -139,7 +146,7 @@ class ConsumeCall:
         member.on_joined(response, trio.current_time())
 
     async def _run_member(self, requests: AsyncIterator[ConsumeRequest]) -> None:
-        has_closed = False
+        has_left = False
         try:
             async with trio.open_nursery() as tasks:
                 tasks.start_soon(self._send_heartbeats)
@@ -149,14 +156,15 @@ class ConsumeCall:
                     self._responses.commit(request)
                     if self._failure is not None:
                         self._changed.set()
-                has_closed = True
+                self._has_closed = True
                 tasks.cancel_scope.cancel()
+            if self._has_closed and not self._is_replaced:
+                self._failure = await self._store_all()
+                await self._leave()
+                has_left = True
         finally:
-            if not has_closed:
+            if not has_left:
                 await self._abandon()
-        if has_closed:
-            self._failure = self._failure if self._is_replaced else await self._store_all()
-            await self._leave()
 
     # The end of the call.
 
@@ -184,9 +192,13 @@ class ConsumeCall:
                 break
             if now >= heartbeat_at:
                 heartbeat_at = now + HEARTBEAT_INTERVAL
-                if responses.waiting_since is None:
+                if responses.waiting_since is None and not self._member.assignment.start_pending:
                     responses.add(ConsumeResponse(kind=ConsumeResponse.HEARTBEAT))
-            commit_deadline = (responses.waiting_since or now) + self._timeout
+            since = responses.waiting_since or now
+            if now >= since + responses.window.stall_timeout:
+                responses.window.on_stall()
+                responses.room.set()
+            commit_deadline = since + min(self._timeout, responses.window.stall_timeout)
             with trio.move_on_at(min(commit_deadline, heartbeat_at, self._drain_deadline)):
                 await self._changed.wait()
         member_tasks.cancel()
@@ -201,14 +213,14 @@ class ConsumeCall:
         return self._failure is not None and reason_of(self._failure.status) == Reason.MEMBER_REPLACED
 
     async def _abandon(self) -> None:
-        """Store the commits of a call that its client has not closed, and leave if that is safe."""
+        """Store the commits of a call that ends early, and leave if that is safe."""
         if self._is_replaced:
             return
         member = self._member
         cause = "its call has broken" if self._failure is None else self._failure.status.status_message
         with trio.CancelScope(deadline=trio.current_time() + _CLEANUP_TIMEOUT, shield=True):
             await self._store_all()
-        if self._is_overdue or not (self._responses.records or self._awaits_reconnect):
+        if self._has_closed or self._is_overdue or not (self._responses.records or self._awaits_reconnect):
             with trio.CancelScope(deadline=trio.current_time() + _CLEANUP_TIMEOUT, shield=True):
                 await self._leave(cause)
         elif self._responses.records:
@@ -252,8 +264,9 @@ class ConsumeCall:
             if request.waitMs:
                 self._waiting_heartbeat = scope
             response = await self._cluster.heartbeat(request)
-            if not member.has_lease(sent):
+            if not member.has_lease(trio.current_time()):
                 self._changed.set()
+                self._responses.room.set()
             return member.on_assignment(response, sent, trio.current_time())
         return []
 
@@ -262,7 +275,7 @@ class ConsumeCall:
         member = self._member
         if reason_of(error.status) in (Reason.NOT_A_MEMBER, Reason.GROUP_NOT_FOUND):
             # The client joins again, and so learns why it has lost its partitions.
-            member.on_removed()
+            member.lose_all()
             self._fail(rpc_error(Reason.UNAVAILABLE, error.status.status_message), 0)
         elif not is_temporary(error):
             self._fail(error, 0)

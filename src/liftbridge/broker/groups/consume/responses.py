@@ -21,14 +21,9 @@ from liftbridge.net.rpc import EncodedGrpcMessages, RpcRequest
 from liftbridge.proto.api_pb2 import ConsumeRequest, ConsumeResponse
 from liftbridge.protocol.group_member import Member
 from liftbridge.protocol.group_partitions import OwnedPartition, Position
-from liftbridge.protocol.group_window import MAX_BATCHES, WorkWindow
+from liftbridge.protocol.group_window import WorkWindow
 from liftbridge.protocol.grpc_messages import message_prefix
 from liftbridge.protocol.metadata_errors import invalid
-
-# A client that collects records until a timer expires looks like a slow handler. Unlike that, it keeps
-# reading, so while the window is full it gets heartbeats. The newest one that it commits together with the
-# records shows when its work began.
-_PROBE_INTERVAL = 1.0
 
 
 @dataclass(eq=False, slots=True)
@@ -51,6 +46,7 @@ class ResponseQueue:
         turn: lets the partitions take turns. Hold it from `wait_for_room` to `add`.
         assembly: held by the one partition that has a message in memory that no budget counts.
         advanced: set when a position has changed.
+        room: set when `has_room` may have become true.
         is_draining: whether no more records may be sent.
     """
 
@@ -62,7 +58,7 @@ class ResponseQueue:
         self.is_draining = False
         self._request = request
         self._member = member
-        self._window = window
+        self.window = window
         self._last_id = 0
         self._batches = 0  # uncommitted responses with records
         self._committed_at = 0.0
@@ -70,7 +66,7 @@ class ResponseQueue:
         self._unsent: deque[EncodedGrpcMessages] = deque()  # the first is being sent
         self._is_closed = False
         self._queued = AutoResetEvent()
-        self._room = AutoResetEvent()
+        self.room = AutoResetEvent()
 
     @property
     def waiting_since(self) -> float | None:
@@ -124,17 +120,13 @@ class ResponseQueue:
 
     async def wait_for_room(self) -> int:
         """Wait until records may be sent, and return how many fit into the response."""
-        window = self._window
         while not self.has_room:
-            with trio.move_on_after(_PROBE_INTERVAL) as waiting:
-                await self._room.wait()
-            if waiting.cancelled_caught and not window.is_fixed and len(self._uncommitted) < MAX_BATCHES:
-                self.add(ConsumeResponse(kind=ConsumeResponse.HEARTBEAT))
-        return window.batch_records
+            await self.room.wait()
+        return self.window.batch_records
 
     @property
     def has_room(self) -> bool:
-        is_full = self.records >= self._window.max_records or self._batches >= self._window.max_batches
+        is_full = self.records >= self.window.max_records or self._batches >= self.window.max_batches
         return not (is_full or self._unsent or self.is_draining) and self._member.has_lease(
             trio.current_time()
         )
@@ -145,7 +137,7 @@ class ResponseQueue:
             if self._unsent:
                 await self._request.send(self._unsent[0])
                 self._unsent.popleft()
-                self._room.set()
+                self.room.set()
             else:
                 await self._queued.wait()
 
@@ -180,11 +172,12 @@ class ResponseQueue:
             if response.committed is not None:
                 response.committed.set()
         now = trio.current_time()
-        self._window.on_commit(records, batches, now - max(self._committed_at, committed[-1].sent_at))
+        seconds = now - max(self._committed_at, committed[0].sent_at)
+        self.window.on_commit(records, batches, seconds, has_more=self._batches > batches)
         self._committed_at = now
         self.records -= records
         self._batches -= batches
-        self._room.set()
+        self.room.set()
 
 
 def _record_starts(request: ConsumeRequest, committed: list[UncommittedResponse]) -> None:
