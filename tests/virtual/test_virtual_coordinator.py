@@ -247,4 +247,4 @@ async def test_removals_are_logged_and_explained(cluster):
     lines = [line for line in log_of("s1").splitlines() if " of group g " in line]
     causes = "has left", r"has left: 'no\ncommit", "was replaced", "was silent"
     assert all(cause in line and len(line) < 500 for cause, line in zip(causes, lines, strict=True))
-    assert ["WARN" in line for line in lines] == [False, True, True, True]
+    assert ["WARN" in line for line in lines] == [False, True, False, True]

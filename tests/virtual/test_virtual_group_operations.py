@@ -146,9 +146,7 @@ async def test_status_names_only_the_stuck_group_and_stays_healthy(cluster):
             ("hung", "one", 3)
         ]
         (finding,) = (each for each in findings_of(status) if each.level != "note")
-        assert (
-            finding.command.line() == f"liftbridge group skip hung --stream {STREAM} --partition 0 --offset 3"
-        )
+        assert finding.command.line() == "liftbridge group describe hung"
         assert (problems_of(status), finding.pending, await cluster.health("s1")) == ([], 0, "SERVING")
         assert f'group_stuck{{group="hung",stream="{STREAM}",partition="0"}} 1' in cluster.metrics("s1")
         await commit(client, 3, "hung")

@@ -10,7 +10,7 @@ It cannot find groups without members.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import anyio, lc
@@ -36,14 +36,16 @@ class ConsumerGroupListing:
     groups: Mapping[str, ConsumerGroup]
     members_known: bool = True
     warnings: Sequence[str] = ()
+    is_restricted: bool = False  # the client may not call `DescribeGroups`
 
 
 async def find_groups(client: lc.Client, ids: Sequence[str]) -> ConsumerGroupListing:
     """Return the given groups, or all groups if `ids` is empty."""
     try:
         found = await client.cluster.groups(ids)
-    except (lc.UnsupportedError, lc.PermissionDeniedError):
-        return await (describe_groups(client, ids) if ids else list_groups(client))
+    except (lc.UnsupportedError, lc.PermissionDeniedError) as error:
+        listing = await (describe_groups(client, ids) if ids else list_groups(client))
+        return replace(listing, is_restricted=isinstance(error, lc.PermissionDeniedError))
     warnings = [f"groups or positions may be missing: {found.incomplete}"] if found.incomplete else []
     return ConsumerGroupListing(found.groups, warnings=warnings)
 

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from liftbridge.admin.command_line import CommandLine, flag, switch
+from liftbridge.admin.command_line import CommandLine, switch
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import listed, plain
 from liftbridge.admin.upgrade import describe_upgrade, describe_versions
@@ -358,28 +358,23 @@ def _stuck_groups(status: ClusterStatus) -> Iterator[HealthFinding]:
             f"while offset {first.offset} waits."
         )
         if others:
-            describe = CommandLine("group describe", (group,)).line()
-            detail += f" The group is stuck in {counted(len(others), 'more partition')}; see {describe}."
+            detail += f" The group is stuck in {counted(len(others), 'more partition')}."
+        # Only the member knows which message it fails on, so a complete command could skip a good one.
         advice = (
-            "Check that member's log, and restart it if it hangs. If it fails on one message, skip that "
-            "offset, which may be later than this one:"
+            "Check that member's log, and restart it if it hangs. If the log names a bad message, "
+            "`liftbridge group skip` passes over it. To see the positions:"
         )
-        flags = (
-            flag("--stream", first.stream)
-            + flag("--partition", first.partition)
-            + flag("--offset", first.offset)
-        )
-        skip = CommandLine("group skip", (group,), flags)
+        describe = CommandLine("group describe", (group,))
         yield HealthFinding(
             f"stuck-group:{group}",
             "warn",
             title,
             detail,
             advice,
-            skip,
+            describe,
             since=time.time() - first.seconds,
             partitions=tuple((each.stream, each.partition) for each in partitions),
-            lines=(f"{title}. {detail}", f"{advice} `{skip.line()}`"),
+            lines=(f"{title}. {detail}", f"{advice} `{describe.line()}`"),
         )
 
 

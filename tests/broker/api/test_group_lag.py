@@ -93,6 +93,7 @@ def waiting(partition, offset, owner="one", age=1000):
         pytest.param(lambda step: [waiting(0, 0), waiting(1, step)], [], id="busy elsewhere"),
         pytest.param(lambda step: [waiting(0, 0), waiting(1, step, age=0)], [0], id="keeps up elsewhere"),
         pytest.param(lambda step: [waiting(0, 0), waiting(1, step, "two")], [0], id="another is busy"),
+        pytest.param(lambda step: [waiting(0, 0, "one" if step < 3 else "")], [0], id="removed while hung"),
     ],
 )
 def test_stuck_partitions(observed, stuck):

@@ -2,8 +2,8 @@
 
 A group is stuck in a partition if a message has waited there for `STUCK_SECONDS` while a member owned the
 partition, and the position has not moved. Only observed time counts, so neither an old backlog nor a wrong
-clock makes a group stuck. Time without an owner is left out but does not restart the count, so a member that
-crashes on one message again and again is noticed.
+clock makes a group stuck. If the position has stood still and then loses its owner, the count continues,
+so a member that crashes on one message, or is removed because it hangs, is noticed.
 
 A member that advances through a backlog in one partition may take long to reach its others. They are not
 stuck meanwhile. Nor is a partition without a position: a client that stores no start may have begun at its
@@ -45,12 +45,15 @@ class StuckGroupDetector:
     def __init__(self) -> None:
         self.stuck: list[tuple[GroupProgress, float]] = []
         self._offsets: dict[tuple[str, StreamPartition], int] = {}
+        self._stalled_owners: dict[ReaderPosition, str] = {}
         self._waited: dict[ReaderPosition, float] = {}
 
     def observe(self, progress: Sequence[GroupProgress], elapsed: float) -> None:
         """Update `stuck` from all positions, `elapsed` seconds after the previous call."""
         waiting = [
-            each for each in progress if each.backlog.oldest_ns and each.position.offset != NO_POSITION
+            each._replace(owner=each.owner or self._stalled_owners.get(each.position, ""))
+            for each in progress
+            if each.backlog.oldest_ns and each.position.offset != NO_POSITION
         ]
         busy = {(each.position.group, each.owner) for each in waiting if self._is_busy(each)}
         waited = {}
@@ -60,6 +63,7 @@ class StuckGroupDetector:
             else:
                 waited[position] = self._waited[position] + (elapsed if owner else 0.0)
         self._waited = waited
+        self._stalled_owners = {each.position: each.owner for each in waiting if waited[each.position]}
         self._offsets = {(group, where): offset for where, offset, group in waited}
         stuck = [each for each in waiting if each.owner and waited[each.position] >= STUCK_SECONDS]
         self.stuck = sorted(((each, waited[each.position]) for each in stuck), key=lambda pair: -pair[1])

@@ -22,6 +22,7 @@ REMOVALS_KEPT = 4_096
 MAX_CAUSE_LENGTH = 300
 
 _LEFT = "has left"
+_REPLACED = "was replaced by another run or call with the same consumerId, as after a reconnect"
 _EXPIRED = "was silent for too long and has been removed"
 
 logger = logging.getLogger("liftbridge.groups")
@@ -56,7 +57,7 @@ class RemovalHistory:
     def on_join(self, join: JoinGroupOperation, *, is_coordinator: bool) -> None:
         self._causes.pop((join.group_id, join.consumer_id), None)
         if join.replaced and is_coordinator:
-            _log(join, "was replaced by another run or call with the same consumerId")
+            _log(join, _REPLACED)
 
     def explained(self, error: MetadataError, group_id: str, consumer_id: str) -> MetadataError:
         """Return the error for a consumer, with the cause if it was removed."""
@@ -70,4 +71,5 @@ class RemovalHistory:
 
 def _log(change: JoinGroupOperation | LeaveGroupOperation, cause: str) -> None:
     ids = (name if name.isprintable() else repr(name) for name in (change.consumer_id, change.group_id))
-    logger.log(logging.INFO if cause == _LEFT else logging.WARNING, "consumer %s of group %s %s", *ids, cause)
+    level = logging.INFO if cause in (_LEFT, _REPLACED) else logging.WARNING
+    logger.log(level, "consumer %s of group %s %s", *ids, cause)

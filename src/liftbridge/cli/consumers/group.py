@@ -125,6 +125,8 @@ async def _describe(options: argparse.Namespace, client: lc.Client, output: Comm
     missing = [name for name in ids if name not in found.groups]
     if missing:
         text = f"there is no group {missing[0]!r}, with members or positions; see `liftbridge group list`"
+        if found.is_restricted:
+            text = f"there is no group {missing[0]!r} with members; others need the permission DescribeGroups"
         raise CommandError(text, ExitStatus.NOT_FOUND)
 
 
@@ -215,10 +217,11 @@ async def _skip(options: argparse.Namespace, client: lc.Client, output: CommandO
             "consumer": skipped.consumer or None,
         },
     )
+    note("backups, copies and mirrors do not carry a skip; repeat it there if the group has yet to pass it")
     if skipped.consumer:
         note(
             f"if member {skipped.consumer} has already received this message, it gets past it when it "
-            "subscribes again: restart it, unless it is `subscribe --exec`, which does that by itself"
+            "subscribes again: restart it, unless it is `subscribe --exec` and its program has exited"
         )
 
 

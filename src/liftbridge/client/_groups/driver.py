@@ -229,7 +229,10 @@ class MemberDriver:
         self._blocked_deadline = math.inf
         cause = f"the handler has held {inbox.describe_held()} for more than {timeout:g} s (blocked_timeout)"
         if isinstance(timeout, DefaultSeconds):
-            text = "consumer %s: %s; set Options.blocked_timeout to let other members of group %s take over"
+            text = (
+                "consumer %s: %s; if it hangs, restart it and give its work a timeout. A Python program can "
+                "set Options.blocked_timeout to let other members of group %s take over"
+            )
             logger.warning(text, member.consumer, cause, member.group)
             return
         text = "consumer %s: %s; leaving group %s until the program requests more"

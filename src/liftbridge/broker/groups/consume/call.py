@@ -238,6 +238,8 @@ class ConsumeCall:
         try:
             await self._groups.leave(member.group, member.consumer, member.instance, cause=cause)
         except MetadataError as error:
+            if error.reason is Reason.MEMBER_REPLACED:
+                return  # the client has called again
             text = "consumer %s cannot leave group %s: %s"
             logger.info(text, shown(member.consumer), shown(member.group), error)
 
