@@ -283,21 +283,19 @@ class Inbox:
 
     def advance(self) -> Message | None:
         """Finish one message and take the next, if both lie inside one delivery. This is the fast path."""
-        if not self._deliveries or not self.automatic or len(self._returned) != 1:
+        returned = self._returned
+        if not self._deliveries or not self.automatic or len(returned) != 1:
             return None
         delivery = self._deliveries[0]
-        previous = self._returned.get(delivery.owned)
-        if (
-            previous is None
-            or delivery.left < 2
-            or delivery.owned.tenure is not _GRANTED
-            or not delivery.messages
-        ):
+        owned = delivery.owned
+        left = delivery.left
+        if owned not in returned or left < 2 or owned.tenure is not _GRANTED or not delivery.messages:
             return None
-        self.steps += 1
-        previous[0].handled = previous[1]
-        message = delivery.messages[-delivery.left]
-        self._returned[delivery.owned] = delivery.position, message.offset
-        delivery.left -= 1
+        position, offset = returned[owned]
+        position.handled = offset
+        message = delivery.messages[-left]
+        returned[owned] = delivery.position, message.offset
+        delivery.left = left - 1
         self.count -= 1
+        self.steps += 1
         return message
