@@ -17,7 +17,7 @@ def cursor_before(offset: int) -> int:
     return offset - 1 if offset else FROM_OLDEST
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class Position:
     """A member's progress in one partition, which is kept even after the partition is revoked."""
 
@@ -56,7 +56,7 @@ class Tenure(enum.IntEnum):
     """Nothing, because another member may have it already."""
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class OwnedPartition:
     """A partition from its assignment until its release."""
 

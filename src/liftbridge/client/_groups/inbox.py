@@ -60,7 +60,6 @@ class Inbox:
 
     Attributes:
         count: How many messages it has.
-        steps: Increases whenever the program requests or commits messages.
     """
 
     def __init__(
@@ -74,7 +73,8 @@ class Inbox:
         self.automatic = automatic
         self.missing = 0
         self.count = 0
-        self.steps = 0
+        self._received = 0
+        self._requests_and_commits = 0
         self._program_waits = False
         self._changed = ReusableEvent()
         self._notices: dict[OwnedPartition, Notice] = {}
@@ -84,6 +84,7 @@ class Inbox:
         self._on_revoke = on_revoke
         self._on_gap = on_gap
         self._deliveries: deque[_Delivery] = deque()
+        self._current: _Delivery | None = None  # the first delivery, while `advance` may continue in it
         self._size = 0
         self._capacity = 1
         self._has_revoked = False
@@ -114,6 +115,7 @@ class Inbox:
         )
         self._deliveries.append(_Delivery(owned, owned.position, responses, end, size, count))
         self.count += count
+        self._received += count
         self._size += size
         self._changed.wake()
         if self.is_full:
@@ -123,8 +125,14 @@ class Inbox:
     def rotate(self) -> None:
         """Move a partition to the back if it was first at the last call too, so that the others advance."""
         if self._deliveries and (first := self._deliveries[0].owned) is self._first_at_rotation:
+            self._current = None
             self._deliveries = deque(sorted(self._deliveries, key=lambda delivery: delivery.owned is first))
         self._first_at_rotation = self._deliveries[0].owned if self._deliveries else None
+
+    @property
+    def steps(self) -> int:
+        """A number that increases whenever the program requests, takes or commits messages."""
+        return self._requests_and_commits + self._received - self.count
 
     @property
     def awaits_program(self) -> bool:
@@ -197,6 +205,7 @@ class Inbox:
         notice = next(iter(self._notices.values()), None)
         is_revoking = notice is not None and notice.has_begun and not notice.is_assignment
         committed = []
+        self._current = None
         for owned in [notice.owned] if notice and is_revoking else list(self._returned):
             if owned in self._returned:
                 position, offset = self._returned.pop(owned)
@@ -204,7 +213,7 @@ class Inbox:
             if owned in self._unhandled:
                 self._unhandled.remove(owned)
                 committed.append(owned)
-        self.steps += len(committed)
+        self._requests_and_commits += len(committed)
         self.progressed.wake()
         return committed
 
@@ -242,7 +251,7 @@ class Inbox:
     def request(self, capacity: int) -> None:
         """Make room for this many messages. With automatic checkpoints, all earlier ones are now handled."""
         self._capacity = capacity
-        self.steps += 1
+        self._requests_and_commits += 1
         if self._has_revoked:
             self._has_revoked = False
             self._deliveries = deque(each for each in self._deliveries if not each.owned.revoked)
@@ -256,6 +265,7 @@ class Inbox:
     def take(self, most: int) -> list[Message]:
         """Remove and return up to `most` messages."""
         taken: list[Message] = []
+        self._current = None
         while self._deliveries:
             delivery = self._deliveries[0]
             is_revoked = delivery.owned.tenure is not _GRANTED
@@ -270,6 +280,7 @@ class Inbox:
                 self._returned[delivery.owned] = delivery.position, last
                 if count:
                     self._unhandled.add(delivery.owned)
+                    self._current = delivery if self.automatic and len(self._returned) == 1 else None
             delivery.left -= count
             self.count -= count
             if not delivery.left:
@@ -283,19 +294,11 @@ class Inbox:
 
     def advance(self) -> Message | None:
         """Finish one message and take the next, if both lie inside one delivery. This is the fast path."""
-        returned = self._returned
-        if not self._deliveries or not self.automatic or len(returned) != 1:
+        if (delivery := self._current) is None or delivery.left < 2 or delivery.owned.tenure is not _GRANTED:
             return None
-        delivery = self._deliveries[0]
-        owned = delivery.owned
-        left = delivery.left
-        if owned not in returned or left < 2 or owned.tenure is not _GRANTED or not delivery.messages:
-            return None
-        position, offset = returned[owned]
-        position.handled = offset
-        message = delivery.messages[-left]
-        returned[owned] = delivery.position, message.offset
-        delivery.left = left - 1
+        delivery.position.handled = self._returned[delivery.owned][1]
+        message = delivery.messages[-delivery.left]
+        self._returned[delivery.owned] = delivery.position, message.offset
+        delivery.left -= 1
         self.count -= 1
-        self.steps += 1
         return message
