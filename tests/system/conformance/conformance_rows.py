@@ -328,7 +328,13 @@ METADATA = _area(
     ),
     ("Activity stream", "1.0", "events of create, pause, resume, delete, in order"),
     ("Readonly events", "1.3", "op 4, both ways"),
-    ("Group events", "1.9", "ops 5 and 6; `expired` after a timeout"),
+    (
+        "Group events",
+        "1.9",
+        "ops 5 and 6; `expired` after a timeout",
+        "",
+        "the id of an event can exceed its Raft index after joins that are committed together",
+    ),
 )
 
 SERVERS = _area(
@@ -422,7 +428,8 @@ OPERATIONS = _area(
         "each action denied, then granted; a denied message of `PublishAsync` is not stored",
         "",
         "`PERMISSION_DENIED`; the original has `UNKNOWN` with the same text. `SetCursor` needs no right to "
-        "`__cursors`, to which only servers publish; `CreateStream` checks the NATS subject, too",
+        "`__cursors`, to which only servers publish; `CreateStream` checks the NATS subject, too; "
+        "with `groups.enabled`, a group's cursors need its `JoinConsumerGroup`",
     ),
     (
         "ACL reload",
