@@ -83,7 +83,9 @@ def test_unstored_progress_is_kept_unless_recreated_or_reset(created, cursor, la
 @pytest.mark.parametrize(
     ("group", "now", "is_refused", "recovery"),
     [
-        (None, 1, False, Recovery.JOIN_AGAIN),
+        (None, 1, True, Recovery.JOIN_AGAIN),
+        (None, 1, False, Recovery.RETRY_LATER),
+        (None, 10, False, Recovery.JOIN_AGAIN),
         (("s1", 1), 1, True, Recovery.JOIN_AGAIN),
         (("s2", 2), 1, True, Recovery.RETRY_NOW),
         (("s1", 1), 1, False, Recovery.RETRY_LATER),

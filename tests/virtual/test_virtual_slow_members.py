@@ -9,7 +9,7 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import leader, log_of, running
 from virtual_cluster.steps import STREAM, until, within
 
-from liftbridge.client import StatusCode
+from liftbridge.client import Reason, RpcError, StatusCode
 from liftbridge.proto.api_pb2 import ConsumeResponse
 
 
@@ -215,3 +215,11 @@ async def test_long_handler_is_only_reported_by_default(cluster):
             await trio.sleep(320)
             assert log_of("client").count("set Options.blocked_timeout") == 1
             assert consumer.assignments
+
+
+@scenario
+async def test_server_that_denies_being_the_coordinator_removes_nobody(cluster):
+    await form(cluster)
+    async with cluster.client() as client, member(client) as consumer:
+        await consumer._driver.membership.diagnose(RpcError.of(Reason.NOT_COORDINATOR, "ask another server"))
+        assert consumer.assignments == {STREAM: (0, 1)}

@@ -205,10 +205,12 @@ class Member:
         if group is not None and group != (self.coordinator, self.epoch):
             self.coordinator, self.epoch = group
             return Recovery.RETRY_NOW
-        if group is None or is_refused:
+        silence = now - self._answered_at
+        # Metadata can be stale, so its word alone does not end a lease.
+        if is_refused or (group is None and silence >= self.lease_duration):
             self.lose_all()
             return Recovery.JOIN_AGAIN
-        is_overdue = now - self._answered_at > self.coordinator_timeout
+        is_overdue = silence > self.coordinator_timeout
         return Recovery.REPORT_COORDINATOR if is_overdue else Recovery.RETRY_LATER
 
     def _revoke_unassigned(self) -> None:

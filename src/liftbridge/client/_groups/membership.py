@@ -119,10 +119,12 @@ class GroupMembershipClient:
             member.on_heartbeat_failed((member.coordinator, member.epoch), now(), is_refused=False)
             raise
         group = metadata.groups.get(member.group)
+        is_refused = error.code in (StatusCode.FAILED_PRECONDITION, StatusCode.NOT_FOUND)
         return member.on_heartbeat_failed(
             None if group is None else (group.coordinator, group.epoch),
             now(),
-            is_refused=error.code in (StatusCode.FAILED_PRECONDITION, StatusCode.NOT_FOUND),
+            # While the coordinator changes, the servers disagree, and none of them speaks for the group.
+            is_refused=is_refused and error.reason != Reason.NOT_COORDINATOR,
         )
 
     async def report_coordinator(self) -> None:
