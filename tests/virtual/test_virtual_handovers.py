@@ -5,7 +5,7 @@ import trio
 from virtual_cluster.calls import create, send_all
 from virtual_cluster.raw_rpc import CallEndedError, open_call
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import form_quiet, wait_isr
+from virtual_cluster.servers import form_quiet, log_of, wait_isr
 from virtual_cluster.steps import STREAM, until
 
 from liftbridge.client import RpcError, StatusCode
@@ -75,6 +75,7 @@ async def test_overdue_member_loses_the_partition_and_its_commit_is_refused(clus
             with pytest.raises(RpcError, match="no longer owns") as refused:
                 await first.checkpoint()
             assert refused.value.code is StatusCode.ABORTED
+            assert "raise handover_timeout" in log_of("client")
             stored = await positions(client)
             assert (stored[message.partition], stored[1 - message.partition]) == (-2, COUNT - 1)
 

@@ -191,10 +191,13 @@ class MemberDriver:
             if request.waitMs:
                 self._waiting = scope
             response = await self.membership.heartbeat(request)
+            held = [owned for owned in self.member.owned.values() if not owned.lost]
             for owned in self.member.on_assignment(response, sent, self._now()):
                 reading = anyio.CancelScope()
                 owned.stop_reading = reading.cancel
                 tasks.start_soon(protected(self._own), owned, reading)
+            if lost := [owned for owned in held if owned.lost]:
+                logger.warning("consumer %s: %s", self.member.consumer, _loss_error(lost[0]).message)
             if not self.member.assignment.start_pending:
                 self.begun.set()
             self.reader.on_assignment(self.member.assignment.granted)
