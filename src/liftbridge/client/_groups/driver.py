@@ -330,6 +330,7 @@ def _is_temporary(error: LiftbridgeError) -> bool:
     """Return whether an error is temporary, so that reading should be retried."""
     if isinstance(error, CursorsDisabledError):
         return False
+    # INTERNAL is how a server reports a partition that is offline until another replica leads it.
     return isinstance(error, (NotFoundError, PartitionPausedError)) or (
-        isinstance(error, RpcError) and error.code in TRANSIENT
+        isinstance(error, RpcError) and error.code in (*TRANSIENT, StatusCode.INTERNAL)
     )
