@@ -4,12 +4,13 @@ import pytest
 import trio
 from test_virtual_handovers import COUNT, consume, end_of, form, member, next_of, positions
 from virtual_cluster.calls import rpc, send_all
+from virtual_cluster.faults import FAULTS
 from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import leader, log_of, running
-from virtual_cluster.steps import STREAM, until, within
+from virtual_cluster.steps import STREAM, move, until, within
 
-from liftbridge.client import Reason, RpcError, StatusCode
+from liftbridge.client import LiftbridgeError, Reason, RpcError, StatusCode
 from liftbridge.proto.api_pb2 import ConsumeResponse
 
 
@@ -223,3 +224,21 @@ async def test_server_that_denies_being_the_coordinator_removes_nobody(cluster):
     async with cluster.client() as client, member(client) as consumer:
         await consumer._driver.membership.diagnose(RpcError.of(Reason.NOT_COORDINATOR, "ask another server"))
         assert consumer.assignments == {STREAM: (0, 1)}
+
+
+@scenario
+async def test_member_waits_for_an_offline_partition(cluster):
+    await form(cluster)
+    server = min(set(running(cluster)) - {await leader(cluster, "__cursors")})
+    async with cluster.client() as client:
+        await move(client, server)
+        await client.cluster.reset_group("g", "earliest", stream=STREAM)
+        FAULTS["log-syncs-fail"].begin(cluster, server)
+        with pytest.raises(LiftbridgeError):
+            await client.publish(STREAM, b"unsynced", partition=0, timeout=0.5)
+        async with member(client) as consumer:
+            await trio.sleep(1)
+            FAULTS["log-syncs-fail"].end(cluster, server)
+            while (await anext(consumer)).partition != 0:
+                pass
+    assert "is offline" in log_of("client")
