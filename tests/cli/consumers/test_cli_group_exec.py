@@ -127,10 +127,11 @@ def test_failed_batch_is_not_retried_after_its_partition_has_moved(shared, stubs
         cli(shared, *member, "--count", "1", "--exec", f"xargs echo handled >> {runs}")
         moved = int(runs.read_text().partition("handled")[2].split()[0])
         publish(stubs, name, b"new", partition=moved)
-        while f"offset 1 of partition {moved}" not in (line := line_of(process.stderr)):
-            assert "retrying" in line
+        for failure in f"offset 1 of partition {moved}", f"offset 0 of partition {1 - moved}":
+            while failure not in (line := line_of(process.stderr)):
+                assert "retrying" in line
     handled, *later = runs.read_text().partition("handled")[2].split()
-    assert "new" in later and handled not in later
+    assert set(later) == {"failed", "0", "1", "new"} - {handled}
 
 
 def test_member_that_was_frozen_does_not_retry_what_another_has_handled(shared, stubs):
