@@ -23,7 +23,7 @@ from liftbridge.bench import main as bench
 from liftbridge.broker.config.reference import documented_keys
 from liftbridge.cli import commands, flags
 from liftbridge.cli import main as cli
-from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.reasons import ERROR_CLASSES, Reason
 
 REFERENCE = Path(__file__).parent / "reference"
 SOURCE = Path(__file__).parents[1] / "src"
@@ -338,13 +338,14 @@ def errors_page() -> Iterator[str]:
     """Replace the tables in the page. A comment in the class `Reason` names the table of the next members."""
     module, node, _ = resolve("liftbridge.protocol.reasons", "Reason")
     lines = source_of(module).splitlines()
-    sections: dict[str, list[tuple[str, str, str]]] = {}
+    sections: dict[str, list[tuple[str, str, str, str]]] = {}
     for name, (_, statement, doc) in definitions(module, node.body).items():
         if heading := lines[statement.lineno - 2].partition("    # ")[2]:
             rows = sections[heading] = []
-        if name in Reason.__members__ and Reason[name].code != name:
-            rows.append((f"`{name}`", f"`{Reason[name].code}`", " ".join(doc.split())))
-    headings = ("reason", "usual code", "meaning and next step")
+        if name in Reason.__members__:
+            error_class = ERROR_CLASSES[name].value
+            rows.append((f"`{name}`", f"`{Reason[name].code}`", error_class, " ".join(doc.split())))
+    headings = ("reason", "usual code", "class", "meaning and next step")
     yield with_tables("errors.md", {heading: table(headings, rows) for heading, rows in sections.items()})
 
 

@@ -21,7 +21,6 @@ SEGMENT_HEADER_BYTES: Final[int]
 MAX_LOGS: Final[int]
 PARALLEL_SYNCS: Final[int]
 LATENCY_BOUNDS: Final[tuple[float, ...]]
-SLOW_SYNC_SECONDS: Final[float]
 
 class ClockSkewPeriodTable:
     def __init__(self, errors: Sequence[tuple[int, int, int]] = ()) -> None: ...
@@ -441,7 +440,8 @@ class FlushScheduler:
     _serving: bool
     _running: int
     _files_taken: int
-    _slow: tuple[float, float]
+    _flush_ended: Final[float]
+    _flush_seconds: Final[float]
     def __init__(self, read_cycle: object, progress: object) -> None: ...
     def request(
         self,

@@ -37,5 +37,5 @@ class Caller:
     def answered(self):
         self._told.append(self)
 
-    def interrupted(self):
+    def end_soon(self):
         pass

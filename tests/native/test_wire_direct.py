@@ -28,6 +28,7 @@ class Leader:
     def publish(self, *values):
         """Return what NATS gets."""
         for value in values:
+            self.call.credit = 1 << 20  # as if it had waited for its turn
             self.server.feed(self.call, api_pb2.PublishRequest(stream="s", value=value))
         return self.take_payloads()
 

@@ -75,7 +75,7 @@ class Client:
         else:
             self.unanswered[first] = api_pb2.PublishRequest(**messages[0], **fields)
         self.server.feed(self.call, self.unanswered[first])
-        assert self.call.obstacle in (PublishWaitReason.NO_OBSTACLE, PublishWaitReason.CALL_INTERRUPTED)
+        assert self.call.obstacle is PublishWaitReason.NO_OBSTACLE
 
     def read(self):
         kind = api_pb2.PublishBatchResponse if self.kind is BATCH_CALL else api_pb2.PublishResponse
@@ -94,10 +94,10 @@ class Client:
     def end_if_interrupted(self):
         """End the call as the servicer does."""
         responses = self.call.responses
-        if responses.interruption is not None:
+        if responses.end_cause is not None:
             assert self.producer or self.kind is BATCH_CALL
-            responses.end_requests(responses.interruption)
-            responses.give_up(responses.interruption)
+            responses.end_requests(responses.end_cause[1])
+            responses.give_up(responses.end_cause[1])
             self.read()
             self.disconnect()
 
@@ -238,7 +238,7 @@ def test_messages_are_stored_once_and_in_order_despite_faults(tmp_path, clock, s
             client.check(partition)
     for server in scenario.cluster.servers:
         lanes = server.lanes
-        assert (lanes.active_cost, lanes.parked_cost, lanes.budget.held, lanes.stalled) == (0, 0, 0, {})
+        assert (lanes.shares.cost, lanes.budget.held, lanes.stalled) == (0, 0, {})
     assert any(partition.values for partition in scenario.cluster.partitions)
     scenario.cluster.log.close()
 
@@ -308,7 +308,7 @@ def test_result_with_an_error_that_clients_cannot_decode_is_invalid(server):
 def test_failed_parts_do_not_widen_the_window(server):
     server.feed(server.open(), request())
     server.lanes.expire(0, False)
-    assert (len(server.lanes), server.lanes.answered_cost) == (0, 0)
+    assert (len(server.lanes), server.lanes.answered) == (0, 0)
 
 
 def test_message_does_not_overtake_one_that_has_timed_out_in_nats(cluster, server, clock):

@@ -25,6 +25,9 @@ from liftbridge.proto import api_pb2
 NOW = 1_790_000_000_000_000_000
 
 
+DENIAL = "PERMISSION_DENIED", "denied"
+
+
 def publishes(data):
     """PUB commands as (subject, Message)."""
     found = []
@@ -87,7 +90,7 @@ def test_calls_share_permissions_until_the_table_changes(owner):
 
     owner.table.touch()
     later = owner.open()
-    later.restrict(lambda name: b"denied", permitted)
+    later.restrict(lambda name: DENIAL, permitted)
     later.feed(requests)
     assert (later.denied, later.responses.outstanding) == (len(names), 0)
 
@@ -96,7 +99,7 @@ def test_calls_share_permissions_until_the_table_changes(owner):
 def test_each_call_checks_a_denied_stream_once(owner, stream):
     checked, permitted = [], PermittedRoutes()
     for call in owner.open(), owner.open():
-        call.restrict(lambda name: checked.append(name) or b"denied", permitted)
+        call.restrict(lambda name: checked.append(name) or DENIAL, permitted)
         call.feed(frame(api_pb2.PublishRequest(stream=stream)) * 3)
         assert call.denied == 3
     assert checked == [stream, stream]

@@ -88,13 +88,7 @@ REVERTED_FIXES = (
     Bug("slow-disk-counts-as-stuck", [Edit("util/sync_progress.py", "progress.record()", "pass")]),
     Bug(
         "leader-without-nats-keeps-leading",
-        [
-            Edit(
-                "broker/cluster/failover.py",
-                "iter(self._fitness.cannot_store)",
-                "(each for each in self._fitness.cannot_store if each.cause != 'nats_down')",
-            )
-        ],
+        [Edit("broker/cluster/verdicts.py", "if not own.has_nats:", "if False:")],
     ),
     Bug(
         "cut-off-server-keeps-subscriptions",

@@ -1,11 +1,12 @@
-"""Searches for bugs with many runs of test_virtual_{matrix,random,damage,groups,nats_cluster}.py.
+"""Searches for bugs with many runs of test_virtual_{matrix,random,damage,groups,nats_cluster,isolation}.py.
 
     matrix   every fault against every role, alone and with a restart of the other servers, and then all pairs
     random   random runs, without end
     damage   damaged files, with and without replicas that leave, in every combination of three choices
     groups   a consumer group with slow, hung and failing members while servers fail, without end
     nats     plain messages for two streams while NATS servers and servers fail, without end
-    all      the single faults of the leader, and then random runs, groups, nats and the other cases in turn
+    isolation  producers beside a slow, full or dead server, with expiring tokens, without end
+    all      the single faults of the leader, and then all of these but damage in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
 
 Results are kept in build/virtual for each version of the source, so a search continues where the last one has
@@ -31,6 +32,7 @@ from pathlib import Path
 
 import test_virtual_damage as damage
 import test_virtual_groups as groups
+import test_virtual_isolation as isolation
 import test_virtual_matrix as matrix
 from virtual_cluster import line_counts
 from virtual_cluster.runs import Result, Run
@@ -85,6 +87,11 @@ def nats_runs(seed: int) -> Iterator[Run]:
         yield Run("test_virtual_nats_cluster", "test_series_of_faults", {"faults": faults}, each)
 
 
+def isolation_runs(seed: int) -> Iterator[Run]:
+    for each in itertools.count(seed * 10**6):
+        yield Run(isolation.__name__, "test_bystanders", isolation.draw_case(random.Random(each)), each)
+
+
 def planned_runs(kind: str, seed: int) -> Iterator[Run]:
     if kind == "damage":
         return damage_runs(seed)
@@ -92,6 +99,8 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
         return group_runs(seed)
     if kind == "nats":
         return nats_runs(seed)
+    if kind == "isolation":
+        return isolation_runs(seed)
     seeds = itertools.count(seed * 10**6)
     randoms = (Run("test_virtual_random", "test_random_faults", {}, each) for each in seeds)
     if kind == "random":
@@ -102,7 +111,7 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
     if kind == "matrix":
         return itertools.chain(first, *parts)
     in_turn = itertools.chain.from_iterable(
-        itertools.zip_longest(randoms, *parts, group_runs(seed), nats_runs(seed))
+        itertools.zip_longest(randoms, *parts, group_runs(seed), nats_runs(seed), isolation_runs(seed))
     )
     return itertools.chain(first, filter(None, in_turn))
 
@@ -194,7 +203,9 @@ class Search:
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("kind", choices=("matrix", "random", "damage", "groups", "nats", "all", "repeat"))
+    parser.add_argument(
+        "kind", choices=("matrix", "random", "damage", "groups", "nats", "isolation", "all", "repeat")
+    )
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(
         "--minutes", type=float, default=0, help="stop after this much CPU time; 0 for no limit"

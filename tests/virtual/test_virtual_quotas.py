@@ -23,6 +23,7 @@ from virtual_cluster.calls import (
     send_all,
     subscription,
 )
+from virtual_cluster.bystanders import MODEL
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import STREAM, numbers, read_all, within
 from virtual_cluster.workers import worker_at
@@ -41,16 +42,6 @@ BYTE_QUOTA = {"quotas.client.publish.bytes": "4kB"}
 READ_QUOTA = {"quotas.client.read.bytes": READ_BYTES}
 VALUES = [b"%01000d" % number for number in range(41)]
 # A client that is named in the policy may do everything.
-MODEL = """\
-[request_definition]
-r = sub, obj, act
-[policy_definition]
-p = sub, obj, act
-[policy_effect]
-e = some(where (p.eft == allow))
-[matchers]
-m = r.sub == p.sub && keyMatch(r.obj, p.obj) && keyMatch(r.act, p.act)
-"""
 
 
 class User:

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from liftbridge._log import PARALLEL_SYNCS, SLOW_SYNC_SECONDS, FlushScheduler, SyncThread
+from liftbridge._log import PARALLEL_SYNCS, FlushScheduler, SyncThread
 from liftbridge.net.poller import SocketPoller, current_poller
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.sync_progress import SyncProgress
@@ -49,9 +49,6 @@ FailureCallback = Callable[[Exception], None]
 _Callbacks = dict[tuple[DoneCallback, FailureCallback], None]
 _Requests = dict["LogWriter", _Callbacks]
 _Results = list[int | Exception]
-
-# A sync that takes at least SLOW_SYNC_SECONDS marks the disk as slow for SLOW_DISK_HOLD_SECONDS.
-SLOW_DISK_HOLD_SECONDS = 30.0
 
 
 class GroupCommitFlusher(FlushScheduler):
@@ -81,15 +78,13 @@ class GroupCommitFlusher(FlushScheduler):
             self.progress.record()
         return self.progress.seconds if self._running else 0.0
 
-    def slow_sync(self) -> float:
-        """Return the duration in seconds of a running or recent slow sync, or 0 if the disk is not slow."""
-        now = time.perf_counter()
-        running = now - self._flush_began if self._running else 0.0
-        ended, took = self._slow
-        return max(
-            running if running >= SLOW_SYNC_SECONDS else 0.0,
-            took if now < ended + SLOW_DISK_HOLD_SECONDS else 0.0,
-        )
+    def flush_seconds(self) -> float:
+        """Return the duration of the last flush, or of the running one if that is longer already."""
+        return max(self._flush_seconds, time.perf_counter() - self._flush_began if self._running else 0.0)
+
+    def idle_for(self) -> float:
+        """Return the seconds since the last flush has ended, or 0 while one is running."""
+        return 0.0 if self._running else time.perf_counter() - self._flush_ended
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve requests until cancelled."""

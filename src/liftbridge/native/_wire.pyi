@@ -338,6 +338,7 @@ class PermittedRoutes: ...
 
 class RouteTable:
     has_stream_numbers: bool
+    may_be_stale: bool
     retentions: dict[bytes, int] | None
     version: int
     def __init__(self, copies: NatsRepublishBuffer | None = None) -> None: ...
@@ -374,7 +375,12 @@ class FrameWriter:
 
 class PartReceiver(FrameWriter):
     def __init__(
-        self, table: RouteTable, own_results: FrameWriter, explain: Callable[[bytes, int], tuple[bool, str]]
+        self,
+        table: RouteTable,
+        own_results: FrameWriter,
+        explain: Callable[[bytes, int], tuple[bool, str]],
+        postpone: Callable[[bytes, int], str] | None = None,
+        space: object = None,
     ) -> None: ...
     def receive(self, frame: bytes, results: FrameWriter) -> int: ...
 
@@ -391,6 +397,23 @@ class PartitionIntake:
     def refuse_subject(self, cause: str) -> None: ...
     def on_confirmation(self) -> None: ...
 
+TARGET_DELAY: Final[float]
+
+class LaneShare:
+    cost: Final[int]
+    window: Final[int]
+    is_silent: Final[bool]
+    on_room: Callable[[], object] | None
+    def __init__(self, partitions: int) -> None: ...
+
+class ShareTable:
+    cost: Final[int]
+    max_cost: int
+    def has_room(self, share: LaneShare) -> bool: ...
+    def charge(self, share: LaneShare, cost: int) -> int: ...
+    def record_answer(self, share: LaneShare, cost: int) -> None: ...
+    def adjust(self, seconds: float) -> None: ...
+
 class Part:
     is_finished: Final[bool]
 
@@ -401,11 +424,13 @@ class PublishLane:
     writer: FrameWriter | None
     via_nats: bool
     is_numbered: bool
-    def is_full(self, awaits_commit: bool) -> bool: ...
+    is_preparing: Final[bool]
     def last_unordered_part(self, owner: CallResponses[Any] | None) -> Part | None: ...
     def retry(self, writer: FrameWriter | None, max_cost: int = ...) -> None: ...
     def end_flush(self) -> None: ...
+    def end_preparation(self, failure: tuple[Reason, str] | None = None) -> None: ...
     def rewind(self, cause: str) -> None: ...
+    def refuse_as_readonly(self) -> None: ...
     def fail_queued(self, cause: str) -> None: ...
 
 class LaneTable:
@@ -414,12 +439,7 @@ class LaneTable:
     version: int
     stalled: Final[dict[PublishLane, None]]
     is_watched: bool
-    active_cost: Final[int]
-    parked_cost: Final[int]
-    answered_cost: Final[int]
-    window: int
-    max_window: int
-    waiting_calls: int
+    shares: Final[ShareTable]
     batches_linger: bool
     answered: Final[int]
     resent: Final[int]
@@ -442,13 +462,12 @@ class PublishWaitReason(IntEnum):
     BACKLOG = 1
     WINDOW_FULL = 2
     PARTITION_NOT_READY = 3
-    PARTITION_STALLED = 4
+    METADATA_UNCONFIRMED = 4
     PRODUCER_UNPLACED = 5
     ACK_INBOX_UNCHECKED = 6
     PAYLOAD_LIMIT = 7
     LANE_NOT_EMPTY = 8
     QUOTA_EXCEEDED = 9
-    CALL_INTERRUPTED = 10
 
 class CallResponses(Generic[_Owner]):
     owner: _Owner | None
@@ -459,14 +478,15 @@ class CallResponses(Generic[_Owner]):
     failed: Final[bool]
     lost: Final[bool]
     has_unanswered: Final[bool]
-    interruption: Final[str | None]
+    end_cause: Final[tuple[str, str] | None]
     other: Final[bytes]
     outstanding: Final[int]
     is_settled: Final[bool]
     def has_backlog(self) -> bool: ...
     def take_answers(self) -> bytes: ...
     def end_requests(self, cause: str) -> None: ...
-    def interrupt(self, cause: str) -> None: ...
+    def is_settled_in(self, name: bytes) -> bool: ...
+    def has_failed_in(self, name: bytes) -> bool: ...
     def give_up(self, cause: str) -> None: ...
 
 class PublishCall(InlineRequestHandler, Generic[_Owner]):
@@ -479,6 +499,7 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
     obstacle: Final[PublishWaitReason]
     obstacle_detail: Final[Any]
     blocked: Final[tuple[str, int, str]]
+    metadata_checked: bool
     limit_checked: bool
     inbox_checked: bool
     lane_awaited: bool
@@ -488,7 +509,9 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
         self, subject: bytes, plain_recorders: Sequence[tuple[PlainNatsRoute, int]] = ()
     ) -> None: ...
     def feed(self, frames: Buffer, failure: tuple[Reason, str] | None = None) -> int: ...
-    def restrict(self, permit: Callable[[bytes], bytes | None], permitted: PermittedRoutes) -> None: ...
+    def restrict(
+        self, permit: Callable[[bytes], tuple[Reason, str] | None], permitted: PermittedRoutes
+    ) -> None: ...
     def inherit(self, template: PublishCall[Any]) -> None: ...
     def offer(self, data: bytes) -> bool: ...
     def place_producer(self, next_numbers: list[list[int]]) -> None: ...

@@ -591,7 +591,7 @@ class LeaderWish(_message.Message):
     def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class RegisterBroker(_message.Message):
-    __slots__ = ("broker", "incarnation", "addresses", "zone", "feature_level", "ended", "node_id", "lost", "returns", "machine", "unfit")
+    __slots__ = ("broker", "incarnation", "addresses", "zone", "feature_level", "ended", "node_id", "lost", "returns", "machine", "unfit", "impairment")
     BROKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
@@ -603,6 +603,7 @@ class RegisterBroker(_message.Message):
     RETURNS_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
     UNFIT_FIELD_NUMBER: _ClassVar[int]
+    IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
     broker: str
     incarnation: bytes
     addresses: _containers.RepeatedScalarFieldContainer[str]
@@ -614,7 +615,8 @@ class RegisterBroker(_message.Message):
     returns: bool
     machine: str
     unfit: bool
-    def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., node_id: _Optional[int] = ..., lost: _Optional[_Iterable[_Union[ReplicaId, _Mapping]]] = ..., returns: bool = ..., machine: _Optional[str] = ..., unfit: bool = ...) -> None: ...
+    impairment: int
+    def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., node_id: _Optional[int] = ..., lost: _Optional[_Iterable[_Union[ReplicaId, _Mapping]]] = ..., returns: bool = ..., machine: _Optional[str] = ..., unfit: bool = ..., impairment: _Optional[int] = ...) -> None: ...
 
 class FenceBroker(_message.Message):
     __slots__ = ("broker", "broker_epoch", "wishes")
@@ -705,7 +707,7 @@ class UpgradeReport(_message.Message):
     def __init__(self, held: bool = ..., format_version: _Optional[int] = ..., remaining_seconds: _Optional[float] = ..., error: _Optional[str] = ...) -> None: ...
 
 class BrokerRecord(_message.Message):
-    __slots__ = ("broker", "incarnation", "broker_epoch", "addresses", "zone", "feature_level", "ended", "state", "node_id", "drained", "removing", "machine", "unfit")
+    __slots__ = ("broker", "incarnation", "broker_epoch", "addresses", "zone", "feature_level", "ended", "state", "node_id", "drained", "removing", "machine", "unfit", "impairment")
     BROKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -719,6 +721,7 @@ class BrokerRecord(_message.Message):
     REMOVING_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
     UNFIT_FIELD_NUMBER: _ClassVar[int]
+    IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
     broker: str
     incarnation: bytes
     broker_epoch: int
@@ -732,7 +735,8 @@ class BrokerRecord(_message.Message):
     removing: bool
     machine: str
     unfit: bool
-    def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ..., machine: _Optional[str] = ..., unfit: bool = ...) -> None: ...
+    impairment: int
+    def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ..., machine: _Optional[str] = ..., unfit: bool = ..., impairment: _Optional[int] = ...) -> None: ...
 
 class PartitionState(_message.Message):
     __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids", "given_up", "erased_keys", "deletions", "gaps")
@@ -1302,6 +1306,18 @@ class ServerRun(_message.Message):
     older: bool
     proof: bytes
     def __init__(self, incarnation: _Optional[bytes] = ..., asker: _Optional[bytes] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., age_ms: _Optional[int] = ..., since_ns: _Optional[int] = ..., older: bool = ..., proof: _Optional[bytes] = ...) -> None: ...
+
+class ServerCondition(_message.Message):
+    __slots__ = ("has_disk", "has_nats", "sync", "round_trip")
+    HAS_DISK_FIELD_NUMBER: _ClassVar[int]
+    HAS_NATS_FIELD_NUMBER: _ClassVar[int]
+    SYNC_FIELD_NUMBER: _ClassVar[int]
+    ROUND_TRIP_FIELD_NUMBER: _ClassVar[int]
+    has_disk: bool
+    has_nats: bool
+    sync: float
+    round_trip: float
+    def __init__(self, has_disk: bool = ..., has_nats: bool = ..., sync: _Optional[float] = ..., round_trip: _Optional[float] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("broker", "broker_epoch", "leaving", "positions", "yielding", "stalled")

@@ -148,7 +148,7 @@ async def test_client_cannot_publish_to_internal_subjects(tmp_path):
     everything = MODEL.replace("r.sub == p.sub && r.obj == p.obj && r.act == p.act", "r.sub == p.sub")
     guard = authorizer(tmp_path, "p, joe, x, x", model=everything, namespace="ns")
     for stream in ("__cursors", "__activity"):
-        assert b"not authorized" in guard.permit(call("/proto.API/PublishAsync"))(stream.encode())
+        assert "not authorized" in guard.permit(call("/proto.API/PublishAsync"))(stream.encode())[1]
     for subject, allowed in (("ns.cursors", False), ("ns", False), ("ns2.cursors", True)):
         request = api_pb2.PublishToSubjectRequest(subject=subject)
         try:
@@ -242,7 +242,7 @@ async def test_client_without_name_is_denied_wildcard_rights(tmp_path):
     nobody = CallContext("/proto.API/DeleteStream", "ipv4:10.0.0.1:1")
     with pytest.raises(RpcFailedError, match="not authorized"):
         guard.admit(nobody, request, lambda status: None)
-    assert b"not authorized" in guard.permit(nobody)(b"s")
+    assert guard.permit(nobody)(b"s")[0] == "UNAUTHENTICATED"
 
 
 def test_certificate_with_two_common_names_identifies_no_client():

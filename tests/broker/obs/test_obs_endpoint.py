@@ -227,32 +227,34 @@ def test_connection_serves_several_requests(shared):
     connection.close()
 
 
-def test_server_without_nats_is_not_ready_with_a_reason(tmp_path):
+def problems(server):
+    status, _, body = ask(server, "/readyz")
+    assert status == 200, "no other server could do better, and readers can still be served"
+    return json.loads(body)["problems"]
+
+
+def test_only_server_without_nats_stays_ready_and_reports_it(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {"http.listen": "127.0.0.1:0", "nats.servers": nats.url}
         with Server(tmp_path / "server", config, embedded=False) as server:
             assert ask(server, "/readyz")[0] == 200
             nats.stop()
-            until(lambda: ask(server, "/readyz")[0] == 503)
-            reasons = json.loads(ask(server, "/readyz")[2])["reasons"]
-            assert any("connection to NATS is down" in reason for reason in reasons)
-            assert ask(server, "/healthz")[0] == 200
-            assert metrics(server)["liftbridge_ready{}"] == 0
+            until(lambda: any("connection to NATS is down" in each for each in problems(server)))
+            assert metrics(server)["liftbridge_ready{}"] == 1
             nats.start()
-            until(lambda: ask(server, "/readyz")[0] == 200)
+            until(lambda: not problems(server))
 
 
 @pytest.mark.slow
-def test_server_with_a_silent_nats_is_not_ready_with_a_reason(tmp_path):
+def test_only_server_with_a_silent_nats_reports_it(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {"http.listen": "127.0.0.1:0", "nats.servers": nats.url}
         with Server(tmp_path / "server", config, embedded=False) as server:
             freeze(nats.process.pid)
-            until(lambda: ask(server, "/readyz")[0] == 503)
-            reasons = json.loads(ask(server, "/readyz")[2])["reasons"]
+            reasons = until(lambda: problems(server))
             assert all("does not answer on the" in reason for reason in reasons), reasons
             os.kill(nats.process.pid, signal.SIGCONT)
-            until(lambda: ask(server, "/readyz")[0] == 200)
+            until(lambda: not problems(server))
 
 
 def test_server_waiting_for_nats_is_alive_with_a_reason(tmp_path):

@@ -20,6 +20,9 @@ For the search:
     workload.py      its clients and checks, with probes.py, side_streams.py and truncations.py
     line_counts.py   which lines of the server it executes
 
+For the search of slow and full servers:
+    bystanders.py    producers that do not depend on such a server, and their checks
+
 For the search of consumer groups:
     group_members.py the programs of members
     group_stream.py  their stream, its producer and its changes

@@ -1,4 +1,4 @@
-"""The calls of stub clients. Each goes to a random server, whatever its health.
+"""The calls of stub clients. Each goes to a random server, whatever its health, unless one is named.
 
 Invariant: a call stays open for as long as its server answers pings, so a missing response is noticed.
 """
@@ -22,7 +22,7 @@ from virtual_cluster.world import world
 
 def _is_unavailable(error: BaseException) -> bool:
     if isinstance(error, CallEndedError):
-        return error.code is StatusCode.UNAVAILABLE
+        return error.code in (StatusCode.UNAVAILABLE, StatusCode.UNAUTHENTICATED)
     # h2 refuses to send after the server has closed the call or the connection.
     return isinstance(
         error, ConnectionError | trio.TooSlowError | trio.BrokenResourceError | h2.exceptions.ProtocolError
@@ -30,14 +30,16 @@ def _is_unavailable(error: BaseException) -> bool:
 
 
 @asynccontextmanager
-async def open_balanced_call(cluster: Cluster, method: str = "PublishBatches") -> AsyncIterator[RawCall]:
-    server = world.choices.choice(cluster.names)
+async def open_balanced_call(
+    cluster: Cluster, method: str = "PublishBatches", *, server: str | None = None, token: str | None = None
+) -> AsyncIterator[RawCall]:
+    server = server or world.choices.choice(cluster.names)
     try:
         with trio.fail_after(KEEPALIVE_SECONDS):
             socket = await world.network.connect(PORTS[server])
         async with as_stream(socket) as stream, trio.open_nursery() as tasks:
             call = RawCall(stream, METHODS[method])
-            call.begin(server, {})
+            call.begin(server, {"authorization": f"Bearer {token}"} if token else {})
             tasks.start_soon(call.keep_alive, KEEPALIVE_SECONDS)
             yield call
             tasks.cancel_scope.cancel()

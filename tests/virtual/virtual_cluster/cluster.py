@@ -57,6 +57,7 @@ class Cluster:
 
     Attributes:
         tasks: a nursery for background tasks, which are cancelled when the scenario ends.
+        token: the token of `client`, if the servers need one.
         kills: how often each server was killed.
         nats: the name of the cluster's first NATS server in the network.
         nats_cluster: all its NATS servers. Call its `grow` before `form` to have three.
@@ -68,6 +69,7 @@ class Cluster:
         self._prefix = prefix
         self.network = world.network
         self.names: tuple[str, ...] = ()
+        self.token: str | None = None
         self.kills: Counter[str] = Counter()
         self.machines: dict[str, Machine] = {}
         self.disks: dict[str, Disk] = {}
@@ -111,7 +113,7 @@ class Cluster:
 
     def client(self, *names: str, **options: float) -> AbstractAsyncContextManager[Client]:
         """Connect a client that starts from these servers, or from all."""
-        return connect(*self.addresses(*names), options=Options(**options))
+        return connect(*self.addresses(*names), token=self.token, options=Options(**options))
 
     def addresses(self, *names: str) -> list[str]:
         return [f"{HOST}:{PORTS[name]}" for name in names or self.names]

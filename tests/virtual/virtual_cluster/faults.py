@@ -5,7 +5,6 @@ Invariant: `outage` is the limit for a cluster of at least three servers that ha
 
 from __future__ import annotations
 
-import math
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -158,9 +157,7 @@ def _repair_disk(cluster: Cluster, name: str) -> None:
 
 
 def _slow(seconds: float, outage: float) -> Fault:
-    return Fault(
-        lambda cluster, name: cluster.disks[name].slow_down(seconds), _repair_disk, outage, harmless=True
-    )
+    return Fault(lambda cluster, name: cluster.disks[name].slow_down(seconds), _repair_disk, outage)
 
 
 def _hang(only: str | None = None) -> Fault:
@@ -191,6 +188,10 @@ def _cut_incoming(cluster: Cluster, name: str) -> None:
 
 def _cut_one_link(cluster: Cluster, name: str) -> None:
     cluster.network.cut(name, world.choices.choice(cluster.others(name)))
+
+
+def _delay_links(seconds: float) -> Action:
+    return lambda cluster, name: cluster.network.delay(name, cluster.others(name), seconds)
 
 
 def _forget_servers(cluster: Cluster, name: str) -> None:
@@ -254,7 +255,7 @@ DAMAGE_FAULTS = {
 }
 DISK_FAULTS = {
     "slow-syncs": _slow(0.2, FAILOVER_SECONDS),
-    "very-slow-syncs": _slow(2.5, math.inf),  # a flush with a new segment outlasts the timeouts of clients
+    "very-slow-syncs": _slow(2.5, LAG_SECONDS),
     "syncs-hang": _hang(),
     "log-syncs-hang": _hang(LOGS),
     "journal-syncs-hang": _hang(JOURNAL),
@@ -271,6 +272,7 @@ NETWORK_FAULTS = {
     "cut-outgoing": Fault(_cut_outgoing, _heal, unready=True),
     "cut-incoming": Fault(_cut_incoming, _heal, unready=True),
     "cut-one-link": Fault(_cut_one_link, _heal, LAG_SECONDS),
+    "slow-links": Fault(_delay_links(0.3), _delay_links(0)),
     "links-forgotten": Fault(_forget_servers, _nothing),
 }
 OTHER_FAULTS = {

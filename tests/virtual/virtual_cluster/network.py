@@ -17,6 +17,7 @@ import itertools
 import select
 import socket
 from collections.abc import Callable
+from collections import deque
 from contextlib import suppress
 from functools import partial
 
@@ -54,6 +55,7 @@ class _Direction:
         self.route, self.read, self.write, self.opener = route, read, write, opener
         self.label = f"{route[0]}>{route[1]} #{port}".encode()
         self.unwritten = b""
+        self.delayed: deque[tuple[float, bytes]] = deque()  # with their arrival times; empty data is the end
         self.ended = self.forgotten = False
 
 
@@ -71,6 +73,7 @@ class Network:
         self._cuts: set[Route] = set()
         self._refused: set[Route] = set()
         self._latency = 0.0
+        self._delays: dict[Route, float] = {}
         self._held: list[tuple[Route, Callable[[], None]]] = []
         self._directions: dict[int, _Direction] = {}  # by the descriptor that they read
         self._senders = select.epoll()
@@ -104,6 +107,11 @@ class Network:
         """Delay all data by up to this long, until the next call."""
         world.log(f"the network takes {seconds:g} s")
         self._latency = seconds
+
+    def delay(self, one: str, others: list[str], seconds: float) -> None:
+        """Delay all data between `one` and `others` by this long in each direction, until the next call."""
+        world.log(f"the links between {one} and {', '.join(others)} take {seconds:g} s")
+        self._delays |= {pair: seconds for other in others for pair in ((one, other), (other, one))}
 
     def heal(self, one: str | None = None, *others: str) -> None:
         """End all cuts and refusals, or those of `one`, or those between `one` and `others`."""
@@ -186,7 +194,40 @@ class Network:
         """Send on its way what the processes have written. Call this before time passes."""
         for descriptor, _ in self._senders.poll(0):
             direction = self._directions[descriptor]
-            self._travel(direction.route, partial(self._deliver, direction))
+            if self._delays.get(direction.route) or direction.delayed:
+                self._take_delayed(direction)
+            else:
+                self._travel(direction.route, partial(self._deliver, direction))
+
+    def _take_delayed(self, direction: _Direction) -> None:
+        """Read the data at once, so that later data does not arrive together with it."""
+        data = b""
+        with suppress(OSError):
+            if data := direction.read.recv(BUFFER_BYTES):
+                self._senders.modify(direction.read, _READABLE_ONCE)
+        delay = self._delays[direction.route]
+        direction.delayed.append((world.now() + delay, data))
+        if len(direction.delayed) == 1:
+            self._travel(direction.route, partial(self._deliver_delayed, direction), delay)
+
+    def _deliver_delayed(self, direction: _Direction) -> None:
+        delayed = direction.delayed
+        if direction.ended or direction.forgotten:
+            return
+        due, data = delayed.popleft()
+        try:
+            if not data:
+                raise ConnectionResetError
+            if rest := data[direction.write.send(data) :]:
+                delayed.appendleft((due, rest))
+        except BlockingIOError:
+            delayed.appendleft((world.now() + FULL_BUFFER_RETRY, data))
+        except OSError:
+            self._end(direction)
+            return
+        if delayed:
+            delay = max(delayed[0][0] - world.now(), 0)
+            self._travel(direction.route, partial(self._deliver_delayed, direction), delay)
 
     def _travel(self, route: Route, arrive: Callable[[], None], delay: float = 0) -> None:
         def arrive_unless_cut() -> None:

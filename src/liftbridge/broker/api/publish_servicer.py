@@ -35,6 +35,7 @@ from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.publishing.supervisor import failure_of
 from liftbridge.broker.quotas.publishing import PublishThrottle
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
@@ -182,7 +183,7 @@ class PublishServicer(api_grpc.APIServicer):
                 with self._until_stop():
                     await trio.lowlevel.checkpoint()
                     failure = await wait()
-        call.limit_checked = False
+        call.limit_checked = call.metadata_checked = False
 
     @contextmanager
     def _until_stop(self) -> Iterator[None]:
@@ -349,7 +350,7 @@ class PublishServicer(api_grpc.APIServicer):
         message: api_pb2.PublishRequest | api_pb2.AppendRequest,
         request: RpcRequest,
         cleanup: ExitStack,
-    ) -> None:
+    ) -> tuple[Reason, str] | None:
         context = request.context
         if call.obstacle is PublishWaitReason.QUOTA_EXCEEDED:
             assert self._quotas.publishing is not None and call.meter is not None
@@ -367,8 +368,11 @@ class PublishServicer(api_grpc.APIServicer):
                     raise rpc_error(Reason.UNKNOWN, str(error)) from error
                 cleanup.callback(connection.unsubscribe, sid)
             call.inbox_checked = True
+        elif call.obstacle is PublishWaitReason.METADATA_UNCONFIRMED:
+            return await self._wait_for_obstacle(call, request)
         else:
             await self._obstacles.wait(call, request.outlet.connection)
+        return None
 
     def _failure(self, call: PublishCall[Any], answer: bytes, stream: str) -> RpcFailedError:
         """Convert an error response of the pipeline to the status of a unary call.
@@ -381,6 +385,8 @@ class PublishServicer(api_grpc.APIServicer):
         text = error.message
         # An error without a specific reason has the name of its code, which differs in a unary call.
         reason = Reason.__members__.get(error.reasonCode, status)
+        if reason is Reason.UNAUTHENTICATED:
+            return rpc_error(reason, text)
         if reason is reason.code:
             reason = status
         if reason is Reason.KEY_CONFLICT:
@@ -443,19 +449,21 @@ class PublishServicer(api_grpc.APIServicer):
                 Reason.UNAVAILABLE,
                 "the server is shutting down; every acknowledged message is stored",
             )
-        if responses.interruption is not None:
-            advice = "open a new call, and resend in order what is not acked"
-            raise rpc_error(Reason.UNAVAILABLE, f"{responses.interruption}; {advice}")
+        if responses.end_cause is not None and (wakeups.reading.cancelled_caught or responses.has_unanswered):
+            reason, cause = responses.end_cause
+            request.rest_not_run = not responses.has_unanswered
+            status = Reason.UNAUTHENTICATED if reason == Reason.UNAUTHENTICATED else Reason.UNAVAILABLE
+            raise rpc_error(status, f"{cause}; open a new call, and resend in order what is not acked")
 
     async def _finish_responses(self, call: TaskCall) -> None:
         """Wait for the results of a call that takes no more requests, for as long as they are of use."""
         responses = call.responses
-        responses.end_requests(responses.interruption or SHUTTING_DOWN)
+        responses.end_requests(_end_cause(call) or SHUTTING_DOWN)
         with suppress(_ServerStoppingError), self._until_stop():
             await wait_until(call, lambda: responses.is_settled or responses.has_unanswered)
         with trio.move_on_after(LAST_ACKS_TIMEOUT):
             await wait_until(call, lambda: responses.is_settled)
-        responses.give_up(responses.interruption or "the server stopped before the ack came")
+        responses.give_up(_end_cause(call) or "the server stopped before the ack came")
 
     async def _take_requests(
         self,
@@ -490,12 +498,13 @@ class PublishServicer(api_grpc.APIServicer):
             await pace.take(call.meter.due, call.blocked[2])
             call.meter.mark_paid()
             return None
+        return await self._wait_for_obstacle(call, request)
+
+    async def _wait_for_obstacle(self, call: TaskCall, request: RpcRequest) -> tuple[Reason, str] | None:
         try:
             await self._obstacles.wait(call, request.outlet.connection)
         except MetadataError as error:
-            if call.obstacle is PublishWaitReason.PRODUCER_UNPLACED:
-                call.responses.interrupt(error.text)
-            return (Reason.INTERNAL if error.reason is error.code else error.reason), error.text
+            return failure_of(error)
         return None
 
 
@@ -513,6 +522,10 @@ async def _send_answers(
             call.responses.outlet = request.outlet
             await wakeups.answers.wait()
             call.responses.outlet = None
+
+
+def _end_cause(call: TaskCall) -> str:
+    return "" if call.responses.end_cause is None else call.responses.end_cause[1]
 
 
 def _missing_ack_reason(call: PublishCall[Any]) -> str:

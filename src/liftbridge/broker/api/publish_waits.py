@@ -5,22 +5,30 @@ Tests: tests/system/server/test_server_publish.py, tests/virtual/test_virtual_fo
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from contextlib import suppress
+from typing import TypeAlias
 
 import trio
 
+from liftbridge.broker.cluster.fitness import FitnessService
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.service import PublishService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.native._wire import Part, PublishCall, PublishWaitReason
+from liftbridge.net.poller import recheck_deadlines
+from liftbridge.protocol.error_texts import with_advice
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
-# These waits are rare, and poll so that the usual case needs no events.
+# This wait is rare, and polls so that the usual case needs no events.
 PART_POLL_INTERVAL = 0.002
-LANE_POLL_INTERVAL = 0.05
+# A call that has to end goes on while it gets acks at least this often, but for `MAX_ENDING_SECONDS` at most.
+ENDING_SECONDS = 0.5
+MAX_ENDING_SECONDS = 5.0
 
 
 class CallWakeups:
@@ -36,13 +44,22 @@ class CallWakeups:
         self.answers = AutoResetEvent()
         self.progress = AutoResetEvent()
         self.reading = trio.CancelScope()
+        self._latest_end = math.inf
 
     def answered(self) -> None:
         self.answers.set()
         self.progress.set()
 
-    def interrupted(self) -> None:
-        self.reading.cancel()
+    def end_soon(self) -> None:
+        """Stop reading requests soon. This is called again for each later ack, which postpones the end.
+
+        A call that ended at once would end again with the first request that its client resends, and so one
+        failing partition would stop all others.
+        """
+        now = trio.current_time()
+        self._latest_end = min(self._latest_end, now + MAX_ENDING_SECONDS)
+        self.reading.deadline = min(self._latest_end, now + ENDING_SECONDS)
+        recheck_deadlines()
 
 
 TaskCall: TypeAlias = "PublishCall[CallWakeups]"
@@ -71,6 +88,8 @@ class ObstacleWaiter:
     def __init__(self, services: ServiceRegistry) -> None:
         self._partitions = services[PartitionService]
         self._publishing = services[PublishService]
+        self._controller = services[ClusterService].controller
+        self._fitness = services[FitnessService]
 
     async def wait(self, call: TaskCall, connection: object) -> None:
         """Wait until the blocked request can be submitted again. Raises MetadataError if it has to fail."""
@@ -80,14 +99,14 @@ class ObstacleWaiter:
             case PublishWaitReason.BACKLOG:
                 await wait_until(call, lambda: not responses.has_backlog())
             case PublishWaitReason.WINDOW_FULL:
-                call.credit = await self._publishing.window.wait_for_credit(connection, detail)
+                await self._wait_for_share(call, connection)
             case PublishWaitReason.PARTITION_NOT_READY:
                 await self._partitions.pausing.ready(*call.blocked[:2])
-            case PublishWaitReason.PARTITION_STALLED:
-                await self._wait_for_lane(call, connection)
+            case PublishWaitReason.METADATA_UNCONFIRMED:
+                await self._catch_up()
+                call.metadata_checked = True
             case PublishWaitReason.PRODUCER_UNPLACED:
-                await wait_until(call, lambda: responses.is_settled)
-                call.place_producer(await self._publishing.producers.next_numbers(*detail))
+                await self._place_producer(call)
             case PublishWaitReason.PAYLOAD_LIMIT:
                 await self._partitions.publisher.connection.payload_limit.refresh()
                 call.limit_checked = True
@@ -95,13 +114,29 @@ class ObstacleWaiter:
                 await wait_finished(detail)
                 call.lane_awaited = True
 
-    async def _wait_for_lane(self, call: PublishCall[Any], connection: object) -> None:
-        lane, awaits_commit = call.obstacle_detail
-        with trio.move_on_after(self._publishing.timeout):
-            while lane.is_full(awaits_commit):  # noqa: ASYNC110
-                await trio.sleep(LANE_POLL_INTERVAL)
-            # Take turns, because all calls that have waited for this leader continue now.
-            await self._publishing.window.wait_for_credit(connection, 1)
-            return
-        cause = self._publishing.supervisor.explain_timeout(lane)
-        raise MetadataError(Reason.PUBLISH_AGAIN, f"{cause}; publish again")
+    async def _wait_for_share(self, call: TaskCall, connection: object) -> None:
+        lane, share, cost = call.obstacle_detail
+        while True:
+            with trio.move_on_after(self._publishing.timeout):
+                call.credit = await self._publishing.admission.wait_for_credit(share, connection, cost)
+                return
+            if share.is_silent:
+                raise _publish_again(self._publishing.supervisor.explain_timeout(lane))
+
+    async def _catch_up(self) -> None:
+        if self._fitness.cut_off is None:
+            with suppress(MetadataError):
+                return await self._controller.refresh_shared()
+        raise _publish_again("this server cannot confirm that its metadata is current")
+
+    async def _place_producer(self, call: TaskCall) -> None:
+        responses = call.responses
+        name = call.blocked[0].encode()
+        await wait_until(call, lambda: responses.is_settled_in(name))
+        if responses.has_failed_in(name):  # a later message could overtake it in a new partition
+            raise _publish_again("an earlier message has failed")
+        call.place_producer(await self._publishing.producers.next_numbers(*call.obstacle_detail))
+
+
+def _publish_again(cause: str) -> MetadataError:
+    return MetadataError(Reason.PUBLISH_AGAIN, with_advice(Reason.PUBLISH_AGAIN, cause))

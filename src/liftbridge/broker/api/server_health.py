@@ -21,7 +21,6 @@ from liftbridge.broker.api.stream_description import add_partition
 from liftbridge.broker.api.stream_settings import settings_in_effect
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, metadata_problem
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
@@ -79,7 +78,6 @@ class ClusterHealthCollector:
         self._state = services[ClusterService].controller.state
         self._requests = services[ClusterService].cluster.requests
         self._confirmer = services[PartitionService].confirmer
-        self._flusher = services[StorageService].flusher
         self._streams = services[PartitionService].streams
         self._scrubber = services[PartitionService].scrubber
         self._requests.serve(HEALTH, self._own_health)
@@ -100,13 +98,6 @@ class ClusterHealthCollector:
             health.problems.add(**asdict(each), broker=self._broker)
         if kept := self._streams.remover.problem():
             health.problems.add(**asdict(kept), broker=self._broker, stores=True, reads=True)
-        if slow := self._flusher.slow_sync():
-            health.problems.add(
-                cause="disk_slow",
-                reason=f"its disk is slow: a sync takes {slow:.0f} seconds",
-                advice="check the disk, and what else uses it",
-                broker=self._broker,
-            )
         found = []
         async for partition in in_slices(self._streams):
             problem = partition.worst_problem

@@ -317,19 +317,21 @@ class RpcAuthorizer:
         self.audit.denied(client, action, resource, peer)
         raise RpcFailedError(_refused(action, resource))
 
-    def permit(self, context: CallContext) -> Callable[[bytes], bytes | None]:
+    def permit(self, context: CallContext) -> Callable[[bytes], tuple[Reason, str] | None]:
         """Return the permission check that a `PublishCall` runs once per stream, rather than per message."""
         peer = context.peer
 
-        def ask(name: bytes) -> bytes | None:
+        def ask(name: bytes) -> tuple[Reason, str] | None:
             client = self.client_of(context)
             resource = name.decode()
-            if client and self._allows(client, _MAY_PUBLISH, resource):
+            if not client:  # it had a name when the call was admitted
+                self.audit.denied(client, PUBLISH, resource, peer, WRONG)
+                return Reason.UNAUTHENTICATED, WRONG
+            if self._allows(client, _MAY_PUBLISH, resource):
                 self.audit.allowed(client, PUBLISH, resource, peer)
                 return None
             self.audit.denied(client, PUBLISH, resource, peer)
-            text: str = _refused(PUBLISH, resource).status_message
-            return text.encode()
+            return Reason.PERMISSION_DENIED, _refused(PUBLISH, resource).status_message
 
         return ask
 

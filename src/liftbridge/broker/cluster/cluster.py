@@ -150,6 +150,12 @@ class ClusterMember:
         return self._sessions
 
     @property
+    def registration(self) -> BrokerRegistrationTask:
+        """The registration of this process, available while `run` is active."""
+        assert self._registration is not None, "run() has not been called"
+        return self._registration
+
+    @property
     def is_running(self) -> bool:
         """Whether `run` is active."""
         return self._sessions is not None

@@ -3,9 +3,10 @@
 The failover from a dead server does not pass through here. It begins when its session expires
 (`sessions.py`).
 
-A server that cannot store messages withdraws from the partitions that it leads, and rejoins their ISRs as a
-follower. This is not a planned transfer, in which the successor would join the old leader's NATS queue group:
-NATS may not have noticed that the old leader is gone, and would give it a share of the messages.
+An impaired server (`verdicts.py`) passes on the role of the controller, and states its impairment in its
+registration, which moves all its leaderships and takes it out of the ISRs. This is not a planned transfer.
+That would wait for the slow disk, and the successor would join the old leader's NATS queue group: NATS may
+not have noticed that the old leader is gone, and would give it a share of the messages.
 
 A stuck server cannot rely on its journal. It passes on the role of the controller and stops sending
 heartbeats, so that the controller fences it like a dead server.
@@ -14,42 +15,47 @@ A controller needs links to only a majority, but fences all servers that it cann
 the one whose loss replication tolerates, it passes its role to a voter that reaches more servers.
 
 Invariants:
-- Work moves only to servers that have just proven that they are fit, so nothing moves if all share the
+- Work moves only after another server has just proven that it is fit, so nothing moves if all share the
   failure. The exception is a failed journal, because this server learns nothing until that is reopened.
-- A problem must last for `GRACE_POLLS`, which is longer than a reconnect to NATS.
 - A server that has given up its work declines leaderships until it is fit again. The controller then waits
   some minutes before it moves them back (`core/metadata/controller_decisions.py`).
 
-Tests: tests/virtual/test_virtual_disk_faults.py, tests/virtual/test_virtual_broken_links.py,
-tests/system/clustering/test_storage_failover.py.
+Tests: tests/virtual/test_virtual_impairments.py, tests/virtual/test_virtual_disk_faults.py,
+tests/virtual/test_virtual_broken_links.py, tests/system/clustering/test_storage_failover.py.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Collection
+from dataclasses import asdict
 
 import trio
 
 from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster.session_state import SessionEvent
+from liftbridge.broker.cluster.verdicts import GRACE_POLLS, Condition, judge
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, TEXT, Codec, NoResponse, PeerRequest
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
-from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
+from liftbridge.core.metadata.broker_operations import Impairment, WithdrawReplicasOperation
+from liftbridge.core.metadata.features import IMPAIRMENTS_LEVEL
 from liftbridge.core.metadata.handovers import successors
+from liftbridge.proto.internal_pb2 import ServerCondition
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # Version 0.4.0 answers this request with the state of its disk alone, and earlier versions do not answer.
 PROVE_FITNESS = PeerRequest("storage.problem", NOTHING, TEXT)
 PROOF_TIMEOUT = 1.0
+# Versions up to 0.7.0 decline this request.
+CONDITION = PeerRequest("server.condition", NOTHING, ServerCondition)
+CONDITION_TIMEOUT = 2.0
 # How many servers of the cluster have no link to the one that is asked. Versions up to 0.4.0 do not answer.
 COUNT_UNLINKED = PeerRequest("server.unlinked", NOTHING, Codec[int](lambda count: b"%d" % count, int))
-# How many polls a problem must last before work moves, and be over before this server takes that of others.
-GRACE_POLLS = 5
 MAX_LEADER_CHANGES = 256
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -64,9 +70,10 @@ class FailoverService(BaseServerService):
         self._cluster = services[ClusterService].cluster
         self._controller = services[ClusterService].controller
         self._proof = CoalescedCall(self._fitness.prove)
-        self._unfit_polls = 0
-        self._fit_polls = GRACE_POLLS + 1
+        self._stuck_polls = 0
+        self._fit_polls = GRACE_POLLS + 1  # since it was last stuck or unable to store messages
         self._cluster.requests.serve(PROVE_FITNESS, self._prove_fitness)
+        self._cluster.requests.serve(CONDITION, self._answer_condition)
         self._cluster.requests.serve(COUNT_UNLINKED, self._count_unlinked)
 
     async def start(self) -> None:
@@ -80,6 +87,10 @@ class FailoverService(BaseServerService):
             return "it has a problem, or had one a moment ago"
         return await self._proof.ask()
 
+    async def _answer_condition(self, _: None) -> ServerCondition:
+        own = self._fitness.reference_condition()
+        return ServerCondition(**asdict(own) | {"sync": -1 if own.sync is None else own.sync})
+
     async def _run(self) -> None:
         while True:
             if self._cluster.is_running:
@@ -88,58 +99,85 @@ class FailoverService(BaseServerService):
 
     async def _check(self) -> None:
         sessions = self._cluster.sessions
-        consensus = self._controller.consensus
-        stuck = self._fitness.stuck
-        if stuck is None:
-            sessions.transition(SessionEvent.RESUME_HEARTBEATS)
-        problem = stuck or next(iter(self._fitness.cannot_store), None)
-        if problem is None:
-            self._unfit_polls = 0
-            self._fit_polls = self._fit_polls + 1
-            if self._fit_polls > GRACE_POLLS:
-                sessions.transition(SessionEvent.ACCEPT_LEADERSHIPS)
-            return
-        self._unfit_polls = self._unfit_polls + 1
-        self._fit_polls = 0
-        if not sessions.state.is_fit or self._fitness.cut_off is not None:
+        fitness = self._fitness
+        stuck = fitness.stuck
+        self._stuck_polls = self._stuck_polls + 1 if stuck else 0
+        self._fit_polls = 0 if stuck or fitness.cannot_store else self._fit_polls + 1
+        if not self._fit_polls and (not sessions.state.is_fit or fitness.cut_off is not None):
             # Publishers should get an error and try another server, rather than wait for this one's NATS.
             self._services[ConnectionService].publishes.close_if_silent()
-        if self._controller.failure:
-            if not consensus.alone:
-                self._stop_heartbeats(problem)
-        elif self._unfit_polls < GRACE_POLLS:
-            return
-        elif stuck is not None:
-            if sessions.state.sends_heartbeats or consensus.core.is_leader:
-                await self._give_up_session(problem)
-        elif sessions.state.is_fit or self._can_withdraw():
-            await self._withdraw_from_partitions(problem)
+        if stuck is None:
+            sessions.transition(SessionEvent.RESUME_HEARTBEATS)
+            await self._check_impairment()
+        elif self._controller.failure:
+            if not self._controller.consensus.alone:
+                self._stop_heartbeats(stuck)
+        elif self._stuck_polls >= GRACE_POLLS and (
+            sessions.state.sends_heartbeats or self._controller.consensus.core.is_leader
+        ):
+            await self._give_up_session(stuck)
 
-    async def _give_up_session(self, problem: ServerProblem) -> None:
-        if fit := await self._fit_others():
-            self._stop_heartbeats(problem)
-            brokers = self._controller.state.brokers
-            await self._controller.consensus.transfer_leadership([brokers[each].node_id for each in fit])
+    # -- impairments
 
-    def _stop_heartbeats(self, problem: ServerProblem) -> None:
-        sessions = self._cluster.sessions
-        if sessions.state.sends_heartbeats:
-            logger.warning("leaving the work of this server to the others: %s", problem.reason)
-        sessions.transition(SessionEvent.STOP_HEARTBEATS)
+    async def _check_impairment(self) -> None:
+        verdict = self._fitness.verdict
+        due = verdict.observe(await self._judge())
+        if due is not verdict.impairment and (not due or await self._fit_others()):
+            verdict.accept(due)
+            self._log_verdict()
+        cluster = self._cluster
+        impairment = verdict.impairment
+        if impairment:
+            cluster.sessions.transition(SessionEvent.DECLINE_LEADERSHIPS)
+        elif self._fit_polls > GRACE_POLLS:
+            cluster.sessions.transition(SessionEvent.ACCEPT_LEADERSHIPS)
+        if impairment > Impairment.NO_NATS and self._controller.consensus.core.is_leader:
+            await self._pass_on_controller(await self._fit_others())
+        cluster.registration.set_impairment(impairment)
+        cluster.lease.set_suspended(is_suspended=cluster.registration.is_stepping_aside())
+        if impairment and not self._controller.state.in_effect(IMPAIRMENTS_LEVEL):
+            await self._withdraw_as_leader()
 
-    def _can_withdraw(self) -> bool:
-        """Whether this server leads a partition that has another in-sync replica."""
-        return bool(successors(self._controller.state, self._controller.broker, lambda _: True, paused=False))
+    async def _judge(self) -> Impairment:
+        """Compare this server with the others, which are asked only if it may be impaired."""
+        fitness = self._fitness
+        others: list[Condition] = []
+        round_trips = [math.inf]
 
-    async def _withdraw_from_partitions(self, problem: ServerProblem) -> None:
-        fit = await self._fit_others()
-        if fit:
-            self._cluster.sessions.transition(SessionEvent.DECLINE_LEADERSHIPS)
+        async def ask(broker: str) -> None:
+            began = trio.current_time()
+            answer = await self._cluster.requests.ask(broker, CONDITION, None, CONDITION_TIMEOUT)
+            if not isinstance(answer, NoResponse):
+                sync = answer.sync if answer.sync >= 0 else None
+                others.append(Condition(answer.has_disk, answer.has_nats, sync, answer.round_trip))
+                round_trips.append(trio.current_time() - began)
+            elif answer.declined and not fitness.own_condition().can_store:
+                others.append(Condition())  # an older version, which can still prove that it is fit
+
+        if fitness.is_suspect:
+            async with trio.open_nursery() as nursery:
+                for broker in self._serving_others():
+                    nursery.start_soon(ask, broker)
+        fitness.round_trip = min(round_trips)
+        finding = judge(fitness.own_condition(), others, fitness.verdict.impairment)
+        is_supported = self._controller.state.in_effect(IMPAIRMENTS_LEVEL) or not finding.is_slowness
+        return finding if is_supported else Impairment.NONE
+
+    def _log_verdict(self) -> None:
+        fitness = self._fitness
+        if not fitness.verdict.impairment:
+            logger.info("this server takes its share of the work again")
+        elif problem := next(iter(fitness.cannot_store), None) or fitness.slowness():
+            logger.warning("failing over to other servers: %s", problem)
+
+    async def _withdraw_as_leader(self) -> None:
+        """Give up the leaderships with an operation that earlier releases know, and rejoin as a follower."""
         state = self._controller.state
         own = self._controller.broker
+        if not successors(state, own, lambda _: True, paused=False):
+            return
+        fit = await self._fit_others()
         changes = successors(state, own, fit.__contains__, paused=False)
-        if changes:
-            logger.warning("failing over %d partitions to other servers: %s", len(changes), problem.reason)
         for first in range(0, len(changes), MAX_LEADER_CHANGES):
             batch = changes[first : first + MAX_LEADER_CHANGES]
             withdrawal = WithdrawReplicasOperation(
@@ -154,6 +192,26 @@ class FailoverService(BaseServerService):
                 logger.warning("the failover of the partitions was not possible: %s", error.text)
                 return
 
+    # -- a stuck server
+
+    async def _give_up_session(self, problem: ServerProblem) -> None:
+        if fit := await self._fit_others():
+            self._stop_heartbeats(problem)
+            await self._pass_on_controller(fit)
+
+    def _stop_heartbeats(self, problem: ServerProblem) -> None:
+        sessions = self._cluster.sessions
+        if sessions.state.sends_heartbeats:
+            logger.warning("leaving the work of this server to the others: %s", problem.reason)
+        sessions.transition(SessionEvent.STOP_HEARTBEATS)
+
+    # -- the role of the controller
+
+    async def _pass_on_controller(self, candidates: Collection[str]) -> None:
+        brokers = self._controller.state.brokers
+        nodes = [brokers[each].node_id for each in candidates if each in brokers]
+        await self._controller.consensus.transfer_leadership(nodes)
+
     async def _count_unlinked(self, _: None) -> int:
         return len(self._cluster.unlinked())
 
@@ -167,10 +225,9 @@ class FailoverService(BaseServerService):
                 continue
             polls = 0
             fit = await self._fit_others()
-            brokers = self._controller.state.brokers
-            if nodes := [brokers[each].node_id for each in better if each in fit and each in brokers]:
+            if candidates := [each for each in better if each in fit]:
                 logger.warning("passing on the role of the controller: %s can reach more servers", better[0])
-                await self._controller.consensus.transfer_leadership(nodes)
+                await self._pass_on_controller(candidates)
 
     async def _better_linked_voters(self) -> list[str]:
         """Return the voters that should be the controller instead of this server, the best first."""
@@ -184,10 +241,12 @@ class FailoverService(BaseServerService):
         counts = {name: count for name, count in responses.items() if not isinstance(count, NoResponse)}
         return sorted((name for name in counts if counts[name] < own), key=counts.__getitem__)
 
-    async def _fit_others(self) -> Collection[str]:
-        """Return the other servers that may lead partitions and prove that they are fit."""
+    def _serving_others(self) -> list[str]:
         brokers = self._controller.state.brokers.values()
-        own = self._controller.broker
-        others = [each.id for each in brokers if each.serves and each.id != own]
+        return [each.id for each in brokers if each.serves and each.id != self._controller.broker]
+
+    async def _fit_others(self) -> Collection[str]:
+        """Return the other servers that may lead and prove that they are fit, impaired ones last."""
+        others = sorted(self._serving_others(), key=self._controller.state.registry.impairment)
         responses = await self._cluster.requests.ask_all(others, PROVE_FITNESS, None, PROOF_TIMEOUT)
         return [broker for broker, problem in responses.items() if problem == ""]

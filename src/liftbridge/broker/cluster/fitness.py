@@ -1,38 +1,53 @@
-"""Decides whether this server is fit to serve, from its lease, its disk, its metadata journal and NATS.
+"""Observes whether this server is fit to serve: its lease, its disk, its metadata journal and NATS.
 
-| verdict | cause | consequence, besides being unready |
-|---|---|---|
-| `cut_off` | no controller renews the lease | it sends clients away (`partitions/service.py`) |
-| `stuck` | a sync does not finish, or the journal has failed | it gets itself fenced (`failover.py`) |
-| `cannot_store` | NATS is lost, or the disk takes no messages | it gives up leading (`failover.py`) |
+| state | cause | consequence | ready |
+|---|---|---|---|
+| `cut_off` | no controller renews the lease | it sends clients away (`partitions/service.py`) | no |
+| `stuck` | a sync does not finish, or the journal has failed | it gets itself fenced (`failover.py`) | no |
+| `cannot_store` | NATS is lost, or the disk takes no messages | it may be impaired | unless impaired |
+| slow | its disk or network is much slower than those of the others | it is impaired | yes |
+
+A server is impaired only if others do better (`verdicts.py`). If all disks are full, all servers therefore
+stay ready, so that a balancer still admits readers, and the operator who frees space.
 
 Invariants:
 - While the server is serving, `/readyz` and gRPC health follow from `unfitness` alone.
 - The time without a lease is counted in polls, so a process that resumes after a suspension can renew its
   lease first. Until then, it gives no answer that needs one.
-- The verdicts and their consequences continue during a shutdown, which needs the controller and the disk too.
+- The states and their consequences continue during a shutdown, which needs the controller and the disk too.
 
-Tests: tests/virtual/test_virtual_cut_off.py, tests/virtual/test_virtual_reports.py.
+Tests: tests/virtual/test_virtual_cut_off.py, tests/virtual/test_virtual_reports.py,
+tests/virtual/test_virtual_impairments.py.
 """
 
 from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Iterator
 
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.cluster.verdicts import SLOW_ROUND_TRIP, SLOW_SYNC, Condition, Verdict
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.raft_node import FAILURE_ADVICE
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
+from liftbridge.core.metadata.broker_operations import Impairment
 from liftbridge.net.nats.connection import NatsUnavailableError
+from liftbridge.util.prometheus import MetricFamilies
 
 POLL_INTERVAL = 0.5
 # How often a server in a cluster tests its disk, so that it notices a failure even when no messages arrive.
 TRIAL_INTERVAL = 2.0
+# The last flush of a server that has been idle for longer says nothing about its disk under load.
+MAX_FLUSH_AGE = 10.0
+# A sync that takes this long is reported for `SLOW_SYNC_SHOWN` seconds, even if no other disk is faster.
+VERY_SLOW_SYNC = 5.0
+SLOW_SYNC_SHOWN = 30.0
+DISK_ADVICE = "check the disk, and what else uses it"
 # After this long without a controller, the advice includes the way back from a permanent loss.
 LONG_OUTAGE_SECONDS = 20.0
 
@@ -47,6 +62,8 @@ class FitnessService(BaseServerService):
             whether it is cut off or the others are down.
         until_cut_off: a scope for the last steps of a shutdown that need a controller. It is cancelled when
             this server is both stopping and cut off.
+        verdict: whether it is impaired, and `round_trip`: its quickest request to another server in the last
+            poll. `failover.py` keeps both up to date.
     """
 
     def __init__(self, services: ServiceRegistry) -> None:
@@ -58,10 +75,14 @@ class FitnessService(BaseServerService):
         self._polls_without_lease = 0
         self.cut_off: ServerProblem | None = None
         self.until_cut_off = trio.CancelScope()
+        self.verdict = Verdict()
+        self.round_trip = math.inf
+        self._very_slow_sync = -math.inf, 0.0  # when one was last seen, and its duration
 
     async def start(self) -> None:
         self.tasks.start_soon(self._poll)
         self.tasks.start_soon(self._try_disk)
+        self.tasks.start_soon(self._time_idle_disk)
 
     @property
     def stuck(self) -> ServerProblem | None:
@@ -71,7 +92,7 @@ class FitnessService(BaseServerService):
         seconds = max(self._storage.stalled_for(), self._controller.consensus.stalled_for())
         if seconds >= self._cluster.timeouts.stuck_disk:
             reason = f"its disk has not finished a write for {seconds:.0f} seconds"
-            return ServerProblem("disk_stuck", reason, "check the disk, and what else uses it")
+            return ServerProblem("disk_stuck", reason, DISK_ADVICE)
         return None
 
     @property
@@ -79,10 +100,77 @@ class FitnessService(BaseServerService):
         """The problems that keep this server from storing messages as a leader."""
         return [*self._connections.outages(), *self._storage.failures()]
 
+    @property
+    def _is_replaced(self) -> bool:
+        """Whether another server can store the messages that this one cannot."""
+        return self.verdict.impairment in (Impairment.NO_NATS, Impairment.CANNOT_STORE)
+
     def unfitness(self) -> list[ServerProblem]:
         # A stuck server loses its lease too, but the advice about the network would mislead.
         worst = self.stuck or self.cut_off
-        return self.cannot_store if worst is None else [worst, *self.cannot_store]
+        return [*([worst] if worst else []), *(self.cannot_store if self._is_replaced else [])]
+
+    def problems(self) -> Iterator[ServerProblem]:
+        if not self._is_replaced:
+            yield from self.cannot_store
+        if slowness := self.slowness():
+            yield slowness
+
+    def slowness(self) -> ServerProblem | None:
+        """Return the problem of a slow disk or network, or None."""
+        impairment = self.verdict.impairment
+        consequence = "so it leaves its partitions to them until it has kept up for a while"
+        if impairment is Impairment.SLOW_DISK:
+            reason = f"its disk has been much slower than those of the other servers, {consequence}"
+            seconds = self._storage.sync_seconds()
+            return ServerProblem("disk_slow", f"{reason}; a sync takes {seconds:.2g} seconds", DISK_ADVICE)
+        if impairment is Impairment.SLOW_NETWORK:
+            reason = f"its requests have taken much longer than those of the other servers, {consequence}"
+            return ServerProblem("network_slow", reason, "check its network and its processors")
+        seen_at, seconds = self._very_slow_sync
+        if trio.current_time() < seen_at + SLOW_SYNC_SHOWN:
+            return ServerProblem(
+                "disk_slow", f"its disk is slow: a sync takes {seconds:.0f} seconds", DISK_ADVICE
+            )
+        return None
+
+    def add_metrics(self, found: MetricFamilies) -> None:
+        text = "1 while this server leaves its partitions to others, by cause."
+        impaired = found.gauge("impaired", text)
+        for each in filter(None, Impairment):
+            impaired.add(each is self.verdict.impairment, cause=each.name.lower())
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether this server may be impaired, so that it has to be compared with the others."""
+        own = self.own_condition()
+        return not own.can_store or own.sync is not None or self._heartbeat_seconds >= SLOW_ROUND_TRIP
+
+    @property
+    def _heartbeat_seconds(self) -> float:
+        return self._cluster.sessions.heartbeat_seconds if self._cluster.is_running else 0.0
+
+    def own_condition(self) -> Condition:
+        """Return the condition by which this server judges itself. It has only a sync that is slow."""
+        seconds = self._storage.sync_seconds()
+        streams = self._controller.state.streams.values()
+        delays_acks = seconds >= SLOW_SYNC and any(
+            each.guarantees.synced and len(each.partitions[0].replicas) > 1 for each in streams
+        )
+        return self._condition(seconds if delays_acks else None)
+
+    def reference_condition(self) -> Condition:
+        """Return the condition with which the other servers compare theirs."""
+        flusher = self._storage.flusher
+        return self._condition(flusher.flush_seconds() if flusher.idle_for() < MAX_FLUSH_AGE else None)
+
+    def _condition(self, sync: float | None) -> Condition:
+        return Condition(
+            has_disk=not any(self._storage.failures()),
+            has_nats=not any(self._connections.outages()),
+            sync=sync,
+            round_trip=min(self._heartbeat_seconds, self.round_trip),
+        )
 
     async def prove(self) -> str:
         """Test NATS and the disk, and return why this server is not fit, or "" if it is.
@@ -90,7 +178,7 @@ class FitnessService(BaseServerService):
         A failure that all servers share is detected by each at a different time. So before one takes over
         from another, the absence of a known problem is not enough.
         """
-        if reasons := self._services.unready():
+        if reasons := [*self._services.unready(), *map(str, self.cannot_store)]:
             return reasons[0]
         try:
             await self._connections.streams.flush()
@@ -106,6 +194,8 @@ class FitnessService(BaseServerService):
                 self._check_lease()
             if self._services.stopping and self.cut_off is not None:
                 self.until_cut_off.cancel()
+            if (seconds := self._storage.flusher.flush_seconds()) >= VERY_SLOW_SYNC:
+                self._very_slow_sync = trio.current_time() - self._storage.flusher.idle_for(), seconds
             self._connections.health.notify()
             await trio.sleep_until(next_check(POLL_INTERVAL))
 
@@ -115,8 +205,18 @@ class FitnessService(BaseServerService):
             if len(self._controller.state.brokers) > 1:
                 await self._storage.try_to_write()
 
+    async def _time_idle_disk(self) -> None:
+        """Keep timing a disk whose last sync was slow, so that it can recover without traffic."""
+        while True:
+            await trio.sleep_until(next_check(POLL_INTERVAL))
+            is_doubted = (
+                self.verdict.impairment is Impairment.SLOW_DISK or self.own_condition().sync is not None
+            )
+            if is_doubted and self._storage.flusher.idle_for() > POLL_INTERVAL:
+                await self._storage.try_to_sync()
+
     def _check_lease(self) -> None:
-        if self._controller.consensus.alone or self._cluster.lease.is_valid(trio.current_time()):
+        if self._controller.consensus.alone or trio.current_time() < self._cluster.lease.confirmed_until:
             if self.cut_off is not None:
                 logger.info("this server can reach a controller again")
             self._polls_without_lease = 0

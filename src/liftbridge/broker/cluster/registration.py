@@ -4,7 +4,7 @@ A registration identifies the process, states how the previous one ended, and li
 The index of its log entry is the broker epoch, which distinguishes this process from earlier ones. The record
 can be lost when a cluster is restored from a copy, or when another process registers under the same id. The
 broker then registers again. It also repeats its registration, which keeps the epoch, when the record has the
-wrong machine or fitness.
+wrong machine or fitness, and while it is impaired and could give up more of its work.
 
 Invariant: the record belongs to this process, or `epoch` is None. Without an epoch, the broker neither leads
 nor follows partitions.
@@ -22,10 +22,12 @@ from dataclasses import replace
 
 import trio
 
+from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
-from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
-from liftbridge.core.metadata.features import TOPOLOGY_LEVEL
+from liftbridge.core.metadata.broker_operations import Impairment, RegisterBrokerOperation, ShutdownKind
+from liftbridge.core.metadata.features import IMPAIRMENTS_LEVEL, TOPOLOGY_LEVEL
+from liftbridge.core.metadata.impairments import can_step_aside
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
@@ -53,6 +55,8 @@ class BrokerRegistrationTask:
         self._record = record
         self._is_unfit = is_unfit
         self.refusal_reason = self.wait_reason = ""
+        self._changed = AutoResetEvent()
+        self._checked_index = 0  # up to which this broker is known to have nothing to give up
 
     @property
     def epoch(self) -> int | None:
@@ -62,22 +66,43 @@ class BrokerRegistrationTask:
             return None
         return record.epoch
 
+    def set_impairment(self, impairment: Impairment) -> None:
+        if impairment is not self._record.impairment:
+            self._record = replace(self._record, impairment=impairment)
+            self._changed.set()
+
+    def is_stepping_aside(self) -> bool:
+        """Whether the cluster is about to take work from this broker, or has done so unknown to it."""
+        state = self._controller.state
+        own = self._record.broker
+        if not (self._record.impairment and state.in_effect(IMPAIRMENTS_LEVEL)):
+            return False
+        if state.registry.impairment(own) is not self._record.impairment:
+            return True
+        if self._checked_index != state.applied_index:
+            if can_step_aside(own, state.streams.values(), state.registry):
+                return True
+            self._checked_index = state.applied_index
+        return False
+
     def _needs_registration(self) -> bool:
         """Whether this process has no record, or one that is out of date."""
-        if self.epoch is None:
+        if self.epoch is None or self.is_stepping_aside():
             return True
         state = self._controller.state
         record = state.brokers[self._record.broker]
         is_current = (record.machine, record.unfit) == (self._record.machine, self._is_unfit())
-        return state.in_effect(TOPOLOGY_LEVEL) and not is_current
+        has_recovered = bool(record.impairment) and not self._record.impairment
+        return state.in_effect(TOPOLOGY_LEVEL) and (has_recovered or not is_current)
 
     async def run(self) -> None:
         """Keep this broker registered until cancelled."""
         backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
             if self._needs_registration():
+                record = replace(self._record, unfit=self._is_unfit())
                 try:
-                    await self._controller.register(replace(self._record, unfit=self._is_unfit()))
+                    await self._controller.register(record, is_update=self.epoch is not None)
                 except MetadataError as error:
                     if error.code is Reason.FAILED_PRECONDITION:
                         if self._record.ended is ShutdownKind.LOST and not self._record.returns:
@@ -92,4 +117,5 @@ class BrokerRegistrationTask:
                     backoff = ExponentialBackoff(MAX_RETRY_DELAY, MAX_RETRY_DELAY)
                 await trio.sleep(backoff.next_delay())
             else:
-                await trio.sleep_until(next_check(POLL_INTERVAL))
+                with trio.move_on_at(next_check(POLL_INTERVAL)):
+                    await self._changed.wait()

@@ -29,7 +29,7 @@ class ShutdownPhase(Enum):
 
 class Fitness(Enum):
     FIT = auto()
-    UNFIT = auto()  # the server cannot store messages, and declines leaderships
+    UNFIT = auto()  # the server is impaired or cannot store messages, and declines leaderships
     STUCK = auto()  # it cannot rely on its journal either, and lets its session expire
 
 

@@ -108,6 +108,7 @@ class BrokerSessionManager:
     Attributes:
         state: whether this broker is fit, and whether it is stopping. Change it with `transition`.
         wait_reason: why the controller does not accept this broker yet. Empty when it does.
+        heartbeat_seconds: how long the controller took to answer the last heartbeat.
         unclean_elections: how many partitions got a leader that may lack committed messages, since the start.
     """
 
@@ -127,6 +128,7 @@ class BrokerSessionManager:
         self._lease = lease
         self.state = SessionState()
         self._partitions = partitions
+        self.heartbeat_seconds = 0.0
         self.unclean_elections = 0
         self._controller = controller
         self._consensus = controller.consensus
@@ -207,6 +209,7 @@ class BrokerSessionManager:
         )
         self._requested_log_ends = ()
         response = await self._ask_controller(request)
+        self.heartbeat_seconds = trio.current_time() - sent_at
         if isinstance(response, NoResponse) or response.not_controller:
             return
         if response.confirmed:

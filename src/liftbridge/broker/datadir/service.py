@@ -6,6 +6,7 @@ Tests: tests/system/server/test_server_disk.py, tests/system/server/test_server_
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterable
 from functools import partial
 
@@ -35,6 +36,7 @@ class StorageService(BaseServerService):
         self.space = DiskSpaceMonitor(self._path, services.config.streams.disk_min_free)
         self._trials_began: list[float] = []
         self._write_error = ""
+        self._last_trial = -math.inf, 0.0  # when the last trial with a sync ended, and its duration
 
     async def start(self) -> None:
         self.clock = await trio.to_thread.run_sync(
@@ -71,7 +73,15 @@ class StorageService(BaseServerService):
             return f"its disk cannot be written: {error.strerror or error}"
         finally:
             self._trials_began.remove(began)
+        if sync:
+            self._last_trial = trio.current_time(), trio.current_time() - began
         return ""
+
+    def sync_seconds(self) -> float:
+        """Return how long the newest flush of the logs has taken, or the newest trial if that was later."""
+        ended, seconds = self._last_trial
+        is_newer = trio.current_time() - ended < self.flusher.idle_for()
+        return seconds if is_newer else self.flusher.flush_seconds()
 
     def stalled_for(self) -> float:
         """Return for how many seconds the syncs of logs, or a test of the disk, have made no progress."""

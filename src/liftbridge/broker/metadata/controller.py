@@ -39,6 +39,7 @@ from liftbridge.broker.metadata.forwarding import (
     OUTCOME_UNKNOWN_TEXT,
     PROPOSE,
     READ,
+    REGISTER,
     BrokerRequestSender,
     controller_answer,
     repeatable,
@@ -395,15 +396,19 @@ class MetadataController:
             return await self.wait_current()
         raise rpc_error(reason, f"{doubt}: {LEADER_UNKNOWN_TEXT}", Reason.UNAVAILABLE)
 
-    async def register(self, operation: RegisterBrokerOperation) -> None:
+    async def register(self, operation: RegisterBrokerOperation, *, is_update: bool = False) -> None:
         """Register a broker. This works even if this server does not know the controller yet.
 
         On return the registration is committed, but this server may still have to apply it. Raises
-        MetadataError.
+        MetadataError. An update of the record is sent without catching up first, which a slow disk delays.
         """
+        if is_update and not self.is_leader:
+            with trio.move_on_after(CONTROLLER_TIMEOUT):
+                return await self.ask_controller(REGISTER, operation.encode())
+            raise _no_controller_error()
         if self.is_leader or self.consensus.core.leader is not None:
             await self.propose(operation)
-            return
+            return None
         try:
             await self._client.register(operation, CONTROLLER_TIMEOUT)
         except NotRaftLeaderError:

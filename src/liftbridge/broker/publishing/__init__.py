@@ -4,6 +4,6 @@ A *lane* is this server's ordered path to one partition, and a *part* is a group
 together. The messages never reach Python: `native/wire/lanes.pxi` sends them, and `intake.pxi` stores them.
 
 `supervisor.py` tells the lanes where their leaders are and when to retry, and `transport.py` connects them to
-other servers. `admission.py` limits the messages in flight, and `producers.py` looks up which messages of a
-producer are already stored.
+other servers. `admission.py` queues the calls whose lane is full, and `producers.py` looks up which messages
+of a producer are already stored.
 """

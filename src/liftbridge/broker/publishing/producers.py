@@ -50,6 +50,8 @@ class ProducerLookup:
         for partition in former:
             if partition.paused:
                 await self._partitions.pausing.resumed(stream.name, partition.id)
+            elif not partition.leader:  # waiting would delay the call's other streams
+                raise _unknown(partition.id, "it has no leader")
         found = await self._requests.ask_leaders(
             stream.name,
             range(len(former)),
@@ -61,8 +63,7 @@ class ProducerLookup:
         )
         for number, response in found.pending.items():
             problem = response if isinstance(response, NoResponse) else response.problem
-            text = f"partition {number} cannot tell which messages of the producer it has: {problem}"
-            raise MetadataError(Reason.UNAVAILABLE, text)
+            raise _unknown(number, problem)
         positions = [position for answer in found.answers for position in answer.positions]
         numbers = {earlier: [0] * earlier for earlier in sorted({each.count for each in positions})}
         for position in positions:
@@ -92,6 +93,11 @@ class ProducerLookup:
         if len(confirmed) < len(roles) or any(role.ended for role in roles.values()):
             return ProducerAnswer(problem="its leader has changed")
         return answer
+
+
+def _unknown(partition: int, cause: object) -> MetadataError:
+    text = f"partition {partition} cannot tell which messages of the producer it has: {cause}"
+    return MetadataError(Reason.UNAVAILABLE, text)
 
 
 async def _committed_positions(

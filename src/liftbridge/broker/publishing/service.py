@@ -8,7 +8,7 @@ from __future__ import annotations
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.publishing.admission import AdmissionWindow
+from liftbridge.broker.publishing.admission import AdmissionQueue
 from liftbridge.broker.publishing.producers import ProducerLookup
 from liftbridge.broker.publishing.supervisor import LaneSupervisor
 from liftbridge.broker.services import BaseServerService, ServiceRegistry
@@ -30,22 +30,20 @@ class PublishService(BaseServerService):
         self._lanes = partitions.publisher.router.lanes
         self._lanes.batches_linger = services.config.batch.max_time > 0
         self.timeout = cluster.timeouts.publish_response
-        self.window = AdmissionWindow(self._lanes, services.config.limits.inflight_max_bytes)
+        self.admission = AdmissionQueue(self._lanes.shares, services.config.limits.inflight_max_bytes)
         state = services[ClusterService].controller.state
         self.producers = ProducerLookup(state, partitions, cluster.requests, self.timeout)
 
     async def start(self) -> None:
         self._lanes.budget = self._services[ConnectionService].rpc.budget
-        self.supervisor = LaneSupervisor(self._services, self.window, self.tasks)
+        self.supervisor = LaneSupervisor(self._services, self.tasks)
         self.tasks.start_soon(retrying, "publish", self.supervisor.run)
 
     async def stop(self) -> None:
         await self.supervisor.drain(DRAIN_TIMEOUT)
 
     def add_metrics(self, found: MetricFamilies) -> None:
-        text = (
-            "Publish calls that wait because the server has as many messages in flight as it can ack in time."
-        )
-        found.gauge("publish_calls_waiting", text, self._lanes.waiting_calls)
+        text = "Publish calls that wait because a partition has as many messages in flight as it can ack."
+        found.gauge("publish_calls_waiting", text, self.admission.waiting_calls)
         text = "Messages that this server has resent because their leader or the link to it has failed."
         found.counter("messages_resent_total", text, self._lanes.resent)

@@ -15,6 +15,7 @@ Tests: tests/virtual/test_virtual_forwarded_publishes.py.
 from __future__ import annotations
 
 import logging
+import time
 import uuid
 from contextlib import suppress
 from functools import partial
@@ -24,16 +25,18 @@ import trio
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.publishing.admission import TARGET_DELAY, AdmissionWindow
 from liftbridge.broker.publishing.transport import PartTransport
 from liftbridge.broker.requests import NOTHING, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.features import LANES_LEVEL, MARKS_LEVEL, supported_level
+from liftbridge.core.metadata.features import IMPAIRMENTS_LEVEL, LANES_LEVEL, MARKS_LEVEL, supported_level
 from liftbridge.core.metadata.model import StreamRecord
-from liftbridge.native._wire import FrameWriter, PartReceiver, PublishLane
+from liftbridge.native._wire import TARGET_DELAY, FrameWriter, PartReceiver, PublishLane
 from liftbridge.net.nats.connection import NatsUnavailableError
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import contained, run_contained
 
 FLUSH_INGEST = PeerRequest("publish.flush", NOTHING, NOTHING)
@@ -42,14 +45,21 @@ RETRY_DELAY = 0.02
 # The delay grows with the number of stalled lanes, so that a server that is taking over thousands of
 # partitions is not kept busy declining retries.
 RETRY_DELAY_PER_LANE = 0.0001
+# A server with a full disk has found out by then whether another one can take over.
+VERDICT_NS = 4 * 10**9
 
 logger = logging.getLogger("liftbridge.streams")
+
+
+def failure_of(error: MetadataError) -> tuple[Reason, str]:
+    """Return the reason and the text with which a message fails that has waited for something in vain."""
+    return (Reason.INTERNAL if error.reason is error.code else error.reason), error.text
 
 
 class LaneSupervisor:
     """The supervisor of one server's lanes. Its owner runs the task `run`."""
 
-    def __init__(self, services: ServiceRegistry, window: AdmissionWindow, tasks: trio.Nursery) -> None:
+    def __init__(self, services: ServiceRegistry, tasks: trio.Nursery) -> None:
         controller = services[ClusterService].controller
         cluster = services[ClusterService].cluster
         self._own = controller.broker
@@ -61,15 +71,18 @@ class LaneSupervisor:
         self._streams = services[PartitionService].streams
         self._publisher = services[PartitionService].publisher
         self._read_cycle = services.read_cycle
-        self._window = window
+        self._cluster = cluster
+        self._pausing = services[PartitionService].pausing
+        self._space = services[StorageService].space
         self._tasks = tasks
         self._woken = AutoResetEvent()
         self._reported_drops = 0
         self._is_enabled = False
-        self.on_room = window.on_room
         lanes = self._lanes = self._publisher.router.lanes
         own_results = FrameWriter(lanes.receive_results)
-        self._receiver = PartReceiver(self._publisher.routes, own_results, self._explain_missing_leader)
+        self._receiver = PartReceiver(
+            self._publisher.routes, own_results, self._explain_missing_leader, self._postpone, self._space
+        )
         self._transport = PartTransport(
             lanes, self._receiver, cluster.peers, cluster.requests, tasks, self._on_change
         )
@@ -86,6 +99,7 @@ class LaneSupervisor:
         brokers = state.brokers
         self._is_enabled = state.in_effect(MARKS_LEVEL) and supported_level(brokers.values()) >= LANES_LEVEL
         self._publisher.routes.has_stream_numbers = state.in_effect(LANES_LEVEL)
+        self._publisher.routes.may_be_stale = len(brokers) > 1
         self._transport.close_links(
             lambda server: self._is_enabled and server in brokers and brokers[server].alive
         )
@@ -143,6 +157,39 @@ class LaneSupervisor:
             return len(replica.metadata.isr) < 2, str(replica.offline_role.problem)
         return False, replica.refusal_reason or f"the leader of partition {partition} is not ready"
 
+    def _postpone(self, stream_id: bytes, partition: int) -> str:
+        """For a part that this leader would refuse, return why its sender should retry instead, or "".
+
+        The sender refuses it if it knows the partition as readonly too, because this server may be stale.
+        """
+        replica = self._streams.replica((uuid.UUID(bytes=stream_id), partition))
+        if replica is None or not self._state.in_effect(IMPAIRMENTS_LEVEL):
+            return ""
+        if replica.metadata.readonly:
+            return f"the leader of partition {partition} does not know yet that it is writable"
+        problem = self._space.problem
+        if problem is None or len(replica.metadata.isr) < 2:
+            return ""
+        is_undecided = 0 <= time.time_ns() - problem.since_ns < VERDICT_NS
+        return str(problem) if is_undecided or self._cluster.registration.is_stepping_aside() else ""
+
+    # -- partitions that are not ready
+
+    def prepare(self, lane: PublishLane) -> None:
+        """Let a lane continue once its partition is resumed and has a leader."""
+        self._tasks.start_soon(run_contained, "publish", partial(self._prepare, lane))
+
+    async def _prepare(self, lane: PublishLane) -> None:
+        failure = None
+        try:
+            await self._pausing.ready(lane.route.name.decode(), lane.partition)
+        except MetadataError as error:
+            failure = failure_of(error)
+        finally:
+            with self._read_cycle:
+                self.locate(lane)
+                lane.end_preparation(failure)
+
     # -- retries and timeouts
 
     def wake(self) -> None:
@@ -175,7 +222,7 @@ class LaneSupervisor:
                     await self._woken.wait()
             if (now := trio.current_time()) >= checked_at + TARGET_DELAY:
                 self._expire()
-                self._window.adjust(now - checked_at)
+                lanes.shares.adjust(now - checked_at)
                 checked_at = now
                 if not (lanes or lanes.stalled):
                     return
@@ -190,7 +237,9 @@ class LaneSupervisor:
         stream = self._stream_of(lane)
         if stream is None:
             lane.fail_queued("the stream was deleted")
-        elif stream.partitions[lane.partition].paused:
+        elif stream.partitions[lane.partition].readonly:
+            lane.refuse_as_readonly()
+        elif stream.partitions[lane.partition].paused and not lane.is_preparing:
             lane.fail_queued("the partition was paused")
         elif not self._is_enabled and lane.leader != self._own:
             lane.fail_queued("a server of the cluster was rolled back")

@@ -25,6 +25,7 @@ from liftbridge.broker.replication.fill_rate import CatchUpThrottle, CatchUpWind
 from liftbridge.broker.replication.replica import ReplicatedLog, isolated, key_of
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.impairments import is_needed
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
 from liftbridge.core.metadata.replicas import ClusterOperationResult
@@ -288,12 +289,23 @@ class LedPartitionRegistry(SendCycle):
             async for followers in in_slices(candidates):
                 with isolated(followers.partition):
                     followers.record_live_links()
-                    change = followers.machine.propose(now)
+                    change = followers.machine.propose(now, self._unneeded(followers.partition))
                     if change is not None:
                         proposals.append((followers, change))
             async with trio.open_nursery() as nursery:
                 for first in range(0, len(proposals), MAX_ISR_CHANGES):
                     nursery.start_soon(self._alter, proposals[first : first + MAX_ISR_CHANGES])
+
+    def _unneeded(self, partition: ReplicatedLog) -> list[str]:
+        """Return the impaired brokers that stay out of a partition's ISR."""
+        metadata = partition.metadata
+        brokers = self._controller.state.registry
+        return [
+            each
+            for each in metadata.replicas
+            if each not in metadata.isr
+            and not is_needed(each, metadata, partition.stream.guarantees, brokers)
+        ]
 
     def _retry_acks(self) -> None:
         """Send acks that have waited for a lease, if they may be sent now."""

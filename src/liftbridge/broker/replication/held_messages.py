@@ -156,9 +156,10 @@ class LeaderHandoverBuffer:
         """Whether this broker holds messages for a successor."""
         return bool(self._held)
 
-    def is_alive(self, broker: str) -> bool:
-        """Whether a broker is active, so that messages can be exchanged with it."""
-        return self._controller.state.registry.alive(broker)
+    def can_hand_over(self, broker: str) -> bool:
+        """Whether a broker is alive and unimpaired, so that messages can be exchanged with it."""
+        brokers = self._controller.state.registry
+        return brokers.alive(broker) and not brokers.impairment(broker)
 
     def loss_reason(self, peer: str, left: internal_pb2.PartitionLeft | None, *, is_joined: bool) -> str:
         """Return why a transfer to or from `peer` may have lost messages, or "".

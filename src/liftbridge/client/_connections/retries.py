@@ -6,15 +6,25 @@ import random
 
 import anyio
 
-from liftbridge.client.errors import StatusCode
+from liftbridge.client.errors import ResponseTooLargeError, RpcError, StatusCode, TlsError
+from liftbridge.protocol import reasons
 from liftbridge.util.backoff import ExponentialBackoff
 
 TRANSIENT = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
-"""Statuses after which the same call may succeed."""
+"""Statuses that leave open whether a call has run."""
 TOKEN_RENEWAL_TIMEOUT = 30.0
 """Seconds to keep retrying with an expired token, in case the token file is about to be renewed."""
 
 _MAX_RETRY_DELAY = 1.0
+
+
+def is_temporary(error: BaseException) -> bool:
+    """Return whether the same call may succeed later, according to the table of reasons."""
+    return (
+        isinstance(error, RpcError)
+        and not isinstance(error, TlsError | ResponseTooLargeError)
+        and reasons.is_temporary(error.reason, error.code.name)
+    )
 
 
 class RetryBudget:

@@ -16,7 +16,7 @@ from datetime import datetime
 import anyio
 import anyio.abc
 
-from liftbridge.client._connections.retries import TRANSIENT
+from liftbridge.client._connections.retries import is_temporary
 from liftbridge.client._groups.inbox import Inbox
 from liftbridge.client._groups.membership import GroupMembershipClient
 from liftbridge.client._groups.reader import PartitionReader
@@ -25,7 +25,6 @@ from liftbridge.client._util.background import protected
 from liftbridge.client.errors import (
     ConsumerFencedError,
     ConsumerReplacedError,
-    CursorsDisabledError,
     LiftbridgeError,
     NotFoundError,
     PartitionPausedError,
@@ -275,7 +274,7 @@ class MemberDriver:
                 if self.member.cooperative:  # a revocation ends this early
                     await anyio.sleep(RETRY_DELAY)
                 return
-            if _is_temporary(error):  # the stream or its leader is gone
+            if is_temporary(error) or isinstance(error, NotFoundError | PartitionPausedError):
                 cause = error.message if isinstance(error, RpcError) else error  # without its advice
                 logger.warning("consumer %s: %s; trying again", self._settings.consumer, cause)
                 await anyio.sleep(RETRY_DELAY)
@@ -323,14 +322,4 @@ def _is_fenced(error: LiftbridgeError) -> bool:
     refused = isinstance(error, RpcError) and error.code in codes
     return isinstance(error, ConsumerReplacedError) or (
         refused and not isinstance(error, PartitionPausedError)
-    )
-
-
-def _is_temporary(error: LiftbridgeError) -> bool:
-    """Return whether an error is temporary, so that reading should be retried."""
-    if isinstance(error, CursorsDisabledError):
-        return False
-    # INTERNAL is how a server reports a partition that is offline until another replica leads it.
-    return isinstance(error, (NotFoundError, PartitionPausedError)) or (
-        isinstance(error, RpcError) and error.code in (*TRANSIENT, StatusCode.INTERNAL)
     )

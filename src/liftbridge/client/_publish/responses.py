@@ -10,6 +10,7 @@ import math
 import anyio
 import anyio.lowlevel
 
+from liftbridge.client._connections.retries import is_temporary
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.calls import PublishCall
 from liftbridge.client._publish.future import BatchAcks, PublishFuture
@@ -50,8 +51,6 @@ _ASYNC_ERRORS: dict[int, tuple[type[RpcError], StatusCode]] = {
     _Code.ENCRYPTION_FAILED: (PublishError, StatusCode.INTERNAL),
     _Code.PERMISSION_DENIED: (PermissionDeniedError, StatusCode.PERMISSION_DENIED),
 }
-# Temporary failures, such as no NATS connection, no leader or a full disk. A retry may succeed.
-_RETRYABLE_CODES = (_Code.INTERNAL, _Code.UNKNOWN)
 # Rejections after which only a message with a sequence number can be resent safely.
 _RESEND_IF_NUMBERED = (Reason.EARLIER_MESSAGES_MISSING, Reason.NATS_UNAVAILABLE, Reason.OUTCOME_UNKNOWN)
 
@@ -202,7 +201,7 @@ class ResponseHandler:
         elif is_outcome_unknown(refusal) and not self._settings.at_least_once:
             refusal = unknown_outcome(refusal)
         elif (
-            error.code in _RETRYABLE_CODES
+            is_temporary(refusal)
             and (self._settings.at_least_once or refusal.reason == Reason.PUBLISH_AGAIN)
             and anyio.current_time() < future.give_up
         ):

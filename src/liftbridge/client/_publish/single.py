@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import anyio
 
-from liftbridge.client._connections.retries import TRANSIENT, RetryBudget
+from liftbridge.client._connections.retries import TRANSIENT, RetryBudget, is_temporary
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client.errors import (
     AckTimeoutError,
@@ -129,7 +129,7 @@ def _acknowledged(response: api_pb2.PublishResponse, policy: AckPolicy, partitio
 
 
 def _may_resend(error: RpcError, may_be_stored: bool, *, at_least_once: bool, numbered: bool) -> bool:
-    if error.reason == Reason.PRODUCER_FORGOTTEN:
+    if not is_temporary(error):
         return False
     if error.code is StatusCode.UNAVAILABLE or error.reason == Reason.PUBLISH_AGAIN:
         return at_least_once or numbered or not may_be_stored
@@ -139,15 +139,7 @@ def _may_resend(error: RpcError, may_be_stored: bool, *, at_least_once: bool, nu
         or error.reason == Reason.NATS_UNAVAILABLE
     ):
         return True
-    if not at_least_once or isinstance(error, UnknownOutcomeError):
-        return at_least_once
-    if error.reason == Reason.MESSAGE_TOO_LARGE:
-        return False
-    # Servers return UNKNOWN for temporary failures, such as a lost NATS connection or a partition that cannot
-    # store, but also for an incorrect offset, which is final.
-    return error.code is StatusCode.DEADLINE_EXCEEDED or (
-        error.code is StatusCode.UNKNOWN and error.reason != Reason.INCORRECT_OFFSET
-    )
+    return at_least_once
 
 
 def _publish_error(error: RpcError, may_be_stored: bool) -> RpcError:

@@ -16,7 +16,7 @@ from time import monotonic
 import anyio
 
 from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
-from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, TRANSIENT, RetryBudget
+from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, RetryBudget, is_temporary
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._connections.silence import response_limit
 from liftbridge.client._queues.holdings import PartitionJobTracker
@@ -28,7 +28,6 @@ from liftbridge.client.errors import (
     RpcError,
     StatusCode,
     StreamDeletedError,
-    TlsError,
     UnauthenticatedError,
     UnavailableError,
     UnsupportedError,
@@ -41,7 +40,6 @@ from liftbridge.protocol.names import QUEUE_SERVICE
 
 logger = logging.getLogger("liftbridge.client")
 
-_RETRYABLE_STATUSES = (*TRANSIENT, StatusCode.INTERNAL, StatusCode.ABORTED)
 _STABLE_UPTIME = 1.0  # a call that stayed open for this many seconds is reopened without backoff
 _OUTAGE_WARNING_DELAY = 10.0  # seconds without an open call before a warning; longer than an election
 
@@ -220,10 +218,11 @@ class ReconnectingWorkerCall:
         elif isinstance(error, NotFoundError):
             # A server may learn of a new partition slightly later than the others.
             temporary = not was_live and await self._stream_exists()
-        elif error.code is StatusCode.FAILED_PRECONDITION:
-            temporary = error.reason == Reason.NOT_LEADER
+        elif error.code is StatusCode.ABORTED:  # the next call starts over
+            temporary = True
         else:
-            temporary = error.code in _RETRYABLE_STATUSES and not isinstance(error, TlsError)
+            # The limit on the number of queues lasts until an operator deletes one.
+            temporary = is_temporary(error) and error.code is not StatusCode.RESOURCE_EXHAUSTED
         if not temporary:
             raise error
         if _OUTAGE_WARNING_DELAY < outage < math.inf and not self._warned:

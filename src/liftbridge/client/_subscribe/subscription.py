@@ -38,7 +38,7 @@ import anyio
 import anyio.lowlevel
 
 from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
-from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, TRANSIENT, RetryBudget
+from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, RetryBudget, is_temporary
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.responses import ReceivedBatch, Response, decoded, encoded, record_at
 from liftbridge.client._tracing.tracing import receiving
@@ -88,12 +88,6 @@ if TYPE_CHECKING:
 
 _MAX_LEADER_ATTEMPTS = 5
 _STABLE_UPTIME = 5.0  # if a call fails after this many seconds, the retry timeout and backoff start afresh
-RESUBSCRIBE_STATUSES = (
-    *TRANSIENT,
-    StatusCode.INTERNAL,
-    StatusCode.FAILED_PRECONDITION,
-    StatusCode.RESOURCE_EXHAUSTED,  # the server is temporarily at its limit of calls
-)
 END_REASONS = (Reason.STOP_REACHED, Reason.END_OF_READONLY, Reason.EMPTY_RANGE)
 """The reasons with which a server says that a subscription has nothing more to deliver."""
 REPORT_GAPS = {GAPS_HEADER: "1"}
@@ -662,7 +656,7 @@ class Subscription:
             where = "at its beginning" if self._last is None else f"after offset {self._last}"
             error.message = f"{self._name} {where}: {error.message}"
             raise self._fail(error)
-        if error.code not in RESUBSCRIBE_STATUSES or (_is_pause(error) and not spec.resume):
+        if not may_resubscribe(error) or (_is_pause(error) and not spec.resume):
             raise self._fail(self._final_error(error))
         self.faults += 1
         self._router.forget_after(error, spec.stream)
@@ -734,7 +728,7 @@ class Subscription:
                     return
                 if not isinstance(error, DeadlineExceededError):
                     cause = error  # more informative than a later timeout
-                retry = error.code in RESUBSCRIBE_STATUSES or (
+                retry = may_resubscribe(error) or (
                     isinstance(error, UnauthenticatedError)
                     and self._router.renews_token
                     and anyio.current_time() < renewed_by
@@ -762,6 +756,11 @@ class Subscription:
         if self._last is not None:
             self._request.startPosition = api_pb2.LATEST_PER_KEY if self._catching_up else api_pb2.OFFSET
             self._request.startOffset = self._last - 1 if self._spec.reverse else self._last + 1
+
+
+def may_resubscribe(error: RpcError) -> bool:
+    """Return whether a new call may succeed. It can resume a paused partition, or find another leader."""
+    return is_temporary(error) or error.code is StatusCode.FAILED_PRECONDITION
 
 
 def _is_pause(error: RpcError) -> bool:

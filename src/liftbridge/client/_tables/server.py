@@ -31,11 +31,11 @@ from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import (
     END_REASONS,
     REPORT_GAPS,
-    RESUBSCRIBE_STATUSES,
     Subscription,
     SubscriptionSpec,
     leader_info,
     logger,
+    may_resubscribe,
 )
 from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
 from liftbridge.client._tables.compiled import PartitionScanCursor
@@ -322,7 +322,7 @@ class _PartitionReader:
                     await self.source.same_stream(self.router)
                 if retries is None or self.span.next_offset > before:
                     retries = RetryBudget(options.retry_timeout, options.retry_pause)
-                if error.code not in RESUBSCRIBE_STATUSES or not await retries.wait():
+                if not may_resubscribe(error) or not await retries.wait():
                     error.message = f"{self._name} at offset {self.span.next_offset}: {error.message}"
                     raise
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, IntEnum
 from typing import TypeAlias
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
@@ -30,6 +30,26 @@ class ShutdownKind(Enum):
     LOST = 2  # anything may be missing: the disk is empty, replaced or damaged
 
 
+class Impairment(IntEnum):
+    """Why a running broker leaves its work to the others (`impairments.py`). A greater one is a worse
+    follower."""
+
+    NONE = 0
+    NO_NATS = 1
+    SLOW_NETWORK = 2
+    SLOW_DISK = 3
+    CANNOT_STORE = 4
+
+    @property
+    def is_slowness(self) -> bool:
+        return self in (Impairment.SLOW_NETWORK, Impairment.SLOW_DISK)
+
+    @property
+    def leader_rank(self) -> int:
+        """0 for a good leader, 1 for a slow one, and 2 for one that refuses messages."""
+        return 0 if self is Impairment.NONE else 1 if self.is_slowness else 2
+
+
 @dataclass(frozen=True, slots=True)
 class RegisterBrokerOperation:
     """The registration of a broker that has started. It is fenced until `UnfenceBrokerOperation` follows.
@@ -39,7 +59,7 @@ class RegisterBrokerOperation:
 
     Attributes:
         incarnation: a UUID that is new each time the broker starts. If this incarnation is already
-            registered, the operation updates only `machine` and `unfit`.
+            registered, the operation updates only `machine`, `unfit` and `impairment`.
         addresses: where other brokers and clients reach the broker.
         zone: its `clustering.zone`, or "" for none.
         feature_level: the highest feature level that the broker supports.
@@ -50,8 +70,10 @@ class RegisterBrokerOperation:
         lost: (stream UUID, partition id) of the replicas that cannot be read.
         returns: whether a removed broker may register again, as a new Raft node with empty storage.
         machine: the same for all brokers on one machine, or "" if unknown.
-        unfit: whether it cannot store messages. This and `machine` are ignored until `TOPOLOGY_LEVEL` is in
-            effect.
+        unfit: whether it should get no new partitions. This and `machine` are ignored until `TOPOLOGY_LEVEL`
+            is in effect.
+        impairment: why it gives up its leaderships and leaves the ISRs, where that is possible. This is
+            ignored until `IMPAIRMENTS_LEVEL` is in effect.
     """
 
     broker: str
@@ -65,6 +87,7 @@ class RegisterBrokerOperation:
     returns: bool = False
     machine: str = ""
     unfit: bool = False
+    impairment: Impairment = Impairment.NONE
 
     def encode(self) -> bytes:
         body = internal_pb2.RegisterBroker(
@@ -79,6 +102,7 @@ class RegisterBrokerOperation:
             returns=self.returns,
             machine=self.machine,
             unfit=self.unfit,
+            impairment=self.impairment,
         )
         return envelope(internal_pb2.REGISTER_BROKER, body)
 
@@ -243,6 +267,14 @@ def decode_ended(number: int) -> ShutdownKind:
         raise OperationError(f"shutdown kind {number} is not known to this version of liftbridge") from None
 
 
+def decode_impairment(number: int) -> Impairment:
+    """Raises OperationError for an unknown number."""
+    try:
+        return Impairment(number)
+    except ValueError:
+        raise OperationError(f"impairment {number} is not known to this version of liftbridge") from None
+
+
 def _encode_replicas(replicas: tuple[tuple[uuid.UUID, int], ...]) -> list[internal_pb2.ReplicaId]:
     return [
         internal_pb2.ReplicaId(stream_id=stream_id.bytes, partition=partition)
@@ -281,6 +313,7 @@ def _decode_register(body: bytes) -> RegisterBrokerOperation:
         returns=message.returns,
         machine=message.machine,
         unfit=message.unfit,
+        impairment=decode_impairment(message.impairment),
     )
 
 

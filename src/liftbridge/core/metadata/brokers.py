@@ -25,6 +25,7 @@ from liftbridge.core.metadata.broker_operations import (
     BrokerMaintenanceFlag,
     BrokerOperation,
     DrainBrokerOperation,
+    Impairment,
     RegisterBrokerOperation,
     SetMaintenanceFlagOperation,
     ShutdownKind,
@@ -32,6 +33,7 @@ from liftbridge.core.metadata.broker_operations import (
     UnregisterBrokerOperation,
     WithdrawReplicasOperation,
     decode_ended,
+    decode_impairment,
 )
 from liftbridge.core.metadata.operation_format import OperationError, decode_uuid
 from liftbridge.proto import internal_pb2
@@ -71,6 +73,7 @@ class RegisteredBroker:
     removing: bool = False
     machine: str = ""
     unfit: bool = False
+    impairment: Impairment = Impairment.NONE
 
     @property
     def serves(self) -> bool:
@@ -117,6 +120,10 @@ class BrokerRegistry:
         """Whether an operator wants a broker to give up its leaderships."""
         record = self._by_id.get(broker)
         return record is not None and record.marked
+
+    def impairment(self, broker: str) -> Impairment:
+        record = self._by_id.get(broker)
+        return Impairment.NONE if record is None else record.impairment
 
     def known_dead(self, broker: str) -> bool:
         """Whether a broker is registered but not alive."""
@@ -174,7 +181,9 @@ class BrokerRegistry:
         record = self._by_id.get(operation.broker)
         if isinstance(operation, RegisterBrokerOperation):
             if record is not None and record.incarnation == operation.incarnation:
-                self._by_id[record.id] = replace(record, machine=operation.machine, unfit=operation.unfit)
+                self._by_id[record.id] = replace(
+                    record, machine=operation.machine, unfit=operation.unfit, impairment=operation.impairment
+                )
                 return self._by_id[record.id]
             if record is not None and record.state is BrokerState.REMOVED:
                 record = None  # a removed broker that rejoins loses its earlier maintenance flags
@@ -192,6 +201,7 @@ class BrokerRegistry:
                 removing=record is not None and record.removing,
                 machine=operation.machine,
                 unfit=operation.unfit,
+                impairment=operation.impairment,
             )
         else:
             assert record is not None, operation
@@ -237,6 +247,7 @@ class BrokerRegistry:
                 removing=record.removing,
                 machine=record.machine,
                 unfit=record.unfit,
+                impairment=record.impairment,
             )
             for record in self._by_id.values()
         ]
@@ -268,6 +279,7 @@ class BrokerRegistry:
                 message.removing,
                 message.machine,
                 message.unfit,
+                decode_impairment(message.impairment),
             )
         return brokers
 

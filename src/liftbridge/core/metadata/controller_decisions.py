@@ -28,7 +28,7 @@ The decisions:
   removed, if another replica can lead.
 - Preferred leaders take over again, a few at a time, after they have been available for a while. A broker
   that was stalled or not fit waits longer, so that a recurring fault does not move them back and forth.
-- A consumer group gets a new coordinator if the old one is gone or drained.
+- A consumer group gets a new coordinator if the old one is gone, drained or impaired.
 
 Invariants:
 - A broker is not fenced within the session time after a heartbeat, unless it is shutting down and drained.
@@ -711,11 +711,15 @@ class ControllerDecisionMaker:
     # -- consumer groups
 
     def _coordinator_changes(self, now: float) -> Iterator[Operation]:
-        """Replace group coordinators that are dead, or that an operator is draining or removing."""
+        """Replace group coordinators that are dead or impaired, or that are being drained or removed."""
         brokers = self._state.brokers
         staying = [broker for broker in brokers if self._accepts_leadership(broker, now)]
-        serving = [broker for broker in staying if brokers[broker].serves]
-        gone = {each.id for each in brokers.values() if not each.alive or (serving and each.marked)}
+        serving = [each for each in staying if brokers[each].serves and not brokers[each].impairment]
+        gone = {
+            each.id
+            for each in brokers.values()
+            if not each.alive or (serving and (each.marked or each.impairment))
+        }
         orphans = [group for group in self._state.groups.values() if group.coordinator in gone]
         self._group_proposals = {
             group.group_id: proposal

@@ -59,16 +59,17 @@ class LeaderCandidateRanker:
     def best(self, partition: PartitionRecord, candidates: Iterable[str]) -> str:
         """Return the candidate that should lead, or "" if none can.
 
-        Brokers that are giving up leaderships come last, especially those about to stop. The others are
-        ranked in this order: the proposer's suggestion, the preferred leader, the fewest leaderships, and a
-        different zone than the last leader's.
+        Impaired brokers come last, after those that are giving up leaderships or are about to stop. The
+        others are ranked in this order: the proposer's suggestion, the preferred leader, the fewest
+        leaderships, and a different zone than the last leader's.
         """
         records = self.brokers.by_id
         zone = records[partition.leader].zone if partition.leader in records else ""
 
-        def order(broker: str) -> tuple[bool, bool, bool, bool, int, bool, str]:
+        def order(broker: str) -> tuple[int, bool, bool, bool, bool, int, bool, str]:
             record = records[broker]
             return (
+                record.impairment.leader_rank,
                 not record.serves,
                 record.state is not BrokerState.ACTIVE,
                 broker != self.suggested,

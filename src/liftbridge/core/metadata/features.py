@@ -103,6 +103,8 @@ HANDOVER_LEVEL = 8
 GAPS_LEVEL = 8
 # From this level on, consumer groups have work timeouts, batched changes of members, and skipped messages.
 GROUPS_LEVEL = 9
+# From this level on, a broker that is slow or cannot store messages leaves the in-sync replicas.
+IMPAIRMENTS_LEVEL = 9
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0", 9: "0.8.0"}
@@ -115,7 +117,8 @@ _GUARANTEES = {
     TOPOLOGY_LEVEL: "placement that avoids shared machines and full disks",
     DELETIONS_LEVEL: "the agreed removal of tombstones and expired messages",
     LANES_LEVEL: "producer numbers with PARTITION_BY_KEY, listening for messages that another stream acks",
-    GROUPS_LEVEL: "keeping the partitions of a broken Consume call for its timeout",
+    GROUPS_LEVEL: "keeping the partitions of a broken Consume call for its timeout, committing without a "
+    "slow or full server",
 }
 _FEATURES = {
     3: "editing and purging streams",

@@ -47,6 +47,7 @@ from liftbridge.core.metadata.elections import (
     set_leader,
     set_unclean_leader,
 )
+from liftbridge.core.metadata.impairments import step_aside
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.replica_operations import (
     ElectionMode,
@@ -156,12 +157,10 @@ class PartitionChangeSet:
         """Update a broker's partitions for an operation that changed its record from `before` to `broker`."""
         # Marking a broker as drained or removed does not move its leaderships. The controller moves them in
         # later operations, because only it knows which brokers are responsive.
-        if isinstance(operation, UnregisterBrokerOperation | SetMaintenanceFlagOperation) or (
-            isinstance(operation, RegisterBrokerOperation)
-            and before is not None
-            and before.epoch == broker.epoch
-        ):
+        if isinstance(operation, UnregisterBrokerOperation | SetMaintenanceFlagOperation):
             return ClusterOperationResult((), broker)
+        if isinstance(operation, RegisterBrokerOperation) and before and before.epoch == broker.epoch:
+            return ClusterOperationResult(tuple(self._step_aside(operation)), broker)
         suggested: dict[PartitionKey, str] = {}
         lost: frozenset[PartitionKey] = frozenset()
         if isinstance(operation, FenceBrokerOperation | DrainBrokerOperation | WithdrawReplicasOperation):
@@ -183,6 +182,15 @@ class PartitionChangeSet:
                 self._put(stream, changed)
                 results.append(PartitionChangeResult(stream.stream_id, partition.id, changed))
         return ClusterOperationResult(tuple(results), broker)
+
+    def _step_aside(self, operation: RegisterBrokerOperation) -> Iterator[PartitionChangeResult]:
+        """Apply the impairment of a broker that has repeated its registration."""
+        ranker = self._ranker("")
+        for stream, partition in self._affected_partitions(operation):
+            changed = step_aside(operation.broker, partition, self._index, stream.guarantees, ranker)
+            if changed is not partition:
+                self._put(stream, changed := self._complete_move(stream, changed))
+                yield PartitionChangeResult(stream.stream_id, partition.id, changed)
 
     def _is_compared_on_resume(self, partition: PartitionRecord) -> bool:
         """Whether a partition is paused, has several replicas, and has `compares_on_resume` still unset."""

@@ -33,6 +33,7 @@ from google.protobuf.message import DecodeError
 from liftbridge.core.metadata import mirrors
 from liftbridge.core.metadata.broker_operations import (
     BrokerOperation,
+    Impairment,
     RegisterBrokerOperation,
     SetMaintenanceFlagOperation,
 )
@@ -42,6 +43,7 @@ from liftbridge.core.metadata.features import (
     EXPLICIT_UPGRADE_LEVEL,
     FEATURE_LEVEL,
     GAPS_LEVEL,
+    IMPAIRMENTS_LEVEL,
     LANES_LEVEL,
     TOPOLOGY_LEVEL,
     check_level,
@@ -350,6 +352,8 @@ class ClusterState:
         before = supported_level(self.brokers.values())
         if isinstance(operation, RegisterBrokerOperation) and not self.in_effect(TOPOLOGY_LEVEL):
             operation = replace(operation, machine="", unfit=False)  # as on servers of earlier releases
+        if isinstance(operation, RegisterBrokerOperation) and not self.in_effect(IMPAIRMENTS_LEVEL):
+            operation = replace(operation, impairment=Impairment.NONE)
         record = self._brokers.apply(index, operation)
         after = supported_level(self.brokers.values())
         if is_first and after >= EXPLICIT_UPGRADE_LEVEL:

@@ -13,7 +13,8 @@ A replica is added once it has everything that may be committed. Its position, r
 must include the high watermark and the start of the epoch. Its broker must be active under the broker epoch
 that it reported. It must have caught up recently, or it would soon be removed again. If it has left the ISR,
 it must have caught up since then. Older reports do not count, because a replica often reports a complete log
-just before that log fails.
+just before that log fails. The replica of an impaired broker is added only while the partition needs it
+(`core/metadata/impairments.py`).
 
 A replica is removed if it has not caught up within the maximum lag. It is removed at once if its log ends
 below the high watermark, because it has lost data and must not become leader.
@@ -26,7 +27,7 @@ Invariants:
 from __future__ import annotations
 
 import uuid
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
@@ -130,11 +131,15 @@ class IsrTracker:
             self._update_members()
 
     def propose(
-        self, followers: Mapping[str, FollowerProgress], basis: LeaderLogState, now: float
+        self,
+        followers: Mapping[str, FollowerProgress],
+        basis: LeaderLogState,
+        now: float,
+        unneeded: Collection[str] = (),
     ) -> IsrChange | None:
         """Return the change of the ISR that should be proposed; None if there is none or one is in progress.
 
-        The caller proposes it and reports the outcome to `resolve`.
+        The caller proposes it and reports the outcome to `resolve`. The brokers in `unneeded` are not added.
         """
         if self._pending is not None or now < self._not_before:
             return None
@@ -147,6 +152,7 @@ class IsrTracker:
             broker
             for broker in self._partition.replicas
             if broker not in self._partition.isr
+            and broker not in unneeded
             and (progress := followers.get(broker)) is not None
             and self._admissible(broker, progress, basis, now)
         ]

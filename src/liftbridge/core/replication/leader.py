@@ -27,7 +27,7 @@ Invariants:
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from liftbridge.core.epochs import end_of_epoch
@@ -202,12 +202,12 @@ class LeaderStateMachine(LeaderSteadyState):
 
     # -- ISR
 
-    def propose(self, now: float) -> IsrChange | None:
+    def propose(self, now: float, unneeded: Collection[str] = ()) -> IsrChange | None:
         """Return the change of the ISR that should be proposed, if any; see `IsrTracker.propose`."""
         if self.retired:
             return None
         basis = LeaderLogState(self.high_watermark, self.epoch_start, self._durable)
-        return self.isr.propose(self.followers, basis, now)
+        return self.isr.propose(self.followers, basis, now, unneeded)
 
     def resolve(
         self, change: IsrChange, outcome: PartitionChangeResult | UnknownProposalOutcome, now: float

@@ -10,7 +10,6 @@ cdef enum:
 MAX_LOGS = MAX_FLUSHED_LOGS
 PARALLEL_SYNCS = PARALLEL_SYNCS_COUNT
 LATENCY_BOUNDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-SLOW_SYNC_SECONDS = 5.0
 
 
 cdef class FlushScheduler:
@@ -28,7 +27,7 @@ cdef class FlushScheduler:
     cdef public object _flush_done  # an event that is set when the current flush ends, if a task is waiting
     cdef public size_t _files_taken  # the progress of `_thread` that `stalled_for` has seen
     cdef readonly double _flush_began
-    cdef public tuple _slow  # the end of the last slow sync, and how long it took
+    cdef readonly double _flush_ended, _flush_seconds  # of the last complete flush
     cdef readonly list counts
     cdef readonly double seconds
 
@@ -38,7 +37,7 @@ cdef class FlushScheduler:
         self._requests = {}
         self._due = {}
         self.in_thread = {}
-        self._slow = -INFINITY, 0.0
+        self._flush_ended = -INFINITY
         self.counts = [0] * (len(LATENCY_BOUNDS) + 1)
 
     def request(self, log, done, failed, *, double delay=0) -> None:
@@ -117,8 +116,6 @@ cdef class FlushScheduler:
         self._running -= 1
         self.counts[bisect_left(LATENCY_BOUNDS, seconds)] += len(taken)
         self.seconds += len(taken) * seconds
-        if seconds >= SLOW_SYNC_SECONDS:
-            self._slow = now, seconds
         try:
             for callbacks, result in zip(taken.values(), results):
                 for done, failed in callbacks:
@@ -127,6 +124,8 @@ cdef class FlushScheduler:
             (<object> self)._record_unexpected_error(error)
         if self._running:
             return
+        self._flush_ended = now
+        self._flush_seconds = seconds
         if self._flush_done is not None:
             self._flush_done.set()
             self._flush_done = None

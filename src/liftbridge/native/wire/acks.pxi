@@ -1,7 +1,7 @@
 # Routes the acks of messages that went through NATS to their publish calls, and fails those whose acks cannot come.
 #
-# Uses: bytes, envelope, reasons, request, read_cycle, nats, parts, ack_decoding, unacked, routes, lanes, responses,
-# publish
+# Uses: bytes, envelope, reasons, request, read_cycle, nats, parts, ack_decoding, unacked, routes, shares, lanes,
+# responses, publish
 
 cdef packed struct ReceivedAck:  # followed by the serialized Ack
     uint64_t call, stream, message
@@ -192,7 +192,7 @@ cdef int add_ack(PublishCall call, const DecodedAck* ack, uint64_t stream, uint6
     if message == NULL:
         return 0
     part = <Part> message.part
-    part.lane.table.answered_cost += part.cost // part.header.count
+    part.lane.table.shares.record_answer(part.share, part.cost // part.header.count)
     # `PublishToSubject` returns a negative ack as it is.
     if ack.error == ACK_OK or not route.name:
         outcome = MessageOutcome(ack.offset, ack.reception, 0, ack.duplicate)

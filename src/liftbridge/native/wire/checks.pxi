@@ -57,8 +57,7 @@ cdef bytes check_request(DecodedRequest* request, bint is_append, StreamRoute ro
     if not 0 <= request.partition < route.partitions:
         return encode_error(ERROR_NOT_FOUND, b"PARTITION_NOT_FOUND", b"no such partition")
     if route.flags_of(request.partition) & ROUTE_READONLY:
-        text = b"the partition is readonly; SetStreamReadonly makes it writable"
-        return encode_error(ERROR_READONLY, b"READONLY", text)
+        return readonly_error()
     if route.check_offsets and request.policy == POLICY_NONE:
         return invalid_request(b"stream with concurrency control must have AckPolicy set")
     if not POLICY_LEADER <= request.policy <= POLICY_NONE:

@@ -27,17 +27,20 @@ cdef class PartReceiver(FrameWriter):
     It is also the `FrameWriter` of this server's own lanes, whose results go to `own_results`.
 
     `explain` is called with the UUID and the partition for a part that no leader takes. It returns whether the sender
-    should give up, and the cause.
+    should give up, and the cause. `postpone` is called likewise for a part that a leader would refuse, because it is
+    readonly or `space` has a problem. It returns why the sender should retry instead, or "".
     """
 
     cdef RouteTable table
     cdef FrameWriter own_results
-    cdef object explain
+    cdef object explain, postpone, space
 
-    def __init__(self, RouteTable table not None, FrameWriter own_results not None, explain):
+    def __init__(self, RouteTable table not None, FrameWriter own_results not None, explain, postpone=None, space=None):
         self.table = table
         self.own_results = own_results
         self.explain = explain
+        self.postpone = postpone
+        self.space = space
 
     def receive(self, bytes frame not None, FrameWriter results not None) -> int:
         """Handle a frame of another server, and return the number of its parts. Raises ValueError if it is invalid."""
@@ -62,6 +65,9 @@ cdef class PartReceiver(FrameWriter):
         cdef StreamRoute route = self.table.routes_by_id.get(stream_id)
         cdef PartitionIntake intake = None if route is None else route.intakes.get(header.partition)
         if intake is not None and intake.sink.owner.admits():
+            if self.postpone is not None and (intake.sink.readonly or self.space.problem is not None):
+                if cause := self.postpone(stream_id, header.partition):
+                    return results.add_failure(header.ticket, PART_DECLINED, temporary_error(cause))
             return intake.accept(route, header, body, results, results is self.own_results)
         is_final, cause = self.explain(stream_id, header.partition)
         if not is_final:

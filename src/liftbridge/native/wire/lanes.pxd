@@ -5,7 +5,7 @@ cdef enum:
 
 cdef class PartOwner:
     cdef dict parts  # for each lane, a dict with the unfinished ones as keys
-    cdef int64_t cost  # theirs
+    cdef int64_t inflight_cost
     cdef bint is_closed
 
     cdef list unfinished_parts(self)
@@ -19,6 +19,7 @@ cdef class Part:
     cdef PartHeader header
     cdef ByteBuffer body
     cdef PublishLane lane
+    cdef LaneShare share
     cdef PartOwner owner
     cdef int64_t cost
     cdef double created
@@ -26,18 +27,20 @@ cdef class Part:
     cdef bint via_nats  # if so, its entries only have the numbers of its messages
     cdef uint32_t unacked  # with `via_nats`
     cdef bint is_behind_nats  # whether it could overtake a message that is still in NATS
-    cdef bint is_parked
+    cdef bint awaits_partition  # whether its partition was not ready, and nobody has waited for that yet
     cdef bint may_be_stored  # by an earlier attempt
     cdef bytes earlier_failure  # of its call in this lane, after which it must not be sent again
     cdef readonly bint is_finished
 
     cdef int add(self, const PartEntry* entry, const uint8_t* request) except -1
     cdef inline const PartEntry* first_entry(self) noexcept
-    cdef inline bint awaits_commit(self) noexcept
     # Return an error as this part's client has to see it.
     cdef bytes qualify(self, bytes error)
     cdef int fail(self, bytes error) except -1
     cdef int finish(self) except -1
+
+    # Internal to this part:
+    cdef inline int charge(self, int64_t cost) except -1
 
 
 cdef class PublishLane:
@@ -60,19 +63,20 @@ cdef class PublishLane:
     cdef uint64_t last_ticket
     cdef int64_t allowance  # the cost that the next retry may send
     cdef bint is_flushing
+    cdef readonly bint is_preparing  # whether the supervisor waits until the partition is ready
     cdef bytes last_error
-    # These two are indexed by `Part.awaits_commit`.
-    cdef double answered_at[2]
-    cdef int64_t parked[2]
+    # Messages that wait for a commit have their own share, because the others are acked with too few replicas too.
+    cdef LaneShare share, commit_share
 
     cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox, bint via_nats)
     cdef int send_queued(self) except -1
-    cpdef bint is_full(self, bint awaits_commit) noexcept
+    cdef inline LaneShare share_for(self, bint is_awaited, int64_t policy)
     cpdef Part last_unordered_part(self, PartOwner owner)
 
     # Internal to this part:
     cdef int send_up_to(self, FrameWriter writer, int64_t cost) except -1
     cdef int take_back(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1
+    cdef int fail_all_queued(self, bytes error) except -1
     cdef int stall(self) except -1
     cdef int stop_successors(self, Part part, bytes error) except -1
     cdef int on_result(self, Part part, const ResultHeader* result, list errors) except -1
@@ -87,15 +91,8 @@ cdef class LaneTable:
     cdef uint64_t last_ticket
     cdef readonly dict stalled  # the lanes that wait for `PublishLane.retry`, as keys
     cdef public bint is_watched  # whether the supervisor calls `expire` regularly
-    cdef readonly int64_t active_cost, parked_cost, answered_cost
-    cdef public int64_t window, max_window
-    cdef public int waiting_calls
+    cdef readonly ShareTable shares
     cdef public bint batches_linger  # whether `batch.max.time` is set
     cdef readonly uint64_t answered, resent, dropped  # numbers of messages
 
     cdef PublishLane lane_of(self, StreamRoute route, int partition)
-    # Return whether a request may be published without waiting for its turn.
-    cdef inline bint admits(self, PartOwner owner, int64_t cost) noexcept
-
-    # Internal to this part:
-    cdef inline void charge(self, Part part, int64_t cost) noexcept

@@ -1,26 +1,25 @@
 # Lanes take the messages that this server accepts to their leaders, here or on another server.
 #
 # Each partition has one lane, which all calls share. It keeps each part (parts.pxi) until the leader has answered,
-# and resends it if the leader or the link changes. The supervisor, broker/publishing/supervisor.py, has the timers and
-# knows the cluster.
+# and resends it if the leader or the link changes. Parts also wait here while their partition is paused or has no
+# leader, so that their call can go on. The supervisor, broker/publishing/supervisor.py, has the timers and knows the
+# cluster.
 #
 # Invariants:
 # - A lane sends its parts in order, and each names its predecessor, so the leader stores them in order (intake.pxi).
 # - A part that may be stored is resent only if it has producer numbers, and fails only with OUTCOME_UNKNOWN.
 # - Once a part has failed for a temporary reason, the later parts of its call in this lane are not sent any more.
 #
-# Uses: bytes, envelope, reasons, request, read_cycle, parts, routes
+# Uses: bytes, envelope, reasons, request, read_cycle, parts, routes, shares
 
 import secrets
 from collections import OrderedDict
 
 cdef enum:
-    QUIET_CALL_COST = 65536  # a call with no more than this in flight does not wait behind a burst
     FIRST_ALLOWANCE = 65536
     MAX_TRANSIT_MS = 30000  # the longest that a part is assumed to be on its way
 
 cdef int64_t ANY_COST = <int64_t> 1 << 60
-cdef double PARKING_SECONDS = 1.0
 cdef bytes CALL_ENDED = temporary_error("the call has ended")
 
 
@@ -59,14 +58,18 @@ cdef class Part:
         put(&self.body, entry, sizeof(PartEntry))
         put(&self.body, request, entry.length)
         self.header.count += 1
-        self.lane.table.charge(self, MESSAGE_COST + max(entry.size, entry.length))
-        return 0
+        return self.charge(MESSAGE_COST + max(entry.size, entry.length))
+
+    cdef inline int charge(self, int64_t cost) except -1:
+        cdef LaneTable table = self.lane.table
+        self.cost += cost
+        self.owner.inflight_cost += cost
+        if table.budget is not None:
+            table.budget.held += cost
+        return table.shares.charge(self.share, cost)
 
     cdef inline const PartEntry* first_entry(self) noexcept:
         return <const PartEntry*> (self.body.data + self.header.inbox_length)
-
-    cdef inline bint awaits_commit(self) noexcept:
-        return self.header.is_awaited and self.header.policy == POLICY_ALL
 
     cdef bytes qualify(self, bytes error):
         return with_unknown_outcome(error) if self.may_be_stored else error
@@ -97,10 +100,7 @@ cdef class Part:
             del table.tickets[self.header.ticket]
         else:
             self.lane.queued.pop(self, None)
-        table.charge(self, -self.cost)
-        if table.waiting_calls and table.active_cost < table.window:
-            table.supervisor.on_room()
-        return 0
+        return self.charge(-self.cost)
 
 
 @cython.final
@@ -124,11 +124,14 @@ cdef class PublishLane:
         self.sender = secrets.randbits(64) | 1
         self.queued = OrderedDict()
         self.sent = OrderedDict()
+        self.share = LaneShare(route.partitions)
+        self.commit_share = LaneShare(route.partitions)
 
     cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox, bint via_nats):
         cdef Part part = Part.__new__(Part)
         part.header = header[0]
         part.lane = self
+        part.share = self.share_for(header.is_awaited, header.policy)
         part.owner = owner
         part.created = time.monotonic()
         part.lane_number = self.next_number
@@ -142,18 +145,21 @@ cdef class PublishLane:
         put(&part.body, <const char*> inbox, len(inbox))
         self.table.parts[part] = None
         owner.parts.setdefault(self, {})[part] = None
-        self.table.charge(part, MESSAGE_COST)
+        part.charge(MESSAGE_COST)
         if not via_nats:
             part.is_behind_nats = self.partition in self.route.in_nats
             self.route.in_nats.discard(self.partition)
             self.queued[part] = None
+            part.awaits_partition = self.route.flags_of(self.partition) & ROUTE_WAITING
+        if part.awaits_partition and not self.is_preparing:
+            self.is_preparing = True
+            self.table.supervisor.prepare(self)
         if not self.table.is_watched and self.table.supervisor is not None:
             self.table.supervisor.wake()
         return part
 
-    cpdef bint is_full(self, bint awaits_commit) noexcept:
-        """Return whether more messages have to wait, because the leader does not answer and the buffers are full."""
-        return self.parked[awaits_commit] > QUIET_CALL_COST and self.table.parked_cost > self.table.max_window
+    cdef inline LaneShare share_for(self, bint is_awaited, int64_t policy):
+        return self.commit_share if is_awaited and policy == POLICY_ALL else self.share
 
     cpdef Part last_unordered_part(self, PartOwner owner):
         """Return the last part that a message of `owner` must not overtake through NATS, or None."""
@@ -176,7 +182,7 @@ cdef class PublishLane:
         """Send some parts of a stalled lane, and more each time that the leader has not declined them."""
         cdef int64_t allowance = min(self.allowance, max_cost)
         if writer is not None:
-            self.allowance = min(4 * allowance + FIRST_ALLOWANCE, self.table.max_window)
+            self.allowance = min(4 * allowance + FIRST_ALLOWANCE, self.table.shares.max_cost // 2)
         self.send_up_to(writer, allowance)
         if not self.queued:
             del self.table.stalled[self]
@@ -187,7 +193,9 @@ cdef class PublishLane:
         cdef Part part
         cdef uint64_t take_backs = self.take_backs
         # A local leader answers during this loop, and may return a part.
-        while self.queued and take_backs == self.take_backs and cost >= 0 and not self.is_flushing:
+        while self.queued and take_backs == self.take_backs and cost >= 0:
+            if self.is_flushing or self.is_preparing:
+                break
             part = next(iter(self.queued))
             if part.earlier_failure is not None:
                 part.fail(part.earlier_failure)
@@ -219,6 +227,21 @@ cdef class PublishLane:
         self.is_flushing = False
         self.send_queued()
 
+    def end_preparation(self, tuple failure=None) -> None:
+        """Continue, because the partition is ready, or because waiting for it has failed with a reason and a text.
+
+        Messages with numbers per stream then wait for a leader as long as any other part, because failing them would
+        end their call.
+        """
+        cdef bytes error = None if failure is None else error_of_failure(failure)
+        cdef Part part
+        self.is_preparing = False
+        for part in list(self.queued):
+            if part.awaits_partition and error is not None and part.header.numbering != NUMBERED_PER_STREAM:
+                part.fail(error)
+            part.awaits_partition = False
+        self.send_queued()
+
     # -- failures
 
     def rewind(self, str cause) -> None:
@@ -228,9 +251,16 @@ cdef class PublishLane:
 
     def fail_queued(self, str cause) -> None:
         """Fail the parts that wait to be sent, because no leader will take them."""
+        self.fail_all_queued(temporary_error(cause))
+
+    def refuse_as_readonly(self) -> None:
+        self.fail_all_queued(readonly_error())
+
+    cdef int fail_all_queued(self, bytes error) except -1:
         cdef Part part
         for part in list(self.queued):
-            part.fail(temporary_error(cause))
+            part.fail(error)
+        return 0
 
     cdef int take_back(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1:
         cdef Part part
@@ -271,10 +301,9 @@ cdef class PublishLane:
         if result.status == PART_ANSWERED:
             if result.count != part.header.count:
                 raise ValueError("a result has the wrong number of messages")
-            self.answered_at[part.awaits_commit()] = time.monotonic()
             self.last_error = None
             self.table.answered += result.count
-            self.table.answered_cost += part.cost
+            self.table.shares.record_answer(part.share, part.cost)
             if (error := part.owner.on_result(part, result, errors)) is not None:
                 self.stop_successors(part, error)
             part.finish()
@@ -290,18 +319,14 @@ cdef class PublishLane:
 
 @cython.final
 cdef class LaneTable:
-    """The parts of all lanes, and the window that limits their cost. Without a `supervisor`, all lanes use NATS.
-
-    The parts of a lane that gets no answers are parked. They then no longer count towards the window, so that they do
-    not delay other partitions, and have a limit of their own.
-    """
+    """The parts of all lanes. Without a `supervisor`, all lanes use NATS."""
 
     def __cinit__(self):
         self.parts = {}
         self.tickets = {}
         self.stalled = {}
         self.version = 1
-        self.window = self.max_window = ANY_COST
+        self.shares = ShareTable()
 
     def __len__(self):
         return len(self.parts)
@@ -322,22 +347,6 @@ cdef class LaneTable:
         """Return the lanes that have unfinished parts."""
         return list({(<Part> part).lane: None for part in self.parts})
 
-    cdef inline bint admits(self, PartOwner owner, int64_t cost) noexcept:
-        if owner.cost + cost <= QUIET_CALL_COST:
-            return self.active_cost < self.window + self.max_window
-        return self.active_cost < self.window and not self.waiting_calls
-
-    cdef inline void charge(self, Part part, int64_t cost) noexcept:
-        part.cost += cost
-        part.owner.cost += cost
-        if self.budget is not None:
-            self.budget.held += cost
-        if part.is_parked:
-            self.parked_cost += cost
-            part.lane.parked[part.awaits_commit()] += cost
-        else:
-            self.active_cost += cost
-
     def receive_results(self, bytes frame not None) -> None:
         """Handle a frame from a leader. Raises ValueError if it is invalid."""
         cdef const uint8_t* p = frame
@@ -352,22 +361,11 @@ cdef class LaneTable:
                 part.lane.on_result(part, result, errors)
 
     def expire(self, double timeout, bint spares_unary) -> None:
-        """Fail the parts that are older than `timeout`, and park those of lanes that get no answers.
-
-        With `spares_unary`, a unary call is limited only by its own deadline.
-        """
+        """Fail the parts that are older than `timeout`. With `spares_unary`, a unary call has only its own deadline."""
         cdef double now = time.monotonic()
         cdef Part part
-        cdef int64_t cost
         for part in list(self.parts):
-            if now - part.created < min(timeout, PARKING_SECONDS):
+            if now - part.created < timeout:
                 break
-            if now - part.created >= timeout and not (
-                spares_unary and is_unary(<PublishCallKind> part.header.kind) and not part.owner.is_closed
-            ):
+            if not (spares_unary and is_unary(<PublishCallKind> part.header.kind) and not part.owner.is_closed):
                 part.fail(part.lane.last_error or temporary_error(self.supervisor.explain_timeout(part.lane)))
-            elif not part.is_parked and now - part.lane.answered_at[part.awaits_commit()] >= PARKING_SECONDS:
-                cost = part.cost
-                self.charge(part, -cost)
-                part.is_parked = True
-                self.charge(part, cost)

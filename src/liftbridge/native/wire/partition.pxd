@@ -31,6 +31,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef public object is_answered_by
     cdef tuple cause  # the value of `refusal`
     cdef Refusal closed  # its encoded form
+    cdef bint has_failed_write  # whether `closed` is the error of a write, and none has succeeded since
     cdef bytes closed_reason, closed_text  # they own the strings of `closed`
     cdef const uint8_t* local_data
     cdef size_t local_length

@@ -128,6 +128,7 @@ cdef class PartitionSink(SubscriptionSink):
     def refusal(self, tuple refusal):
         reason, cause = self.cause = refusal
         text = with_advice(reason, cause.encode()[:MAX_REASON].decode(errors="ignore"))
+        self.has_failed_write = reason == "UNKNOWN" and cause != ""
         self.closed_reason = reason.encode()
         self.closed_text = text.encode()
         self.closed = refusal_for(self.closed_reason, self.closed_text, ACK_UNKNOWN)
@@ -489,6 +490,8 @@ cdef class PartitionSink(SubscriptionSink):
             return True
         if self.is_addressed(&message.envelope):
             refusal = self.check_number(message, place)
+            if refusal == &NUMBER_TOO_EARLY and self.has_failed_write:
+                refusal = &self.closed  # that is why the earlier messages are missing
         elif place == NUMBER_PASSED:
             numbered.producer = 0  # higher numbers are already stored, so store this message without its number
         if refusal != NULL:
@@ -786,7 +789,7 @@ cdef class PartitionSink(SubscriptionSink):
             f"the log is at {next_offset}, acks were encoded up to {self.batch_offset + self.builder.count}"
         )
         self.batch_offset = next_offset
-        self.batch_has_no_ack = False
+        self.batch_has_no_ack = self.has_failed_write = False
         self.builder.reset()
         return 0
 

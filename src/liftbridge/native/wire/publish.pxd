@@ -1,15 +1,14 @@
 cpdef enum PublishWaitReason:
     NO_OBSTACLE
     BACKLOG  # the call has too many unacked messages or unsent responses
-    WINDOW_FULL  # the server has as many messages in flight as it can ack in time
-    PARTITION_NOT_READY
-    PARTITION_STALLED  # its leader does not answer, and its lane is full
+    WINDOW_FULL  # the lane has used up its share
+    PARTITION_NOT_READY  # and the message cannot wait in its lane
+    METADATA_UNCONFIRMED  # the request would be refused, but this server may not know of a recent change
     PRODUCER_UNPLACED  # see `PublishCall.place_producer`
     ACK_INBOX_UNCHECKED
     PAYLOAD_LIMIT  # NATS may have raised its limit
     LANE_NOT_EMPTY  # the message goes through NATS, and would overtake earlier ones
     QUOTA_EXCEEDED
-    CALL_INTERRUPTED  # see `CallResponses.interruption`
 
 
 cdef class PublishCall(InlineRequestHandler):
@@ -25,9 +24,12 @@ cdef class PublishCall(InlineRequestHandler):
     cdef readonly uint64_t denied  # the number of messages that `permit` has refused
     cdef public QuotaMeter meter
     cdef public int64_t credit  # the cost that the call may publish in its turn
+    cdef int64_t request_cost
+    cdef bint skips_windows  # see `ShareTable.admits`
     cdef readonly PublishWaitReason obstacle
     cdef readonly tuple blocked  # the stream, the partition and the correlation id of the request that waits
     cdef readonly object obstacle_detail  # what it waits for, depending on `obstacle`
+    cdef public bint metadata_checked  # set after handling METADATA_UNCONFIRMED
     cdef public bint limit_checked  # set after handling PAYLOAD_LIMIT
     cdef public bint inbox_checked  # set after handling ACK_INBOX_UNCHECKED
     cdef public bint lane_awaited  # set after handling LANE_NOT_EMPTY
@@ -41,13 +43,14 @@ cdef class PublishCall(InlineRequestHandler):
 
     # Internal to this part:
     cdef Py_ssize_t take(self, const uint8_t* data, size_t size, tuple failure, const char** problem) except -1
-    cdef PublishWaitReason wait_for_room(self, int64_t cost) except *
+    cdef PublishWaitReason begin_request(self, int64_t cost) noexcept
     cdef int publish_batch(self, DecodedRequest* common, size_t count, tuple failure) except -1
     cdef int publish(self, DecodedRequest* request, object found, tuple failure) except -1
     cdef int publish_valid(self, DecodedRequest* request, CallStream stream, tuple failure) except -1
     cdef int wait_or_fail(self, DecodedRequest* request, PublishWaitReason obstacle, tuple failure) except -1
+    cdef int refuse_if_current(self, DecodedRequest* request, CallStream stream, bytes error, tuple failure) except -1
     cdef object find(self, DecodedRequest* request)
     cdef object authorize(self, bytes name)
-    cdef int refuse(self, DecodedRequest* request, bytes error) except -1
+    cdef int refuse(self, DecodedRequest* request, bytes error, bint is_placed=*) except -1
     cdef int refuse_for_good(self, DecodedRequest* request, CallStream stream, bytes error) except -1
     cdef int flush(self) except -1

@@ -4,14 +4,17 @@
 # `PublishCall.publish` accepts a request, refuses it, or stops the call because it has to wait for something.
 # broker/api/publish_waits.py does the waiting, and the same request is then submitted again.
 #
-# Invariant: a message that has to wait has had no effect yet and has not been charged to a quota. The earlier messages
-# of its batch are skipped when the request is submitted again.
+# Invariants:
+# - A message that has to wait has had no effect yet and has not been charged to a quota. The earlier messages of its
+#   batch are skipped when the request is submitted again.
+# - A permanent refusal rests on metadata that was current after the request had arrived.
 #
 # Uses: bytes, grpc, envelope, reasons, plain, request, read_cycle, stream, parts, batches, quota, routes, checks,
-# outgoing, lanes, responses, routing
+# outgoing, shares, lanes, responses, routing
 
 cdef enum:
     MAX_CACHED = 1024  # how many names of denied or missing streams a call caches, and how many producers
+    QUIET_CALL_COST = 65536  # a call with no more than this in flight does not wait behind a burst
 
 cdef bytes NO_SUCH_STREAM = encode_error(ERROR_NOT_FOUND, b"STREAM_NOT_FOUND", b"no such stream")
 cdef bytes NO_NATS = encode_error(ERROR_INTERNAL, b"NATS_UNAVAILABLE", b"the server has no connection to NATS")
@@ -63,7 +66,7 @@ cdef class PublishCall(InlineRequestHandler):
     def restrict(self, permit not None, PermittedRoutes permitted not None) -> None:
         """Publish only to the streams that `permit` allows, and cache those in `permitted`.
 
-        `permit` is called with a stream name. It returns None to allow the stream, and otherwise the error message.
+        `permit` is called with a stream name. It returns None to allow the stream, and otherwise a reason and a text.
         """
         self.permit = permit
         self.permitted = permitted
@@ -110,7 +113,7 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(data)
         if not self.upstream.has_room() or decode_alone(self.kind, p, len(data), &request) < 0:
             return False
-        if self.wait_for_room(len(data) + MESSAGE_COST) != NO_OBSTACLE:
+        if self.begin_request(len(data) + MESSAGE_COST) != NO_OBSTACLE:
             return False
         try:
             return self.publish(&request, self.find(&request), None) == NO_OBSTACLE
@@ -134,7 +137,10 @@ cdef class PublishCall(InlineRequestHandler):
         cdef size_t length
         cdef Py_ssize_t count = 1, total = 0
         cdef DecodedRequest request
-        cdef bint has_room = self.obstacle not in (NO_OBSTACLE, BACKLOG, WINDOW_FULL)
+        cdef bint has_begun = self.obstacle not in (NO_OBSTACLE, BACKLOG)
+        if self.obstacle == WINDOW_FULL:
+            self.skips_windows = self.request_cost <= self.credit
+            self.credit -= self.request_cost
         self.obstacle = NO_OBSTACLE
         try:
             while p < end and total < 2 * MAX_BATCH_MESSAGES:
@@ -149,10 +155,10 @@ cdef class PublishCall(InlineRequestHandler):
                 elif decode_alone(self.kind, p + GRPC_PREFIX, length, &request) < 0:
                     problem[0] = "not a PublishRequest"
                     break
-                if self.responses.interruption is not None:
-                    self.obstacle = CALL_INTERRUPTED
-                elif not has_room:  # otherwise the request has got further before, and has waited there
-                    self.obstacle = self.wait_for_room(length + min(count, MAX_BATCH_MESSAGES) * MESSAGE_COST)
+                if has_begun:  # other calls have published while it waited
+                    self.routing.lanes.shares.request += 1
+                else:
+                    self.obstacle = self.begin_request(length + min(count, MAX_BATCH_MESSAGES) * MESSAGE_COST)
                 if self.obstacle == NO_OBSTACLE and self.kind == BATCH_CALL:
                     self.obstacle = <PublishWaitReason> self.publish_batch(&request, count, failure)
                 elif self.obstacle == NO_OBSTACLE:
@@ -164,19 +170,19 @@ cdef class PublishCall(InlineRequestHandler):
                     )
                     break
                 failure = None
-                has_room = False
+                has_begun = False
                 total += count
                 p += GRPC_PREFIX + length
         finally:
             self.flush()
         return p - data
 
-    cdef PublishWaitReason wait_for_room(self, int64_t cost) except *:
+    cdef PublishWaitReason begin_request(self, int64_t cost) noexcept:
         if self.responses.has_backlog():
             return BACKLOG
-        if cost > self.credit and not self.routing.lanes.admits(self.responses, cost):
-            self.obstacle_detail = cost
-            return WINDOW_FULL
+        self.routing.lanes.shares.request += 1
+        self.request_cost = cost
+        self.skips_windows = cost <= self.credit or self.responses.inflight_cost + cost <= QUIET_CALL_COST
         self.credit -= cost
         return NO_OBSTACLE
 
@@ -198,7 +204,7 @@ cdef class PublishCall(InlineRequestHandler):
         cdef int obstacle
         if batch is None:
             if (error := check_batch(common, count)) is not None:
-                return self.refuse(common, error)
+                return self.refuse(common, error, False)
             self.responses.begin_batch(common, count)
             batch = self.responses.batch
         elif failure is not None:
@@ -227,24 +233,22 @@ cdef class PublishCall(InlineRequestHandler):
         """
         cdef StreamRoute route
         cdef bytes error
-        if self.responses.interruption is not None:
-            return CALL_INTERRUPTED
         if found is None:
-            return self.refuse(request, NO_SUCH_STREAM)
+            return self.refuse_if_current(request, None, NO_SUCH_STREAM, failure)
         if not isinstance(found, CallStream):
             self.denied += 1
-            return self.refuse(request, encode_error(ERROR_PERMISSION_DENIED, b"PERMISSION_DENIED", found))
+            return self.refuse(request, found, False)
         route = (<CallStream> found).route
         if not is_unary(self.kind):
             request.inbox_length = 0
         if numbering_of(request) == NUMBERED_PER_STREAM:
             if (error := check_stream_number(request, route, self.table)) is not None:
-                return self.refuse(request, error)
+                return self.refuse_if_current(request, None, error, failure)
             if not self.routing.place_numbered(request, route):
                 self.obstacle_detail = route.stream_id, route.partitions, request.numbered.producer
-                return PRODUCER_UNPLACED
+                return self.wait_or_fail(request, PRODUCER_UNPLACED, failure)
         if (error := check_request(request, self.kind == APPEND_CALL, route, self.table)) is not None:
-            return self.refuse_for_good(request, <CallStream> found, error)
+            return self.refuse_if_current(request, <CallStream> found, error, failure)
         if request.inbox_length and not self.inbox_checked:
             return ACK_INBOX_UNCHECKED
         if self.upstream.is_open:
@@ -257,7 +261,6 @@ cdef class PublishCall(InlineRequestHandler):
         cdef StreamRoute route = stream.route
         cdef PublishLane lane = self.routing.lanes.lane_of(route, request.partition)
         cdef bint is_awaited = not self.silent and request.policy != POLICY_NONE
-        cdef bint awaits_commit = is_awaited and request.policy == POLICY_ALL
         cdef EnvelopeLayout layout
         cdef size_t size
         self.routing.measure(request, stream, lane, is_awaited, &layout)
@@ -268,15 +271,17 @@ cdef class PublishCall(InlineRequestHandler):
             if not self.limit_checked:
                 return PAYLOAD_LIMIT
             return self.refuse_for_good(request, stream, too_large_for_nats(size, self.upstream.max_message))
-        if route.flags_of(request.partition) & ROUTE_WAITING:
+        if self.responses.failures is not None:
+            if (error := self.responses.earlier_failure(route.name, request.partition)) is not None:
+                return self.refuse(request, error)
+        # A unary call delays no other message, and its caller may not wait for a later error.
+        if route.flags_of(request.partition) & ROUTE_WAITING and (
+            is_unary(self.kind) or goes_through_nats(request, lane)
+        ):
             return self.wait_or_fail(request, PARTITION_NOT_READY, failure)
-        if stream.failures is not None and request.partition in stream.failures:
-            self.responses.interrupt(cause_of(stream.failures[request.partition]))
-        if self.responses.interruption is not None:
-            return CALL_INTERRUPTED
-        if lane.is_full(awaits_commit):
-            self.obstacle_detail = lane, awaits_commit
-            return self.wait_or_fail(request, PARTITION_STALLED, failure)
+        if not self.routing.lanes.shares.admits(lane.share_for(is_awaited, request.policy), self.skips_windows):
+            self.obstacle_detail = lane, lane.share_for(is_awaited, request.policy), self.request_cost
+            return self.wait_or_fail(request, WINDOW_FULL, failure)
         if goes_through_nats(request, lane) and not self.lane_awaited:
             self.obstacle_detail = lane.last_unordered_part(self.responses)
             if self.obstacle_detail is not None:
@@ -296,12 +301,24 @@ cdef class PublishCall(InlineRequestHandler):
             failure = self.responses.batch.failures.get(request.partition)
         if failure is None:
             return obstacle
-        return self.refuse(request, encode_error(ERROR_INTERNAL, failure[0].encode(), failure[1].encode()))
+        is_placed = obstacle not in (METADATA_UNCONFIRMED, PRODUCER_UNPLACED)
+        return self.refuse(request, error_of_failure(failure), is_placed)
 
-    cdef int refuse(self, DecodedRequest* request, bytes error) except -1:
+    cdef int refuse_if_current(self, DecodedRequest* request, CallStream stream, bytes error, tuple failure) except -1:
+        """Refuse a request for good, after making sure that the metadata is not outdated."""
+        if self.table.may_be_stale and not self.metadata_checked:
+            if self.responses.batch is not None:
+                failure = self.responses.batch.failures.get(request.partition)
+            # Few invalid requests depend on the metadata, and the others must not stop a call without a controller.
+            if failure is None or decode_error(error)[1] != b"BAD_REQUEST":
+                return self.wait_or_fail(request, METADATA_UNCONFIRMED, failure)
+        return self.refuse(request, error) if stream is None else self.refuse_for_good(request, stream, error)
+
+    cdef int refuse(self, DecodedRequest* request, bytes error, bint is_placed=True) except -1:
+        """Unless the request `is_placed` in a partition, a temporary error stops its whole stream in this call."""
         if self.meter is not None:
             self.meter.paid = 0
-        self.responses.refuse(request, error)
+        self.responses.refuse(request, error, is_placed)
         return NO_OBSTACLE
 
     cdef int refuse_for_good(self, DecodedRequest* request, CallStream stream, bytes error) except -1:
@@ -315,7 +332,7 @@ cdef class PublishCall(InlineRequestHandler):
         return self.refuse(request, error)
 
     cdef object find(self, DecodedRequest* request):
-        """Return the requested `CallStream`, None if there is no such stream, or why the call may not use it."""
+        """Return the requested `CallStream`, None if there is no such stream, or the error of a denial."""
         cdef bytes name
         cdef object found
         if self.subject_stream is not None:
@@ -343,9 +360,10 @@ cdef class PublishCall(InlineRequestHandler):
         if name in self.unusable:
             return self.unusable[name]
         # Check the permission first. Otherwise clients without it could find out whether the stream exists.
-        found = self.permit(name)
-        if found is None:
+        if (denial := self.permit(name)) is None:
             found = self.table.routes.get(name)
+        else:
+            found = encode_error(ERROR_PERMISSION_DENIED, denial[0].encode(), denial[1].encode())
         if isinstance(found, StreamRoute):
             permitted[name] = found
         elif len(name) <= MAX_INBOX:

@@ -39,8 +39,13 @@ cdef tuple decode_error(bytes error)
 cdef bytes error_of_refusal(const Refusal* refusal, int64_t offset)
 # Return the error for a message that is not stored and may be published again.
 cdef bytes temporary_error(str cause)
+# Return the error for a `Reason` and a text.
+cdef bytes error_of_failure(tuple failure)
+cdef bytes readonly_error()
 cdef bytes too_large_for_nats(size_t size, size_t limit)
+# These two look an error up in the table of protocol/reasons.py.
 cdef bint is_temporary(bytes error) except -1
+cdef bint needs_reconnect(bytes error) except -1
 # Return the text of an error without its advice.
 cdef str cause_of(bytes error)
 # Return the error for a message that an earlier attempt may have stored.

@@ -3,6 +3,7 @@
 # Uses: bytes
 
 from liftbridge.protocol.error_texts import reason_in_ack, with_advice
+from liftbridge.protocol.reasons import ErrorClass, classify
 
 cdef enum:
     ERROR_OVERHEAD = 64  # space for the tags, lengths and numbers of a PublishAsyncError
@@ -77,6 +78,15 @@ cdef bytes temporary_error(str cause):
     return encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", with_advice("PUBLISH_AGAIN", cause).encode())
 
 
+cdef bytes error_of_failure(tuple failure):
+    reason, text = failure
+    return encode_error(ERROR_INTERNAL, reason.encode(), text.encode())
+
+
+cdef bytes readonly_error():
+    return encode_error(ERROR_READONLY, b"READONLY", b"the partition is readonly; SetStreamReadonly makes it writable")
+
+
 cdef bytes too_large_for_nats(size_t size, size_t limit):
     return encode_error(
         ERROR_INTERNAL, b"MESSAGE_TOO_LARGE",
@@ -85,9 +95,17 @@ cdef bytes too_large_for_nats(size_t size, size_t limit):
     )
 
 
-cdef bint is_temporary(bytes error) except -1:
+cdef object class_of(bytes error):
     code, reason, _ = decode_error(error)
-    return code in (ERROR_UNKNOWN, ERROR_INTERNAL) and reason not in (b"MESSAGE_TOO_LARGE", b"PRODUCER_FORGOTTEN")
+    return classify(reason.decode(), "UNKNOWN" if code in (ERROR_UNKNOWN, ERROR_INTERNAL) else "BAD_REQUEST")
+
+
+cdef bint is_temporary(bytes error) except -1:
+    return class_of(error) is not ErrorClass.PERMANENT
+
+
+cdef bint needs_reconnect(bytes error) except -1:
+    return class_of(error) is ErrorClass.RECONNECT
 
 
 cdef str cause_of(bytes error):

@@ -4,7 +4,6 @@ cdef int numbering_of(const DecodedRequest* request) noexcept
 cdef class CallStream:
     cdef StreamRoute route
     cdef bytes inbox  # the ack inbox of a message is this, followed by `-<its number>` if it expects an ack
-    cdef dict failures  # the temporary error of each partition that takes no more messages from this call
 
 
 cdef class CallResponses(PartOwner):
@@ -25,7 +24,10 @@ cdef class CallResponses(PartOwner):
     cdef readonly bint failed  # whether any response was an error
     cdef readonly bint lost  # whether an ack can no longer arrive
     cdef readonly bint has_unanswered  # whether a request that may have had an effect gets no response
-    cdef readonly str interruption  # why the call has to end, or None
+    # For each stream that takes no more messages from this call, the temporary error by partition. PARTITION_BY_KEY
+    # stands for all partitions.
+    cdef dict failures
+    cdef bytes ending  # the error with which the call will end, or None
     cdef readonly bytes other  # the first stream that has acked a message although it was not the destination
 
     cdef CallStream stream_of(self, StreamRoute route)
@@ -34,7 +36,9 @@ cdef class CallResponses(PartOwner):
     cdef int begin_batch(self, const DecodedRequest* common, size_t count) except -1
     cdef int end_batch(self) except -1
     # Answer a request, or the next message of `batch`, without publishing it.
-    cdef int refuse(self, const DecodedRequest* request, bytes error) except -1
+    cdef int refuse(self, const DecodedRequest* request, bytes error, bint is_placed) except -1
+    # Return the error of an earlier message that a request must not overtake, or None.
+    cdef bytes earlier_failure(self, bytes name, int64_t partition)
     # Answer an unacked message with a serialized Ack or PublishAsyncError.
     cdef int acknowledge(self, uint64_t number, const uint8_t* ack, size_t length, MessageOutcome outcome) except -1
     cdef int fail(self, uint64_t number, bytes error) except -1
@@ -48,6 +52,7 @@ cdef class CallResponses(PartOwner):
     cdef inline int64_t memory(self) noexcept
     cdef int fail_entry(self, Part part, const PartEntry* entry, bytes error) except -1
     cdef bint keep_order(self, bytes name, int partition, int numbering, PendingBatch batch, bytes error) except -1
+    cdef int end_soon(self, bytes error) except -1
     cdef int remove(self, uint64_t number) except -1
     cdef int put_error(self, const uint8_t* correlation, size_t length, bytes error) except -1
     cdef int answer_if_complete(self, PendingBatch batch) except -1

@@ -1,7 +1,9 @@
 # The responses of a publish call, which are made from the results of its parts and from acks on NATS.
 #
+# A call that has to end goes on serving its other partitions for a moment (`CallWakeups.end_soon`).
+#
 # Invariants:
-# - Each request gets exactly one response, unless the call ends with `interruption`.
+# - Each request gets exactly one response, unless the call ends with `end_cause`.
 # - No message overtakes one that has failed for a temporary reason; `keep_order` has the rules.
 #
 # Uses: bytes, grpc, envelope, reasons, request, read_cycle, http2, stream, parts, batches, unacked, routes, outgoing,
@@ -53,6 +55,19 @@ cdef class CallResponses(PartOwner):
         """Whether no more responses will arise, not even refusals of messages that expect no ack."""
         return not self.parts
 
+    @property
+    def end_cause(self) -> tuple:
+        """The reason and the cause of the error with which the call has to end, or None."""
+        return None if self.ending is None else (decode_error(self.ending)[1].decode(), cause_of(self.ending))
+
+    def is_settled_in(self, bytes name) -> bool:
+        """Return whether all messages to a stream have their results."""
+        return not any([(<PublishLane> lane).route.name == name for lane in self.parts])
+
+    def has_failed_in(self, bytes name) -> bool:
+        """Return whether a partition of a stream takes no more messages from this call."""
+        return self.failures is not None and name in self.failures
+
     cdef CallStream stream_of(self, StreamRoute route):
         cdef CallStream stream = self.streams.get(route.name)
         if stream is None:
@@ -69,8 +84,8 @@ cdef class CallResponses(PartOwner):
         self.update_charge()
         for part in self.unfinished_parts():
             # The client may publish again elsewhere, so a part that waits for a leader must not be stored much later.
-            is_stalled = part.lane in part.lane.table.stalled and part.header.ticket not in part.lane.sent
-            if part.via_nats or (part.header.is_awaited and is_stalled):
+            is_stalled = part.lane.is_preparing or part.lane in part.lane.table.stalled
+            if part.via_nats or (part.header.is_awaited and is_stalled and part.header.ticket not in part.lane.sent):
                 part.finish()
         self.unacked.forget()
         return 0
@@ -86,7 +101,7 @@ cdef class CallResponses(PartOwner):
             or self.unacked.count - self.unacked.head > MAX_MESSAGES_AFTER_UNACKED
         ):
             return True
-        if self.flow is None or size + self.cost <= MIN_BACKLOG_BYTES:
+        if self.flow is None or size + self.inflight_cost <= MIN_BACKLOG_BYTES:
             return False
         # Calls slow down at half of the budget, and the rest is for what their initial windows still allow the clients
         # to send. What windows have grown by cannot be withdrawn, so it counts as used.
@@ -130,23 +145,23 @@ cdef class CallResponses(PartOwner):
             self.has_unanswered |= self.batch.is_abandoned
             self.end_batch()
 
-    def interrupt(self, str cause) -> None:
-        """Make the call end with a status that tells the client to resend what is unanswered."""
-        if self.interruption is None:
-            self.interruption = cause
-            self.owner.interrupted()
-
     def give_up(self, str cause) -> None:
         """Fail all unanswered messages."""
         cdef Part part
         for part in self.unfinished_parts():
             part.fail(temporary_error(cause))
 
-    cdef int refuse(self, const DecodedRequest* request, bytes error) except -1:
+    cdef int refuse(self, const DecodedRequest* request, bytes error, bint is_placed) except -1:
         cdef bytes name = request.stream[:request.stream_length]
-        cdef bint is_answered = request.policy == POLICY_NONE or self.keep_order(
-            name, request.partition, numbering_of(request), self.batch, error,
-        )
+        cdef bint is_answered = True
+        if request.policy != POLICY_NONE:
+            partition = request.partition if is_placed else <int> PARTITION_BY_KEY
+            is_answered = self.keep_order(name, partition, numbering_of(request), self.batch, error)
+        # The original API promises that errors do not end `PublishAsync`, but without a token it could never recover.
+        if needs_reconnect(error) and (
+            self.kind == BATCH_CALL or (self.kind == STREAM_CALL and decode_error(error)[1] == b"UNAUTHENTICATED")
+        ):
+            self.end_soon(error)
         if self.batch is not None:
             return self.batch.refuse(self.batch.submitted, error)
         return self.put_error(request.correlation, request.correlation_length, error) if is_answered else 0
@@ -155,25 +170,39 @@ cdef class CallResponses(PartOwner):
         """Keep later messages from overtaking one that has failed, and return whether that one gets a response.
 
         - With numbers per partition, the leader refuses later messages itself.
-        - With numbers per stream, the request stays unanswered and the call ends.
-        - Without numbers, a `PublishBatches` call ends at its next message to the partition. The original API promises
-          that errors do not end `PublishAsync`, so there only the messages already in the lane fail too.
+        - With numbers per stream, the request and all later ones for the partition stay unanswered, and the call ends.
+        - Without numbers, a `PublishBatches` call refuses the later messages to the partition, and ends after the first
+          of them. In `PublishAsync`, only the messages that are already in the lane fail too.
         """
-        cdef CallStream stream
         if is_unary(self.kind) or numbering == NUMBERED_PER_PARTITION or not is_temporary(error):
             return True
-        if numbering == NUMBERED_PER_STREAM:
-            if batch is not None:
-                batch.is_abandoned = True
-            self.has_unanswered = True
-            self.interrupt(cause_of(error))
-            return False
+        if numbering != NUMBERED_PER_STREAM and batch is None:
+            return True
+        if self.failures is None:
+            self.failures = {}
+        self.failures.setdefault(name, {}).setdefault(partition, error)
+        if numbering == NUMBERED_PER_STREAM or partition == PARTITION_BY_KEY:
+            self.end_soon(error)
+        if numbering != NUMBERED_PER_STREAM:
+            return True
         if batch is not None:
-            stream = self.streams[name]
-            if stream.failures is None:
-                stream.failures = {}
-            stream.failures.setdefault(partition, error)
-        return True
+            batch.is_abandoned = True
+        self.has_unanswered = True
+        return False
+
+    cdef bytes earlier_failure(self, bytes name, int64_t partition):
+        cdef dict failures = self.failures.get(name)
+        cdef bytes error = None if failures is None else failures.get(PARTITION_BY_KEY) or failures.get(partition)
+        if error is None:
+            return None
+        self.end_soon(error)
+        return temporary_error(cause_of(error))
+
+    cdef int end_soon(self, bytes error) except -1:
+        if self.ending is None:
+            self.ending = error
+            self.owner.end_soon()
+        return 0
 
     # -- results
 
@@ -233,6 +262,8 @@ cdef class CallResponses(PartOwner):
         if message.batch != NULL:
             (<PendingBatch> message.batch).acknowledge(message.index, ack, length, &outcome)
             return self.remove(number)
+        if self.ending is not None:
+            self.owner.end_soon()
         size = 1 + varint_size(length) + length + field_size(correlation_length)
         if chosen:
             size += varint_size(PUBLISH_RESPONSE_PARTITION_FIELD << 3) + varint_size(chosen)
@@ -302,6 +333,8 @@ cdef class CallResponses(PartOwner):
         if not batch.unanswered and batch is not self.batch:
             if not batch.is_abandoned and (batch.refusals or not batch.silent):
                 batch.put_response(&self.answers)
+                if self.ending is not None and not batch.refusals:
+                    self.owner.end_soon()
             self.pending_batches.discard(batch)
             self.batch_bytes -= PENDING_BATCH_BYTES + len(batch.correlation) + batch.count * sizeof(MessageResult)
         return 0

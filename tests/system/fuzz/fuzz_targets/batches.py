@@ -74,7 +74,7 @@ def open_call(options: int, kind: PublishCallKind):
         SimpleNamespace(answered=lambda: None), publish.routes(), upstream, kind
     )
     if options & RESTRICTED:
-        call.restrict(lambda stream: b"not allowed" if stream == b"strict" else None, PermittedRoutes())
+        call.restrict({b"strict": ("PERMISSION_DENIED", "not allowed")}.get, PermittedRoutes())
     return call
 
 

@@ -87,6 +87,6 @@ def answer(kind: PublishCallKind, requests: list, frame: bytes) -> None:
     with suppress(ValueError):
         server.lanes.receive_results(frame)
     responses.give_up("no result has come")
-    assert (responses.outstanding, len(server.lanes), server.lanes.active_cost) == (0, 0, 0)
+    assert (responses.outstanding, len(server.lanes), server.lanes.shares.cost) == (0, 0, 0)
     response = api_pb2.PublishBatchResponse if kind is PublishCallKind.BATCH_CALL else api_pb2.PublishResponse
     assert len(publish.answers_of(responses.take_answers(), response)) == len(requests)

@@ -99,7 +99,7 @@ def run(data: bytes) -> None:
     router = AckRouter(b"ns.ack.x")
     call = router.open(None, routes(), upstream(1 if options & 8 else MAX_MESSAGE, is_open=not options & 2))
     if options & 4:
-        call.restrict(lambda stream: b"not allowed" if stream == b"strict" else None, PermittedRoutes())
+        call.restrict({b"strict": ("PERMISSION_DENIED", "not allowed")}.get, PermittedRoutes())
     refused = feed(call, bytes(wire), cuts)
     sent, answers = publishes(call.upstream.take()), answers_of(call.responses.take_answers())
     check(bytes(wire), options, refused, sent, answers, call.responses.outstanding)

@@ -30,6 +30,7 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.net.rpc.errors import reason_of
 from liftbridge.proto import api_pb2
+from liftbridge.protocol import reasons
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 from liftbridge.protocol.group_member import MAX_CONCURRENT_PARTITIONS, Member
 from liftbridge.protocol.group_partitions import OwnedPartition
@@ -38,14 +39,6 @@ from liftbridge.protocol.names import API_SERVICE, GAPS_HEADER, STREAM_CREATED_H
 from liftbridge.protocol.reasons import Reason
 
 TIMEOUT = 10.0
-_TEMPORARY_CODES = (
-    Reason.UNAVAILABLE,
-    Reason.DEADLINE_EXCEEDED,
-    Reason.CANCELLED,
-    Reason.INTERNAL,  # an unknown outcome, or an offline partition
-    Reason.FAILED_PRECONDITION,  # another leader or epoch, or a pause
-    Reason.RESOURCE_EXHAUSTED,
-)
 
 Response = TypeVar("Response", bound=Message)
 LocalReader = Callable[[Metadata, AsyncIterator[EncodedGrpcMessages]], Awaitable[None]]
@@ -171,8 +164,9 @@ class ClusterCalls:
 
 def is_temporary(error: RpcFailedError) -> bool:
     """Return whether a member's request may succeed if it is repeated."""
-    is_final = reason_of(error.status) in (Reason.CURSORS_DISABLED, Reason.END_OF_READONLY)
-    return not is_final and error.status.status_code.name in _TEMPORARY_CODES
+    code = error.status.status_code.name
+    # A member outlasts a pause of its partition, and joins again after its removal.
+    return code == Reason.FAILED_PRECONDITION or reasons.is_temporary(reason_of(error.status), code)
 
 
 @contextmanager

@@ -310,6 +310,8 @@ class LeaderRole(ReplicaRole):
             f"the message cannot be written: {error}", error, PartitionProblemCause.WRITE_FAILED, reads=True
         )
         self.refuse_batch(problem)
+        if replica.space is not None:
+            replica.space.look()  # another program may just have filled the disk
         if not self.committer.refused_batches:  # log this once, because the disk may be full for a long time
             text = "%s cannot store messages and refuses them until it can; reading continues: %s"
             logger.error(text, replica, error)

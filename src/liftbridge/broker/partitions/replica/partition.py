@@ -652,4 +652,4 @@ class PartitionReplica:
         A leader that has dropped out of the ISR was deposed, and may be unresponsive.
         """
         moved = broker in metadata.isr or broker not in metadata.replicas
-        return moved and self._services.held_messages.is_alive(broker)
+        return moved and self._services.held_messages.can_hand_over(broker)
