@@ -126,7 +126,7 @@ class ApiService(BaseServerService):
         self.tasks.start_soon(
             self._services[AccessControlService].run, self._connections.rpc.use_tls, self._use_peer_tls
         )
-        partitions.start_scrubbing()
+        partitions.finish_startup()
 
     def _use_peer_tls(self, ssl_context: ssl.SSLContext) -> None:
         self._cluster_service.cluster.peers.use_tls(ssl_context)

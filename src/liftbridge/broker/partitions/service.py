@@ -237,8 +237,12 @@ class PartitionService(BaseServerService):
                         partition.cut_off = reason
                         partition.waiters.wake()
 
-    def start_scrubbing(self) -> None:
-        """Start verifying stored messages in the background."""
+    def finish_startup(self) -> None:
+        """Begin the work that waits until this server is active, such as verifying stored messages."""
+        broker, streams = self._controller.broker, self._controller.state.streams.values()
+        partitions = (each for stream in streams for each in stream.partitions)
+        if all(broker in each.isr for each in partitions if broker in each.replicas):
+            self._progress.reason = ""  # nothing is missing, so a replica that falls behind has another cause
         self.tasks.start_soon(run_contained, "scrub", self.scrubber.run)
 
     async def stop(self) -> None:

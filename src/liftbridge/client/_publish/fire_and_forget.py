@@ -7,8 +7,8 @@ call that ends cleanly proves that the server has read all messages.
 
 Invariants:
 - At most `_MAX_RETAINED_BYTES` are retained, and nothing if the client's token cannot change.
-- Rejected messages are resent at most once per `_MIN_RENEWAL_INTERVAL`, so that a client without permission
-  to publish does not keep fetching tokens.
+- Servers up to 0.7.0 report an expired token as a missing permission. Messages that are rejected for that are
+  resent at most once per `_MIN_RENEWAL_INTERVAL`, so that a client without it does not keep fetching tokens.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections import OrderedDict
 import anyio
 
 from liftbridge.client._publish.future import PublishFuture
-from liftbridge.client.errors import PermissionDeniedError, RpcError
+from liftbridge.client.errors import PermissionDeniedError, Reason, RpcError
 
 # Enough to cover all messages that were sent but that the server has not read yet.
 _MAX_RETAINED_BYTES = 4 << 20
@@ -86,7 +86,8 @@ class FireAndForgetTracker:
         self._bytes -= len(encoded)
         self.unconfirmed = max(0, self.unconfirmed - 1)
         now = anyio.current_time()
-        due = renewing or now >= self._renewed + _MIN_RENEWAL_INTERVAL
+        has_expired = error.reason == Reason.UNAUTHENTICATED
+        due = has_expired or renewing or now >= self._renewed + _MIN_RENEWAL_INTERVAL
         if encoded and due and isinstance(error, PermissionDeniedError):
             self._renewed = now
             return PublishFuture(correlation_id, encoded, partition)

@@ -35,6 +35,7 @@ from liftbridge.client.errors import (
     Reason,
     RpcError,
     StatusCode,
+    UnauthenticatedError,
 )
 from liftbridge.client.values import AckPolicy, ack_of
 from liftbridge.proto import api_pb2
@@ -153,7 +154,10 @@ class ResponseHandler:
         if status in STALE_PARTITION_STATUSES:
             self._router.forget(self._settings.stream)
             self._partitions.expire()
-        return kind(status, error.message, reason=error.reasonCode)
+        refusal = kind(status, error.message, reason=error.reasonCode)
+        if refusal.reason == Reason.UNAUTHENTICATED:
+            refusal.advice = UnauthenticatedError.advice
+        return refusal
 
     def _on_fire_and_forget_refusal(self, correlation_id: str, error: api_pb2.PublishAsyncError) -> None:
         refusal = self._refusal_of(error)
