@@ -8,9 +8,13 @@ import { type CallOptions, Metadata, type ServiceError } from "@grpc/grpc-js";
 import * as api from "./stubs/api";
 import { type DeepPartial, type Job, Open, type QueueClient, WorkRequest, type WorkResponse } from "./stubs/queue";
 
-// The reasons of errors that pass. An error without a reason comes from the network or from a proxy.
-const TEMPORARY = ["", "UNAVAILABLE", "DEADLINE_EXCEEDED", "ABORTED", "NOT_LEADER", "NOT_COORDINATOR",
-  "NO_CONTROLLER", "PUBLISH_AGAIN", "OUTCOME_UNKNOWN", "NATS_UNAVAILABLE"];
+// The reasons whose class is wait or reconnect, and ABORTED, after which a new call starts over. An error without a
+// reason comes from the network or from a proxy.
+const TEMPORARY = ["", "CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "ABORTED", "INTERNAL",
+  "UNAVAILABLE", "NOT_LEADER", "NO_CONTROLLER", "READ_QUOTA_EXCEEDED", "WRONG_GROUP_EPOCH", "NOT_COORDINATOR",
+  "PUBLISH_AGAIN", "EARLIER_MESSAGES_MISSING", "OUTCOME_UNKNOWN", "NATS_UNAVAILABLE"];
+const MIN_DELAY_MS = 100;
+const MAX_DELAY_MS = 2000;
 
 /** Whether a call has failed for one of the reasons, such as STREAM_NOT_FOUND. */
 export function hasReason(error: unknown, ...reasons: string[]) {
@@ -20,12 +24,15 @@ export function hasReason(error: unknown, ...reasons: string[]) {
 
 /** Calls `attempt` until it succeeds, fails for good, or the signal aborts. */
 export async function retry<T>(attempt: () => Promise<T>, signal?: AbortSignal): Promise<T> {
-  for (let delay = 100; ; delay = Math.min(2 * delay, 2000)) {
+  for (let delay = MIN_DELAY_MS; ; delay = Math.min(2 * delay, MAX_DELAY_MS)) {
+    const began = performance.now();
     try {
       signal?.throwIfAborted();
       return await attempt();
     } catch (error) {
-      if (signal?.aborted || !hasReason(error, ...TEMPORARY)) throw error;
+      if (performance.now() - began > MAX_DELAY_MS) delay = MIN_DELAY_MS;
+      const mayHaveNewToken = hasReason(error, "UNAUTHENTICATED") && delay < MAX_DELAY_MS; // from the credentials
+      if (signal?.aborted || !(hasReason(error, ...TEMPORARY) || mayHaveNewToken)) throw error;
       console.error(`retrying: ${error}`);
       await sleep(delay, signal);
     }

@@ -1,13 +1,18 @@
 """The table that finds reasons in the texts of older servers, and the trailer that makes it unnecessary."""
 
+import re
+from pathlib import Path
+
 import hpack
 import pytest
 
+import liftbridge
 from liftbridge.client._connections.header_blocks import status_error
 from liftbridge.net.rpc import headers
 from liftbridge.net.rpc.errors import StatusCode, relayed_error
+from liftbridge.proto import api_pb2
 from liftbridge.protocol.error_texts import reason_in_text
-from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.reasons import ERROR_CLASSES, ErrorClass, Reason, classify, is_temporary
 
 TEXTS = [
     ("NOT_FOUND", "No such stream: {name}", "STREAM_NOT_FOUND"),
@@ -76,3 +81,39 @@ def test_client_gets_the_reason_from_the_trailer(text, given, received):
     block = headers.trailers_only(relayed_error(StatusCode.INTERNAL.value, text, given).status)
     trailers = dict(hpack.Decoder().decode(block))
     assert trailers["liftbridge-reason"] == status_error(trailers, trailers).reason == received
+
+
+def reasons_in_native_sources():
+    patterns = (r'refusal_for\(\s*b"(\w+)"', r'ERROR_\w+, b"([A-Z_]+)"', r'reason [!=]= b?"(\w+)"')
+    sources = [path.read_text() for path in Path(liftbridge.__file__).parent.rglob("*.pxi")]
+    return {name for source in sources for pattern in patterns for name in re.findall(pattern, source)}
+
+
+def test_every_reason_that_a_server_sends_has_a_class():
+    sent = reasons_in_native_sources()
+    assert {"PRODUCER_FORGOTTEN", "ENCRYPTION_FAILED", "NATS_UNAVAILABLE"} <= sent
+    sent |= {*Reason.__members__, *api_pb2.PublishAsyncError.Code.keys()}
+    assert sent - ERROR_CLASSES.keys() == set()
+
+
+@pytest.mark.parametrize(
+    ("reason", "code", "expected"),
+    [
+        ("MESSAGE_TOO_LARGE", "INTERNAL", ErrorClass.PERMANENT),
+        ("NOT_LEADER", "FAILED_PRECONDITION", ErrorClass.WAIT),
+        ("UNAUTHENTICATED", "PERMISSION_DENIED", ErrorClass.RECONNECT),
+        ("OF_A_LATER_VERSION", "UNAVAILABLE", ErrorClass.RECONNECT),
+        ("OF_A_LATER_VERSION", "NOT_FOUND", ErrorClass.PERMANENT),
+    ],
+)
+def test_reason_decides_the_class_and_the_code_only_for_an_unknown_one(reason, code, expected):
+    assert classify(reason, code) is expected
+
+
+@pytest.mark.parametrize("example", ["go/liftbridge/consumers.go", "typescript/consumers.ts"])
+def test_examples_retry_what_the_table_calls_temporary(example):
+    source = (Path(__file__).parents[2] / "examples" / example).read_text()
+    listed = re.search(r"temporary = \[(.*?)[}\]];?\n", source, re.IGNORECASE | re.DOTALL)[1]
+    of_python_client = list(Reason)[list(Reason).index(Reason.CONNECT_FAILED) :]
+    temporary = {each for each in Reason if is_temporary(each, each.code) and each not in of_python_client}
+    assert set(re.findall(r'"(\w+)"', listed)) == {*temporary, Reason.ABORTED}

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 import pytest
 import trio
 from virtual_cluster import raw_rpc
+from virtual_cluster.bystanders import MODEL
 from virtual_cluster.calls import (
     TIMEOUT,
     create,
@@ -23,7 +24,6 @@ from virtual_cluster.calls import (
     send_all,
     subscription,
 )
-from virtual_cluster.bystanders import MODEL
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import STREAM, numbers, read_all, within
 from virtual_cluster.workers import worker_at

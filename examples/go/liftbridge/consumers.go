@@ -17,9 +17,13 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// The reasons of errors that pass. An error without a reason comes from the network or from a proxy.
-var temporary = []string{"", "UNAVAILABLE", "DEADLINE_EXCEEDED", "ABORTED", "NOT_LEADER", "NOT_COORDINATOR",
-	"NO_CONTROLLER", "PUBLISH_AGAIN", "OUTCOME_UNKNOWN", "NATS_UNAVAILABLE"}
+// The reasons whose class is wait or reconnect, and ABORTED, after which a new call starts over. An error without a
+// reason comes from the network or from a proxy.
+var temporary = []string{"", "CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "ABORTED", "INTERNAL",
+	"UNAVAILABLE", "NOT_LEADER", "NO_CONTROLLER", "READ_QUOTA_EXCEEDED", "WRONG_GROUP_EPOCH", "NOT_COORDINATOR",
+	"PUBLISH_AGAIN", "EARLIER_MESSAGES_MISSING", "OUTCOME_UNKNOWN", "NATS_UNAVAILABLE"}
+
+const minDelay, maxDelay = 100 * time.Millisecond, 2 * time.Second
 
 // Error is a failed call with its reason, such as STREAM_NOT_FOUND.
 type Error struct {
@@ -38,15 +42,21 @@ func HasReason(err error, reasons ...string) bool {
 
 // Retry calls attempt until it succeeds, fails for good, or ctx ends. The attempt passes the option to its calls.
 func Retry(ctx context.Context, attempt func(context.Context, grpc.CallOption) error) error {
-	for delay := 100 * time.Millisecond; ; delay = min(2*delay, 2*time.Second) {
+	for delay := minDelay; ; delay = min(2*delay, maxDelay) {
 		var trailer metadata.MD
+		began := time.Now()
 		calls, cancel := context.WithCancel(ctx)
 		err := attempt(calls, grpc.Trailer(&trailer))
 		cancel()
 		if err == nil || ctx.Err() != nil {
 			return errors.Join(err, context.Cause(ctx))
 		}
-		if reason := strings.Join(trailer.Get("liftbridge-reason"), ""); !slices.Contains(temporary, reason) {
+		if time.Since(began) > maxDelay {
+			delay = minDelay
+		}
+		reason := strings.Join(trailer.Get("liftbridge-reason"), "")
+		mayHaveNewToken := reason == "UNAUTHENTICATED" && delay < maxDelay // from the connection's credentials
+		if !slices.Contains(temporary, reason) && !mayHaveNewToken {
 			return &Error{reason, err}
 		}
 		log.Printf("retrying: %v", err)

@@ -228,12 +228,10 @@ class Bystanders:
         ]
 
     def check_latency(self, producer: str, stream: str, limit: float, since: float) -> None:
-        latencies = self.latencies(producer, stream, since, world.now())
-        if max(latencies, default=math.inf) > limit:
-            self.findings.append(
-                f"{producer}: an ack of {stream} after {since:.1f} s took {max(latencies, default=math.inf):.3f} s, "
-                f"and the limit is {limit:.3f} s"
-            )
+        longest = max(self.latencies(producer, stream, since, world.now()), default=math.inf)
+        if longest > limit:
+            text = f"an ack of {stream} after {since:.1f} s took {longest:.3f} s"
+            self.findings.append(f"{producer}: {text}, and the limit is {limit:.3f} s")
 
     async def finish(self) -> None:
         """Stop publishing once the cluster is healthy, and fail if there are any findings."""

@@ -16,8 +16,8 @@ import errno
 import itertools
 import select
 import socket
-from collections.abc import Callable
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 

@@ -1,0 +1,139 @@
+"""What the registration of an impaired broker does to its partitions."""
+
+import itertools
+import uuid
+
+import pytest
+from metadata_cases import copy_of, create
+
+from liftbridge.core.metadata.broker_operations import (
+    DrainBrokerOperation,
+    FenceBrokerOperation,
+    Impairment,
+    RegisterBrokerOperation,
+    UnfenceBrokerOperation,
+)
+from liftbridge.core.metadata.features import IMPAIRMENTS_LEVEL
+from liftbridge.core.metadata.impairments import can_step_aside, is_needed
+from liftbridge.core.metadata.model import DurabilitySettings
+from liftbridge.core.metadata.operations import FinishUpgradeOperation
+from liftbridge.core.metadata.placement import ReplicaPlacement
+from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
+from liftbridge.core.metadata.state import ClusterState
+
+NONE, NO_NATS, SLOW_NETWORK, SLOW_DISK, CANNOT_STORE = Impairment
+
+
+class Cluster:
+    """A stream with a replica on each broker, all of whose partitions are led by a."""
+
+    def __init__(self, brokers="abc", *, partitions=1, min_isr=2, synced=True, level=IMPAIRMENTS_LEVEL):
+        self.state = ClusterState()
+        for name in brokers:
+            self.register(name)
+            self.apply(UnfenceBrokerOperation(name, self.epoch(name)))
+        self.apply(FinishUpgradeOperation(level))
+        self.guarantees = DurabilitySettings(min_isr=min_isr, synced=synced)
+        placed = (ReplicaPlacement(tuple(brokers), "a"),) * partitions
+        self.apply(create(partitions=placed, guarantees=self.guarantees))
+
+    @property
+    def partition(self):
+        return self.state.partition("orders", 0)
+
+    @property
+    def roles(self):
+        return self.partition.leader, "".join(self.partition.isr)
+
+    def apply(self, operation):
+        return self.state.apply(self.state.applied_index + 1, operation)
+
+    def epoch(self, name):
+        return self.state.brokers[name].epoch
+
+    def register(self, name, impairment=NONE):
+        run = uuid.UUID(int=ord(name))
+        return self.apply(
+            RegisterBrokerOperation(name, run, feature_level=IMPAIRMENTS_LEVEL, impairment=impairment)
+        )
+
+    def needs(self, name):
+        return is_needed(name, self.partition, self.guarantees, self.state.registry)
+
+    def settle(self):
+        """Let the leader admit and the brokers step aside, until nothing changes. Fail if that never ends."""
+        for _ in range(10):
+            before = partition = self.partition
+            members = [each for each in partition.replicas if each in partition.isr or self.needs(each)]
+            if len(members) > len(partition.isr):
+                epochs = tuple((each, self.epoch(each)) for each in members)
+                stream_id = self.state.streams["orders"].stream_id
+                change = IsrChange(
+                    stream_id, 0, partition.epoch, partition.leader, partition.leader_epoch, epochs
+                )
+                self.apply(AlterIsrOperation((change,)))
+            for name, record in list(self.state.brokers.items()):
+                if can_step_aside(name, self.state.streams.values(), self.state.registry):
+                    self.register(name, record.impairment)
+            if self.partition == before:
+                return
+        pytest.fail("the ISR keeps changing")
+
+
+@pytest.mark.parametrize(
+    ("brokers", "settings", "impairment", "roles"),
+    [
+        ("abc", {}, SLOW_DISK, ("b", "bc")),
+        ("abc", {}, CANNOT_STORE, ("b", "bc")),
+        ("abc", {}, NO_NATS, ("b", "abc")),
+        ("abc", {"min_isr": 3}, CANNOT_STORE, ("b", "abc")),
+        ("ab", {"min_isr": 1}, SLOW_DISK, ("b", "ab")),
+        ("ab", {"min_isr": 1}, CANNOT_STORE, ("b", "b")),
+        ("a", {"min_isr": 1}, CANNOT_STORE, ("a", "a")),
+        ("abc", {"synced": False}, SLOW_DISK, ("a", "abc")),
+        ("abc", {"synced": False}, SLOW_NETWORK, ("b", "bc")),
+        ("abc", {"level": IMPAIRMENTS_LEVEL - 1}, CANNOT_STORE, ("a", "abc")),
+    ],
+)
+def test_impaired_leader_gives_up_what_it_may(brokers, settings, impairment, roles):
+    cluster = Cluster(brokers, **settings)
+    cluster.register("a", impairment)
+    assert cluster.roles == roles
+    assert copy_of(cluster.state).brokers == cluster.state.brokers
+
+
+def test_one_operation_changes_all_partitions_and_spreads_their_leaders():
+    cluster = Cluster(partitions=100)
+    outcome = cluster.register("a", SLOW_DISK)
+    assert [each.partition.isr for each in outcome.results] == [("b", "c")] * 100
+    assert [cluster.state.load(name).leaders for name in "abc"] == [0, 50, 50]
+
+
+@pytest.mark.parametrize("operation", [FenceBrokerOperation, DrainBrokerOperation])
+def test_slow_broker_is_needed_as_soon_as_another_one_leaves(operation):
+    cluster = Cluster()
+    cluster.register("c", SLOW_DISK)
+    assert not cluster.needs("c")
+    cluster.apply(operation("b", cluster.epoch("b")))
+    assert cluster.needs("c")
+
+
+def test_slow_broker_takes_the_place_of_a_full_one():
+    cluster = Cluster()
+    cluster.register("c", SLOW_DISK)
+    cluster.register("a", CANNOT_STORE)
+    cluster.settle()
+    assert cluster.roles == ("b", "bc")
+
+
+@pytest.mark.parametrize(("brokers", "min_isr"), [("abc", 1), ("abc", 2), ("abcd", 2)])
+def test_every_combination_settles_without_going_below_its_floor(brokers, min_isr):
+    for impairments in itertools.product(Impairment, repeat=len(brokers)):
+        cluster = Cluster(brokers, min_isr=min_isr)
+        floor = min_isr if CANNOT_STORE in impairments else len(brokers) // 2 + 1
+        for name, impairment in zip(brokers, impairments, strict=True):
+            cluster.register(name, impairment)
+            assert len(cluster.partition.isr) >= floor, impairments
+        cluster.settle()
+        ranks = {name: cluster.state.registry.impairment(name).leader_rank for name in cluster.partition.isr}
+        assert len(ranks) >= floor and ranks[cluster.partition.leader] == min(ranks.values()), impairments
