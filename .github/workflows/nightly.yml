@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [virtual-matrix, virtual-damage, virtual-random, planted-bugs]
+        target: [virtual-matrix, virtual-damage, virtual-random, virtual-isolation, planted-bugs]
     steps:
       - uses: actions/checkout@v7
         with:

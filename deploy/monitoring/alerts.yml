@@ -19,6 +19,22 @@ groups:
           summary: "{{ $labels.instance }} does not serve clients"
           description: "http://{{ $labels.instance }}/readyz has the reasons."
 
+      - alert: LiftbridgeImpaired
+        expr: liftbridge_impaired == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} leaves its work to the other servers ({{ $labels.cause }})"
+          description: "`liftbridge cluster status` has the cause and a remedy."
+
+      - alert: LiftbridgeNatsDown
+        expr: min by (job, instance) (liftbridge_nats_connected) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is not connected to NATS"
+          description: "`liftbridge cluster status` has the cause."
+
       - alert: LiftbridgeTaskFails
         expr: liftbridge_tasks_failing > 0
         labels: {severity: warning}

@@ -28,6 +28,30 @@ tests:
       - {eval_time: 50m, alertname: LiftbridgeGroupLags}
       - {eval_time: 50m, alertname: LiftbridgeCertificateExpires}
 
+  - name: a slow disk, and then an outage of NATS
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_impaired{job="liftbridge", instance="a:9300", cause="slow_disk"}', values: "0 1 1 1 0x5"}
+      - {series: 'liftbridge_impaired{job="liftbridge", instance="a:9300", cause="no_nats"}', values: "0x9"}
+      - {series: 'liftbridge_nats_connected{job="liftbridge", instance="a:9300", purpose="acks"}', values: "1x5 0x3"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: LiftbridgeImpaired
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, instance: "a:9300", cause: slow_disk}
+            exp_annotations:
+              summary: a:9300 leaves its work to the other servers (slow_disk)
+              description: "`liftbridge cluster status` has the cause and a remedy."
+      - {eval_time: 3m, alertname: LiftbridgeNatsDown}
+      - {eval_time: 8m, alertname: LiftbridgeImpaired}
+      - eval_time: 8m
+        alertname: LiftbridgeNatsDown
+        exp_alerts:
+          - exp_labels: {severity: critical, job: liftbridge, instance: "a:9300"}
+            exp_annotations:
+              summary: a:9300 is not connected to NATS
+              description: "`liftbridge cluster status` has the cause."
+
   - name: a task that fails for a while
     interval: 1m
     input_series:
