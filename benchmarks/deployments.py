@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -66,6 +66,7 @@ class Settings:
         topology: with "single", Liftbridge has one NATS server and JetStream only its own. Otherwise each
             server has or is a NATS server that is linked in this way to a further one, the hub.
         config: further settings of Liftbridge.
+        environment: returns further environment variables for the Liftbridge server in a directory.
     """
 
     servers: int = 1
@@ -75,6 +76,7 @@ class Settings:
     nats_tls: bool = True
     topology: str = "single"
     config: Mapping[str, Any] = field(default_factory=dict)
+    environment: Callable[[Path], Mapping[str, str]] | None = None
 
 
 class Server(ServerProcess):
@@ -190,6 +192,8 @@ def liftbridge(settings: Settings, directory: Path, secrets: Path, python: str) 
             }
             home, url = directory.resolve() / str(number), f"nats://{nats[number % count].address}"
             command = [python, *liftbridge_command(home, settings.sync, url, config | own)[1:]]
+            if settings.environment is not None:
+                command[:0] = "env", *map("=".join, settings.environment(home).items())
             servers.append(_start(stack, Server(command, home, grpc, f"http://127.0.0.1:{http}/readyz")))
             servers[-1].wait_ready()
         yield Deployment(servers, nats)

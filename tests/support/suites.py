@@ -111,6 +111,7 @@ PATHS = {
         "virtual/test_virtual_departures.py::test_unnoticed_bad_byte_is_repaired_before_the_other_replicas_go",
         "virtual/test_virtual_failover.py::test_leader_is_killed",
         "virtual/test_virtual_features.py",
+        "virtual/test_virtual_impairments.py::test_slow_leader_loses_no_message_that_it_has_acked_alone",
         "virtual/test_virtual_nats_cluster.py::test_machine_of_the_leader_dies_with_its_nats_server",
         "virtual/test_virtual_recovery.py::test_replicas_and_min_isr_return_as_servers_join",
         "virtual/test_virtual_standby.py::test_successor_fails_before_it_has_replicated_what_it_held",

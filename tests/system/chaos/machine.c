@@ -14,6 +14,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/statvfs.h>
 #include <sys/uio.h>
 #include <time.h>
 #include <unistd.h>
@@ -23,6 +24,8 @@ struct faults {
     int64_t clock;       /* offset of the wall clock in nanoseconds */
     int32_t write_error; /* errno of writes and allocations, or 0 */
     int32_t sync_error;  /* errno of syncs, 0, or HANGS to block them */
+    int32_t sync_delay;  /* microseconds that each sync takes in addition */
+    int32_t lacks_space; /* whether the disk reports no free space, and only the metadata can be written */
 };
 
 #define HANGS (-1)
@@ -45,16 +48,18 @@ __attribute__((constructor)) void machine_attach(void)
     faults = mapped;
 }
 
+/* Whether a descriptor is below the root, and has `part` in its path. */
+static int is_affected(int fd, const char *part)
+{
+    char link[64], path[PATH_MAX] = "";
+    snprintf(link, sizeof(link), "/proc/self/fd/%d", fd);
+    return readlink(link, path, sizeof(path) - 1) > 0 && !strncmp(path, root, strlen(root)) && strstr(path, part);
+}
+
 /* Whether a call on this descriptor fails now. */
 static int fails(int fd, int error)
 {
-    char link[64], path[PATH_MAX];
-    ssize_t length;
-    if (!error)
-        return 0;
-    snprintf(link, sizeof(link), "/proc/self/fd/%d", fd);
-    length = readlink(link, path, sizeof(path));
-    if (length < (ssize_t)strlen(root) || strncmp(path, root, strlen(root)) != 0)
+    if (!error || !is_affected(fd, ""))
         return 0;
     if (error == HANGS) {
         while (faults->sync_error == HANGS)
@@ -65,6 +70,18 @@ static int fails(int fd, int error)
     return 1;
 }
 
+static int write_error(int fd)
+{
+    return fails(fd, faults->lacks_space && is_affected(fd, "/streams/") ? ENOSPC : faults->write_error);
+}
+
+static int sync_error(int fd)
+{
+    if (faults->sync_delay && is_affected(fd, ""))
+        usleep(faults->sync_delay);
+    return fails(fd, faults->sync_error);
+}
+
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
 #define WRAP(kind, result, name, parameters, arguments)     \
     result name parameters                                  \
@@ -72,7 +89,7 @@ static int fails(int fd, int error)
         static __typeof__(&name) real;                      \
         if (!real)                                          \
             real = REAL(name);                              \
-        return fails(fd, faults->kind) ? -1 : real arguments; \
+        return kind(fd) ? -1 : real arguments;              \
     }
 
 WRAP(write_error, ssize_t, write, (int fd, const void *data, size_t size), (fd, data, size))
@@ -85,6 +102,14 @@ WRAP(write_error, int, fallocate64, (int fd, int mode, off64_t at, off64_t size)
 WRAP(sync_error, int, fsync, (int fd), (fd))
 WRAP(sync_error, int, fdatasync, (int fd), (fd))
 WRAP(sync_error, int, syncfs, (int fd), (fd))
+
+int statvfs64(const char *path, struct statvfs64 *status)
+{
+    int result = REAL(statvfs64)(path, status);
+    if (faults->lacks_space)
+        status->f_bfree = status->f_bavail = 0;
+    return result;
+}
 
 int clock_gettime(clockid_t clock, struct timespec *now)
 {

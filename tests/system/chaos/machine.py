@@ -17,7 +17,7 @@ import no_sync
 from build_cache import cached
 from harness import Server
 
-_FAULTS = struct.Struct("qii")  # as in machine.c
+_FAULTS = struct.Struct("qiiii")  # as in machine.c
 HANGS = -1
 
 
@@ -79,9 +79,18 @@ class Machine:
         """Block syncs until the fault is removed."""
         self._set(0, HANGS)
 
+    def slow(self, seconds: float) -> None:
+        """Make each sync take this much longer."""
+        self._set(0, 0, int(seconds * 1e6))
+
+    def lacks_space(self) -> None:
+        """Report no free space, and fail the writes to logs. The metadata still has its reserve."""
+        self._set(0, 0, 0, 1)
+
     def well(self) -> None:
         """Remove the disk fault."""
         self._set(0, 0)
 
-    def _set(self, write_error: int, sync_error: int) -> None:
-        self._faults[:] = _FAULTS.pack(int(self.clock_error * 1e9), write_error, sync_error)
+    def _set(self, write_error: int, sync_error: int, sync_delay: int = 0, lacks_space: int = 0) -> None:
+        clock = int(self.clock_error * 1e9)
+        self._faults[:] = _FAULTS.pack(clock, write_error, sync_error, sync_delay, lacks_space)

@@ -1,7 +1,7 @@
 # Routes the acks of messages that went through NATS to their publish calls, and fails those whose acks cannot come.
 #
-# Uses: bytes, envelope, reasons, request, read_cycle, nats, parts, ack_decoding, unacked, routes, shares, lanes,
-# responses, publish
+# Uses: bytes, envelope, reasons, request, read_cycle, nats, parts, ack_decoding, unacked, routes, lanes, responses,
+# publish
 
 cdef packed struct ReceivedAck:  # followed by the serialized Ack
     uint64_t call, stream, message

@@ -10,7 +10,7 @@
 # - A permanent refusal rests on metadata that was current after the request had arrived.
 #
 # Uses: bytes, grpc, envelope, reasons, plain, request, read_cycle, stream, parts, batches, quota, routes, checks,
-# outgoing, shares, lanes, responses, routing
+# outgoing, lanes, responses, routing
 
 cdef enum:
     MAX_CACHED = 1024  # how many names of denied or missing streams a call caches, and how many producers
