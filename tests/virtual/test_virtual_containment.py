@@ -1,10 +1,13 @@
-"""A bug in any kind of task is reported, spares the other streams, and leaves no trace once it is gone."""
+"""A bug in any kind of task is reported, spares the other streams, and leaves no trace once it is gone.
+
+Only a bug in Raft or in applying metadata ends the server.
+"""
 
 import inspect
 import pkgutil
 import re
 from collections.abc import Callable
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
@@ -12,14 +15,34 @@ from unittest.mock import patch
 
 import pytest
 import trio
-from virtual_cluster.calls import all_messages, all_values, described, poll, rpc, send_until_acked, status
+from virtual_cluster.calls import (
+    all_messages,
+    all_values,
+    create,
+    described,
+    poll,
+    rpc,
+    send_until_acked,
+    status,
+)
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.network import HOST, PORTS, as_stream
+from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import choose_leader, files_with, flip_bit, form_quiet, log_of, stop
-from virtual_cluster.steps import until, within
+from virtual_cluster.servers import (
+    choose_leader,
+    failure_of,
+    files_with,
+    flip_bit,
+    form_quiet,
+    log_of,
+    start,
+    stop,
+)
+from virtual_cluster.steps import until, wait_healthy, within
 from virtual_cluster.world import world
 
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.util.containment import QUIET_SECONDS
 
 BROKEN = "broken"
@@ -257,3 +280,38 @@ async def test_contained_exception_fails_a_run_unless_it_is_planted(cluster):
             await Features(cluster, client, BROKEN).publish()
             await poll(lambda: world.faults)
     assert "PlantedError" in world.faults.pop()
+
+
+def raise_planted(*_):
+    raise PlantedError
+
+
+async def try_to_create(name):
+    with suppress(CallEndedError, ConnectionError):
+        await create(name, BROKEN)
+
+
+@pytest.mark.parametrize(
+    ("size", "asked", "victim"), [("1", "s1", "s1"), ("3", "s1", "s1"), ("3", "s2", "s1"), ("3", "s1", "s2")]
+)
+@scenario
+async def test_bug_in_applying_metadata_ends_the_server(cluster, size, asked, victim):
+    """On a single server, the task of the call applies the operation."""
+    await form_quiet(cluster, size=int(size))
+    with cluster.inside(victim) as services:
+        services[ClusterService].controller.subscribe(raise_planted, raise_planted)
+    cluster.tasks.start_soon(try_to_create, asked)
+    assert isinstance(await failure_of(cluster, victim), PlantedError)
+    await start(cluster, victim)
+    await wait_healthy(cluster)
+    await send_until_acked(victim, b"the stream was committed", BROKEN)
+
+
+@pytest.mark.parametrize("victim", ["s1", "s2", "s3"])
+@scenario
+async def test_bug_in_handling_a_raft_message_ends_the_server(cluster, victim):
+    """On a link that the other server has opened, the task of a call handles the messages."""
+    await form_quiet(cluster)
+    with cluster.inside(victim) as services:
+        services[ClusterService].controller.consensus.core.step = raise_planted
+    assert isinstance(await failure_of(cluster, victim), PlantedError)

@@ -3,7 +3,7 @@
 Every change to the core is followed by `drain`, which writes to the journal, informs the core, sends the
 messages that had to wait for the disk, applies committed entries, and takes snapshots. One task drains at a
 time, and the next one stores everything that has accumulated in a single write. A single-server cluster
-therefore needs no background task: the task that proposes an operation also stores it. With other members,
+therefore wakes no other task: the task that proposes an operation also stores it. With other members,
 `run` advances the clock and drains after received messages. Messages that need not wait for the disk are sent
 at once.
 
@@ -20,6 +20,8 @@ Invariants:
   cancelled.
 - After a failed write, waiting callers get the error, and the core restarts from the reopened journal, as
   after a crash. Until the disk allows that, the node is silent, but the applied metadata stays readable.
+- Any other exception leaves the core or the metadata half changed. The node then does nothing more, and `run`
+  raises it, whichever task has met it. Calls and links would contain it, and the server would go on.
 - Every caller that waits for a proposal or a read gets a result or an error. The number of waiting callers
   is limited, which also limits the entries that a leader without a majority keeps.
 """
@@ -130,7 +132,7 @@ class ReplicatedStateMachine(Protocol):
 
 
 class RaftNode:
-    """A Raft node. Call `start` first; in a cluster, also run `run` and pass incoming messages to `deliver`.
+    """A Raft node. Call `start` first, then run `run`, and pass incoming messages to `deliver`.
 
     Arguments:
         send: sends a message to another node without blocking. It may lose the message.
@@ -140,7 +142,7 @@ class RaftNode:
     Attributes:
         core: the Raft core. Read only.
         applied: the index of the last applied entry.
-        failure: why the journal is unusable, although the node has tried to reopen it. Empty while it works.
+        failure: why the node is silent, usually because its journal cannot be reopened. Empty while it works.
     """
 
     def __init__(
@@ -174,6 +176,7 @@ class RaftNode:
         self._seen = RaftRole(0, None, leads=False)
         self._snapshot_refused = 0
         self._closed = False
+        self._crash: Exception | None = None
         self._writing: SyncProgress | None = None
         if recovered.snapshot is not None:
             self._restore(recovered.snapshot)
@@ -276,10 +279,12 @@ class RaftNode:
         the disk is writable."""
         with trio.CancelScope(shield=True):
             await self.drain()
+            self._raise_if_crashed()
             try:
                 await self._lead_alone()
             except JournalError as error:
                 logger.warning("the metadata is read-only: %s", error)
+        self._raise_if_crashed()
 
     async def propose(self, data: bytes) -> object:
         """Commit a command. Returns the result of applying it.
@@ -302,22 +307,42 @@ class RaftNode:
     def deliver(self, message: RaftMessageBase) -> None:
         """Process a message from another node."""
         if not self.failure and len(self._queue) < MAX_WAITING:
-            self.core.step(message)
+            with self._crashing_on_error():
+                self.core.step(message)
             self._advance()
 
     def _advance(self) -> None:
         """Do what the core has ready and needs no disk, and leave the rest to `run`."""
-        self._pump()
+        with self._crashing_on_error():
+            self._pump()
         self._announce_role()
         self._wakeup.set()
 
+    @contextmanager
+    def _crashing_on_error(self) -> Iterator[None]:
+        """Silence the node if the block raises anything but JournalError, and leave the error to `run`."""
+        try:
+            yield
+        except JournalError:
+            raise
+        except Exception as error:
+            self._crash = error
+            self.failure = f"this server stops after a {type(error).__name__} in its metadata"
+            self._fail_waiting(NotRaftLeaderError(begun=True))
+            self._wakeup.set()
+
+    def _raise_if_crashed(self) -> None:
+        if self._crash is not None:
+            raise self._crash
+
     async def run(self, tick_seconds: float) -> None:
-        """Advance the clock, process messages and reopen a failed journal, until cancelled."""
+        """Advance the clock, process messages and reopen a failed journal, until cancelled or crashed."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._tick_forever, tick_seconds)
             while True:
                 await self._wakeup.wait()
                 self._wakeup = trio.Event()
+                self._raise_if_crashed()
                 await self._wait_for_disk()
                 try:
                     with trio.CancelScope(shield=True):
@@ -339,24 +364,28 @@ class RaftNode:
         async with self._lock:
             if self.failure:
                 raise JournalError(f"{self.failure}; {FAILURE_ADVICE}")
-            self._pump()
-            while self._queue:
-                taken = self._queue
-                self._queue = []
-                try:
-                    await self._store(taken)
-                except JournalError as error:
-                    await self._after_failure(error)
-                    raise
-                for ready in taken:
-                    await self._finish(ready)
-                self._pump()
-                is_due = self.journal.snapshot_due or self._replay_is_long or self._needs_snapshot()
-                if is_due and not self._queue:
-                    await self._take_snapshot()
-                    self._pump()
+            with self._crashing_on_error():
+                await self._process_queue()
             self._give_up_lost_proposals()
             self._announce_role()
+
+    async def _process_queue(self) -> None:
+        self._pump()
+        while self._queue:
+            taken = self._queue
+            self._queue = []
+            try:
+                await self._store(taken)
+            except JournalError as error:
+                await self._after_failure(error)
+                raise
+            for ready in taken:
+                await self._finish(ready)
+            self._pump()
+            is_due = self.journal.snapshot_due or self._replay_is_long or self._needs_snapshot()
+            if is_due and not self._queue:
+                await self._take_snapshot()
+                self._pump()
 
     def _pump(self) -> None:
         """Take the pending work from the core, and do the part that need not wait for the disk."""
