@@ -141,7 +141,8 @@ def test_missing_first_segments_are_a_hole(directory, lost):
         assert [message.offset for message in messages] == list(range(2 * lost, 10))
         assert len(errors) == 1
         log.close()
-    assert len(repair(directory, STREAM, 3, PassThroughCodecFactory(), stored(directory))) == 1
+    manifest = Manifest(entries={KEY: stored(directory)})
+    assert len(repair(directory, STREAM, 3, PassThroughCodecFactory(), manifest)) == 1
     log = reopen(directory)
     assert not log.damage
     assert offsets(log) == list(range(2 * lost, 10))
@@ -294,4 +295,23 @@ def test_retention_works_on_a_full_disk(directory, monkeypatch):
     log = reopen(directory)
     assert not log.damage
     assert log.start_offset == 6
+    log.close()
+
+
+@pytest.mark.parametrize("power_lost", [False, True])
+@pytest.mark.parametrize("replicated", [False, True])
+def test_recovery_stops_trusting_a_replica_before_it_removes_a_bad_last_batch(
+    directory, replicated, power_lost
+):
+    build(directory).close()
+    with segments(directory)[-1].open("ab") as file:
+        file.write(b"a damaged batch")
+    manifest = Manifest(directory.with_name("manifest"), {KEY: stored(directory)})
+    log = open_log(directory, manifest=manifest, replicated=replicated, power_lost=power_lost)
+    is_marked = replicated and not power_lost
+    assert log.truncated_bytes
+    assert stored(directory).trusted == log.promised.trusted == (not is_marked)
+    assert manifest.is_torn(KEY) == is_marked
+    log.record_commit(log.next_offset, trusted=True)
+    assert not manifest.is_torn(KEY)
     log.close()

@@ -24,6 +24,7 @@ from log_helpers import (
 )
 
 from liftbridge.log.accept_loss import repair
+from liftbridge.log.manifest import Manifest
 from liftbridge.log.segments import PassThroughCodecFactory
 
 LIMITS = {"segment_max_bytes": 1500}
@@ -48,7 +49,7 @@ def spoil(path, position, length=1):
 
 
 def accept(directory):
-    return repair(directory, STREAM, 3, PassThroughCodecFactory())
+    return repair(directory, STREAM, 3, PassThroughCodecFactory(), Manifest())
 
 
 @pytest.mark.parametrize("seed", range(25))

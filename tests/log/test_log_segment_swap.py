@@ -26,6 +26,7 @@ from liftbridge.log import files as files_module
 from liftbridge.log.compaction_state import STATE_NAME
 from liftbridge.log.files import index_path
 from liftbridge.log.header import SegmentHeader
+from liftbridge.log.manifest import Manifest
 from liftbridge.log.recovery import recover
 from liftbridge.log.segment_swap import CLEANED_SUFFIX, SWAP_SUFFIX, finish_swaps, swap_steps
 from liftbridge.log.segments import PassThroughCodecFactory
@@ -194,7 +195,7 @@ def test_invalid_swap_is_rejected(tmp_path, content):
     swap = tmp_path / f"{0:020d}.log{SWAP_SUFFIX}"
     swap.write_bytes(segments(tmp_path)[0].read_bytes() if content is None else content)
     with pytest.raises(LogDamagedError):
-        recover(tmp_path, log._state.stream_id, 3, PassThroughCodecFactory())
+        recover(tmp_path, log._state.stream_id, 3, PassThroughCodecFactory(), Manifest())
     assert names(tmp_path) == {*before, swap.name}, "nothing was removed for it"
 
 
@@ -205,7 +206,7 @@ def test_swap_of_another_log_is_rejected(tmp_path):
     swap = tmp_path / f"{0:020d}.log{SWAP_SUFFIX}"
     swap.write_bytes(SegmentHeader(uuid.uuid4(), 3, 0, 0, end_offset=10).encode(b""))
     with pytest.raises(LogIdentityMismatchError, match="not to stream"):
-        recover(tmp_path, log._state.stream_id, 3, PassThroughCodecFactory())
+        recover(tmp_path, log._state.stream_id, 3, PassThroughCodecFactory(), Manifest())
     assert names(tmp_path) == {*before, swap.name}, "nothing was removed for it"
 
 

@@ -19,6 +19,8 @@ from virtual_cluster.servers import (
 )
 from virtual_cluster.steps import STREAM, wait_healthy
 
+from liftbridge.broker.datadir.manifest import load_manifest, log_key
+
 VALUES = [(b"order-%02d" % number).ljust(200) for number in range(20)]
 
 
@@ -175,3 +177,17 @@ async def test_copy_outlasts_the_disk_of_the_remaining_replica_until_retention_h
     await publish()
     await publish()
     await wait_deleted(cluster, "s2")
+
+
+@scenario
+async def test_copy_is_not_trusted_after_it_has_lost_its_last_batch(cluster):
+    await leave_stuck_copy(cluster)
+    cluster.configure({"clustering.raft.snapshot.threshold": 1})  # the last start then knows of the move
+    await restart(cluster, "s2")
+    await stop(cluster, "s1", "s2")
+    last = segments(cluster, "s2")[-1]
+    last.write_bytes(last.read_bytes() + b"a damaged batch")
+    await start(cluster, "s2")
+    await wait_kept("s2", "no running replica is in sync")
+    assert not files_with(cluster, "s2", b"a damaged batch")
+    assert not load_manifest(cluster.directories["s2"]).get(log_key(last.parent)).trusted

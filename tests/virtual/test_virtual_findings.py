@@ -8,6 +8,7 @@ from datetime import timedelta
 import pytest
 import trio
 from chaos.progress import CUT_OFF_SECONDS, DISK_SECONDS
+from test_virtual_lost_data import accept_loss
 from virtual_cluster import calls, raw_rpc
 from virtual_cluster.disk import JOURNAL, LOGS
 from virtual_cluster.moments import create_unfinished_upgrade
@@ -550,6 +551,28 @@ async def test_damaged_batch_length_after_a_kill_loses_nothing(cluster, role, da
     await wait_healthy(cluster)
     for name in cluster.names:
         assert await read_replica(name) == numbers(1, 10)
+
+
+@scenario
+@pytest.mark.parametrize("victim", ["s2", "s3"])
+async def test_replica_whose_end_a_repair_has_truncated_waits_for_the_others(cluster, victim):
+    """The operator repairs a damaged header, and the command also removes the damaged last batch."""
+    await form_quiet(cluster)
+    await prepare(cluster, "s2")
+    await stop(cluster, "s1")
+    async with cluster.client("s2") as client:
+        await publish(client, [11])
+    cluster.kill("s2", "s3")
+    (path,) = segments(cluster, victim)
+    flip_bit(path, path.read_bytes().rindex(BATCH_MAGIC) + BATCH_HEADER)
+    flip_bit(path, 20)
+    accept_loss(cluster, victim)
+    await start(cluster, "s1", victim)
+    await trio.sleep(10)
+    assert not (await calls.described("s1")).leader
+    await start(cluster, "s3" if victim == "s2" else "s2")
+    await wait_healthy(cluster)
+    assert await read_all(cluster) == numbers(1, 11)
 
 
 @scenario

@@ -22,9 +22,9 @@ from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 
-from liftbridge.log.files import replace_log_file
+from liftbridge.log.files import SEGMENT_SUFFIX, replace_log_file
 from liftbridge.log.header import SegmentHeader
-from liftbridge.log.manifest import ManifestEntry
+from liftbridge.log.manifest import UNKNOWN_START, Manifest
 from liftbridge.log.range_repair import undamaged_parts
 from liftbridge.log.recovery import DamagedLogRange, recover
 from liftbridge.log.segments import CodecFactory, SealedSegment, key_slots, pieces
@@ -50,16 +50,23 @@ def repair(
     stream_id: uuid.UUID,
     partition: int,
     codecs: CodecFactory,
-    promised: ManifestEntry | None = None,
+    manifest: Manifest,
     *,
     replicated: bool = False,
 ) -> list[RepairedSegment]:
     """Drop the damaged parts of a log that no server has open. Blocks.
 
-    Reads the whole log, which must contain what is `promised`. Returns the damaged segments. Raises the
-    errors of `recover`, and OSError if there is no space for the new files.
+    Reads the whole log, which must contain what the manifest promises. Returns the damaged segments. Raises
+    the errors of `recover`, and OSError if there is no space for the new files.
     """
-    found = recover(directory, stream_id, partition, codecs, promised=promised, deep=True)
+    promised = manifest.promise_of((stream_id, partition))
+    if promised.start == UNKNOWN_START:
+        # Retention may have removed what precedes the first file, and nobody has accepted that as a loss.
+        bases = (int(each.stem) for each in directory.glob(f"*{SEGMENT_SUFFIX}") if each.stem.isdecimal())
+        promised = promised._replace(start=min(bases, default=UNKNOWN_START))
+    found = recover(
+        directory, stream_id, partition, codecs, manifest, promised=promised, replicated=replicated, deep=True
+    )
     repaired = []
     for sealed in found.sealed:
         if sealed.damaged:

@@ -14,7 +14,7 @@ Each component documents which threads may call it. The attributes of `Log` can 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -92,7 +92,6 @@ class Log(LogOffsets):
         create: bool = True,
         power_lost: bool = False,
         shared: SharedLogResources | None = None,
-        before_truncation: Callable[[], None] | None = None,
     ) -> Log:
         """Open the log in a directory. Blocks.
 
@@ -101,27 +100,22 @@ class Log(LogOffsets):
             replicated: whether other replicas may have messages that this log lacks.
             create: create the log if it has no segments, instead of raising LogMissingError.
             power_lost: the machine may have lost power since the log was last open, losing unsynced data.
-            before_truncation: called before recovery truncates data. It may mark the entry as untrusted.
 
         Everything found is on disk when this returns. Raises LogDamagedError, LogIdentityMismatchError,
         MissingKeyError, LogError, OSError.
         """
         codecs = SegmentCodecFactory(stream_id, partition, options, keyring)
         shared = shared or SharedLogResources()
-        key = (stream_id, partition)
-        entry = shared.manifest.get(key) or ManifestEntry(trusted=shared.manifest.is_intact)
         recover_files = partial(
             recover,
             directory,
             stream_id,
             partition,
             codecs,
-            promised=entry,
+            shared.manifest,
             replicated=replicated,
             create=create,
             power_lost=power_lost,
-            store_promise=shared.manifest.flush_before_deletion,
-            before_truncation=before_truncation,
         )
         found = recover_files()
         if rejected := reject_truncated_records(found, codecs):
@@ -134,15 +128,14 @@ class Log(LogOffsets):
             begin_encryption(found, stream_id, partition, codecs)
         segments = SegmentSnapshot(tuple(found.sealed), found.active)
         old_notes_in = None if OLD_NOTES.keys().isdisjoint(found.names) else directory
-        trusted = (shared.manifest.get(key) or entry).trusted  # `before_truncation` may have changed it
-        promise = LogPromise(shared.manifest, key, found.promised._replace(trusted=trusted), old_notes_in)
+        promise = LogPromise(shared.manifest, (stream_id, partition), found.promised, old_notes_in)
         state = LogState(directory, stream_id, partition, options, codecs, segments, shared, promise)
         state.shared.clock.check()  # recovery may have created a segment
         found.damage = sorted([*found.damage, *load_deduplication(state)], key=lambda each: each.first_offset)
         if STATE_NAME in found.names:
             state.compacted_end = read_state(directory).compacted_end
         log = cls(state, found)
-        log.record_commit(found.promised.committed, trusted=trusted)
+        log.record_commit(found.promised.committed, trusted=found.promised.trusted)
         log.maintenance.index_keys()
         return log
 

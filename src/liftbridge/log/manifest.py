@@ -131,6 +131,7 @@ class Manifest:
         self.journal = journal
         self._entries = dict(entries or {})
         self._changed: dict[LogKey, int] = {}  # the kind of entry that the next frame needs
+        self._torn: set[LogKey] = set()
         self._size = self._first_size = 0  # of the file and its first frame; 0 if it has to be replaced
         self._lock = threading.Lock()
         self._writing = threading.Lock()
@@ -143,11 +144,32 @@ class Manifest:
     def get(self, key: LogKey) -> ManifestEntry | None:
         return self._entries.get(key)
 
+    def promise_of(self, key: LogKey) -> ManifestEntry:
+        """Return the entry of a log, or the one that it starts with."""
+        return self.get(key) or ManifestEntry(trusted=self.is_intact)
+
+    def mark_torn(self, key: LogKey) -> None:
+        """Stop trusting a log that is about to lose a batch that may be committed. Blocks. Raises OSError."""
+        entry = self.promise_of(key)
+        if entry.trusted:
+            self._torn.add(key)
+        self.put(key, entry._replace(trusted=False))
+        self.flush_before_deletion()
+
+    def is_torn(self, key: LogKey) -> bool:
+        """Whether a log is untrusted only because of `mark_torn`, so that just its end is in doubt.
+
+        The file does not have the reason, so the next process treats such an entry like a lost one.
+        """
+        return key in self._torn
+
     def put(self, key: LogKey, entry: ManifestEntry) -> None:
         """Set an entry. It is durable after the next `flush`."""
         with self._lock:
             before = self._entries.get(key)
             self._entries[key] = entry
+            if entry.trusted:
+                self._torn.discard(key)
             if before is None or before[3:] != entry[3:]:
                 self._changed[key] = _COMPLETE
             elif before != entry:
@@ -157,6 +179,7 @@ class Manifest:
         """Remove entries. That is durable after the next `flush`."""
         with self._lock:
             for key in keys:
+                self._torn.discard(key)
                 if self._entries.pop(key, None) is not None:
                     self._changed[key] = _REMOVED
 

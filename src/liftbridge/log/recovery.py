@@ -6,7 +6,8 @@ after an orderly stop. Every scanned byte is synced before it is used. A killed 
 in the page cache, and it must not be lost in a power failure after it was served or acked.
 
 A bad batch in the last segment, without any valid batch after it, is an incomplete write. It is truncated,
-durably, before its offsets are used again.
+durably, before its offsets are used again. It could also be a committed batch that was damaged, so unless a
+power failure explains it, the manifest first stops trusting a replicated log (`core/replication/verdict.py`).
 
 A power failure can leave a more complex state. Any part of the unsynced data may have reached the disk, so
 there may be good batches after bad ones. Every batch says how far the log was synced when it was written. A
@@ -35,7 +36,6 @@ import os
 import re
 import time
 import uuid
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -63,7 +63,7 @@ from liftbridge.log.files import (
 )
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import SegmentSummary, ends_with, load_index, read_summary, try_write_index
-from liftbridge.log.manifest import UNKNOWN_START, ManifestEntry
+from liftbridge.log.manifest import UNKNOWN_START, Manifest, ManifestEntry
 from liftbridge.log.migration import with_old_notes
 from liftbridge.log.segment_swap import CLEANED_SUFFIX, SWAP_SUFFIX, finish_swaps
 from liftbridge.log.segments import (
@@ -138,38 +138,44 @@ def recover(
     stream_id: uuid.UUID,
     partition: int,
     codecs: CodecFactory,
+    manifest: Manifest,
     *,
     promised: ManifestEntry | None = None,
     replicated: bool = False,
     create: bool = True,
     power_lost: bool = False,
     deep: bool = False,
-    store_promise: Callable[[], None] = lambda: None,
-    before_truncation: Callable[[], None] | None = None,
 ) -> RecoveredLog:
     """Recover the log in a directory. Blocks.
 
     Arguments:
-        promised: what the log must contain.
+        manifest: has the log's entry, and is flushed before any data is removed.
+        promised: what the log must contain, if the caller knows more than that entry.
         replicated: other replicas exist, so that an unknown start is not taken from the files.
         create: create the log if it has no segments, instead of raising LogMissingError.
         power_lost: a power failure may have destroyed unsynced data since the log was open.
         deep: also scan segments that have a valid index file, in order to find all damage.
-        store_promise: makes `promised` durable. It is called before files below its start are deleted.
-        before_truncation: lets the caller record each truncation first. An exception prevents it.
 
     Raises LogIdentityMismatchError if the files belong to another stream; LogDamagedError if two files have
     the same offsets, or if a newer version has written them; LogError if a key is missing; OSError.
     """
     cut = 0
     indexed = dict[int, SegmentSummary]()
+    promised = promised or manifest.promise_of((stream_id, partition))
     while True:
         recovery = _LogRecovery(
-            directory, stream_id, partition, codecs, deep, store_promise, before_truncation
+            directory,
+            stream_id,
+            partition,
+            codecs,
+            manifest,
+            replicated=replicated,
+            power_lost=power_lost,
+            deep=deep,
         )
         recovery.truncated_bytes = cut
         recovery.indexed = indexed
-        found = recovery.run(promised or ManifestEntry(), replicated, create=create, power_lost=power_lost)
+        found = recovery.run(promised, create=create)
         if found is not None:
             return found
         cut = recovery.truncated_bytes
@@ -219,14 +225,17 @@ class _LogRecovery:
         stream_id: uuid.UUID,
         partition: int,
         codecs: CodecFactory,
+        manifest: Manifest,
+        *,
+        replicated: bool,
+        power_lost: bool,
         deep: bool,
-        store_promise: Callable[[], None],
-        before_truncation: Callable[[], None] | None,
     ) -> None:
         self.deep = deep
-        self.replicated = False
-        self.store_promise = store_promise
-        self.before_truncation = before_truncation
+        self.replicated = replicated
+        self.power_lost = power_lost
+        self.manifest = manifest
+        self.key = stream_id, partition
         self.directory = directory
         self.stream_id = stream_id
         self.partition = partition
@@ -244,15 +253,12 @@ class _LogRecovery:
         # index tells a later recovery that all earlier data was synced, which may not be true yet.
         self.unindexed: list[LogSegment] = []
 
-    def run(
-        self, promised: ManifestEntry, replicated: bool, *, create: bool, power_lost: bool
-    ) -> RecoveredLog | None:
+    def run(self, promised: ManifestEntry, *, create: bool) -> RecoveredLog | None:
         """Return the result, or None if the files were changed and have to be recovered again."""
         names = self._prepare_directory(create=create)
         promised = with_old_notes(promised, self.directory, names)
         self.synced_offset = max(promised.start, promised.committed)
-        self.replicated = replicated
-        start = max(promised.start, 0) if replicated else promised.start
+        start = max(promised.start, 0) if self.replicated else promised.start
         paths = self._from_start(self._clean_up(names), start)
         # Remember the first offset before an empty file is removed below. If retention has deleted all other
         # files, that file's name may be the only record of the log's offset.
@@ -261,7 +267,7 @@ class _LogRecovery:
             self._remove(paths.pop())
         paths = self._open_all_sealed(paths)
         active = self._open_last(paths[-1]) if paths else None
-        if power_lost and self._truncate_unproven(paths):
+        if self.power_lost and self._truncate_unproven(paths):
             return None
         if active is None:
             active = self._begin(self.sealed[-1].next_offset if self.sealed else first)
@@ -277,7 +283,7 @@ class _LogRecovery:
         # Delete the indexes of lost segments: the active segment's base offset now records the log's end.
         for path in self.lost_segment_indexes:
             path.unlink(missing_ok=True)  # that of a lost first segment is gone already
-        if promised.start == UNKNOWN_START and not (replicated and self._begins_with_placeholder()):
+        if promised.start == UNKNOWN_START and not (self.replicated and self._begins_with_placeholder()):
             promised = promised._replace(start=(self.sealed[0] if self.sealed else active).base_offset)
         return RecoveredLog(
             active,
@@ -285,7 +291,7 @@ class _LogRecovery:
             self.scanned_bytes,
             self.truncated_bytes,
             self.damage,
-            promised,
+            promised._replace(trusted=self.manifest.promise_of(self.key).trusted),
             self.indexed if self.damage else {},
             names,
         )
@@ -341,11 +347,11 @@ class _LogRecovery:
         for path in reversed(later):
             if not path.exists():  # it was empty and was deleted
                 continue
-            self._announce_truncation(path.stat().st_size)
+            self._record_truncation(path.stat().st_size)
             self._remove(path)
             sync_directory(self.directory)  # the newest first, so that a crash leaves no gap
         if first.position:
-            self._announce_truncation(first.path.stat().st_size - first.position)
+            self._record_truncation(first.path.stat().st_size - first.position)
             self._trim(first.path, first.position)
         return True
 
@@ -369,7 +375,7 @@ class _LogRecovery:
         if start == UNKNOWN_START:
             start = next((int(path.stem) for path in (*paths[:1], *self.lost_segment_indexes)), 0)
         while len(paths) > 1 and int(paths[1].stem) <= start:  # retention was interrupted
-            self.store_promise()
+            self.manifest.flush_before_deletion()
             self._remove(paths.pop(0))
             sync_directory(self.directory)
         if paths and int(paths[0].stem) <= start:
@@ -417,7 +423,7 @@ class _LogRecovery:
             return False
         if self._summary(path) is not None:
             return False  # its index proves that it was once complete
-        self._announce_truncation(size)
+        self._record_truncation(size)
         return True
 
     def _read_header(self, path: Path) -> SegmentHeader | None:
@@ -589,7 +595,7 @@ class _LogRecovery:
         # truncated offsets as lost.
         index_path(segment.path).unlink(missing_ok=True)
         sync_directory(self.directory)
-        self._announce_truncation(size - position)
+        self._record_truncation(size - position)
         # If `next_offset` is inside a batch, the whole batch is cut off, so its earlier offsets are lost.
         truncate_segment(segment.path, position, next_offset, lost=lost or start < next_offset)
         cut, size, _ = self._open(segment.path, os.O_RDONLY)
@@ -631,13 +637,13 @@ class _LogRecovery:
         """Remove what follows the last valid batch: an incomplete write, or preallocated zeros."""
         if segment.end < size:
             if not is_zero(segment, size):
-                self._announce_truncation(size - segment.end)
+                self._record_truncation(size - segment.end)
             os.ftruncate(segment.fileno(), segment.end)
 
-    def _announce_truncation(self, length: int) -> None:
-        """Notify the caller and count the bytes. This must precede their removal."""
-        if length and self.before_truncation is not None:
-            self.before_truncation()
+    def _record_truncation(self, length: int) -> None:
+        """Record that bytes will be removed. The cluster learns of a power failure by other means."""
+        if length and self.replicated and not self.power_lost:
+            self.manifest.mark_torn(self.key)
         self.truncated_bytes += length
 
     def _after_checkpoint(self, segment: LogSegment, summary: SegmentSummary) -> LogSegment | None:
@@ -674,7 +680,7 @@ class _LogRecovery:
             add_final_hole(segment, segment.end_offset, max(size, segment.end), reason)
         if segment.next_offset == segment.base_offset and segment.end == SEGMENT_HEADER_BYTES:
             # No header, no batch, and no evidence of any: the power failed while the file was being created.
-            self._announce_truncation(size)
+            self._record_truncation(size)
             self._remove(segment.path)
             self.damage = [each for each in self.damage if each.path != segment.path]
             return

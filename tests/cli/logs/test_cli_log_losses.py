@@ -6,7 +6,17 @@ import uuid
 
 import pytest
 from harness import run_command
-from log_helpers import KEY, STREAM, numbered, numbers, open_log, read_all, segments
+from log_helpers import (
+    BATCH_HEADER,
+    KEY,
+    SEGMENT_HEADER,
+    STREAM,
+    numbered,
+    numbers,
+    open_log,
+    read_all,
+    segments,
+)
 from metadata_cases import create
 from repair_helpers import spoil
 
@@ -15,7 +25,7 @@ from liftbridge.broker.metadata.initial_journal import create_journal_from
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.log.files import index_path
-from liftbridge.log.manifest import Manifest
+from liftbridge.log.manifest import UNKNOWN_START, Manifest
 
 LOSSES = {"directory": ("missing", 0, 12), "first": ("missing", 0, 3), "last": ("incomplete", 9, 12)}
 
@@ -96,3 +106,24 @@ def test_accepted_loss_does_not_excuse_other_damage(tmp_path):
     run("repair", tmp_path, "--accept-loss", status=0)
     spoil(segments(directory)[2], 20)
     assert ("header", 6, 6) in findings(tmp_path, 1)
+
+
+@pytest.mark.parametrize("replicas", [("a",), ("a", "b", "c")])
+def test_replica_is_not_trusted_after_a_repair_has_removed_its_last_batch(tmp_path, replicas):
+    """The batch looks like an unfinished write, but may have been committed in the last second."""
+    directory = build(tmp_path, replicas, "first")
+    with segments(directory)[-1].open("ab") as file:
+        file.write(b"a damaged batch")
+    run("repair", tmp_path, "--accept-loss", status=0)
+    assert b"a damaged batch" not in segments(directory)[-1].read_bytes()
+    assert load_manifest(tmp_path).get(KEY).trusted == (len(replicas) == 1)
+
+
+def test_offsets_before_the_first_file_are_not_given_up_without_a_manifest(tmp_path):
+    """Retention may have removed them, and the command has not listed them as lost."""
+    directory = build(tmp_path, ("a", "b", "c"), "first")
+    (tmp_path / "manifest").unlink()
+    spoil(segments(directory)[1], SEGMENT_HEADER + BATCH_HEADER)
+    run("repair", tmp_path, "--accept-loss", status=0)
+    entry = load_manifest(tmp_path).get(KEY)
+    assert (entry.accepted, entry.start, entry.trusted) == (((6, 9),), UNKNOWN_START, False)

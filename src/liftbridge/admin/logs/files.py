@@ -32,7 +32,7 @@ from liftbridge.log.header import KEY_SLOTS
 from liftbridge.log.inspect import InspectionFinding, LogInspector, is_segment_name
 from liftbridge.log.inspection_results import InspectedBatch, InspectedSegment
 from liftbridge.log.layout import HEADER_BLOCK, ParsedLogRecord, parse_records
-from liftbridge.log.manifest import ManifestEntry
+from liftbridge.log.manifest import LogKey, Manifest
 from liftbridge.log.segments import PassThroughCodecFactory
 from liftbridge.log.set_aside import is_set_aside
 
@@ -192,28 +192,29 @@ def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repai
     with _lock_data_directory(partition):
         manifest = load_manifest(data_dir)
         streams = _stored_streams(data_dir)
-        entry = manifest.get(key) if log_key(partition.absolute()) == key else None
+        is_in_place = log_key(partition.absolute()) == key
+        entry = manifest.get(key) if is_in_place else None
         # Without the metadata, leave the decision to the server that the manifest belongs to.
-        replicated = entry is not None
-        if streams is not None:
-            counts = (
-                len(each.replicas)
-                for stream in streams
-                if stream.stream_id == key[0]
-                for each in stream.partitions
-                if each.id == key[1]
-            )
-            replicated = next(counts, 1) > 1
+        replicated = entry is not None if streams is None else is_in_place and _is_replicated(streams, key)
+        if replicated:  # recovery may write the manifest
+            mark_unrecorded(manifest, server_id_in(data_dir), streams or ())
+            complete_migration(manifest)
+        else:
+            manifest = Manifest(entries=None if entry is None else {key: entry})
         try:
-            repaired = repair(partition, *key, PassThroughCodecFactory(), entry, replicated=replicated)
+            repaired = repair(partition, *key, PassThroughCodecFactory(), manifest, replicated=replicated)
         except LogError as error:
             raise CommandError(str(error)) from error
         if left := [damage for each in repaired if not each.is_rewritten for damage in each.damage]:
-            mark_unrecorded(manifest, server_id_in(data_dir), streams or ())
             accepted = joined((each.first_offset, each.next_offset) for each in left)
-            manifest.put(key, (manifest.get(key) or ManifestEntry())._replace(accepted=accepted))
-            complete_migration(manifest)
+            manifest.put(key, manifest.promise_of(key)._replace(accepted=accepted))
+            manifest.flush()
     return repaired
+
+
+def _is_replicated(streams: Collection[StreamRecord], key: LogKey) -> bool:
+    partitions = (each for stream in streams if stream.stream_id == key[0] for each in stream.partitions)
+    return any(each.id == key[1] and len(each.replicas) > 1 for each in partitions)
 
 
 def _stored_streams(data_dir: Path) -> Collection[StreamRecord] | None:

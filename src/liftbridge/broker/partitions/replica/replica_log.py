@@ -125,7 +125,6 @@ class ReplicaLog(ReplicaProgress):
 
     # Slots save memory: instances with more than 30 attributes cannot use key-sharing dicts.
     __slots__ = (
-        "_is_torn",
         "_last_bounds",
         "_log",
         "_unconfirmed",
@@ -182,7 +181,6 @@ class ReplicaLog(ReplicaProgress):
         self.outdated = False
         self.on_segment_full: Callable[[], None] | None = None
         self.recorded: int | None = self.high_watermark
-        self._is_torn = False
         self._log: Log | None = None
         self._last_bounds: tuple[int, int] | None = None
         # The callbacks of `confirm`, with their leader epochs. None while no task serves them.
@@ -262,8 +260,8 @@ class ReplicaLog(ReplicaProgress):
         if log is None:
             return verdict_on(LogCondition.UNUSABLE, self.metadata, broker, 0)
         entry = log.promised
-        trusted = entry.trusted or self._is_torn  # after `_mark_torn`, only the end is in doubt
-        condition = condition_of(log, trusted=trusted, torn=self._is_torn, accepted=entry.accepted)
+        is_torn = self.services.log_resources.manifest.is_torn((self.stream.stream_id, self.metadata.id))
+        condition = condition_of(log, trusted=entry.trusted or is_torn, torn=is_torn, accepted=entry.accepted)
         return verdict_on(condition, self.metadata, broker, log.last_epoch)
 
     @property
@@ -283,9 +281,6 @@ class ReplicaLog(ReplicaProgress):
 
     async def open_log(self, keyring: MasterKeyring | None, *, create: bool, power_lost: bool) -> None:
         """Open the log, in a thread. Raises the errors of `Log.open`."""
-        replicated = len(self.metadata.replicas) > 1
-        # The cluster is told of a power failure, and a process that reopens a log knows what was committed.
-        is_truncation_suspect = replicated and not power_lost and self._last_bounds is None
         self._log = await trio.to_thread.run_sync(
             partial(
                 Log.open,
@@ -294,11 +289,10 @@ class ReplicaLog(ReplicaProgress):
                 partition=self.metadata.id,
                 options=self.settings.log,
                 keyring=keyring,
-                replicated=replicated,
+                replicated=len(self.metadata.replicas) > 1,
                 create=create,
                 power_lost=power_lost,
                 shared=self.services.log_resources,
-                before_truncation=self._mark_torn if is_truncation_suspect else None,
             )
         )
         self._log.configure(self.settings.log)  # the settings may have changed in the meantime
@@ -309,18 +303,6 @@ class ReplicaLog(ReplicaProgress):
         self.recorded = None
         self.hide_removed()
 
-    def _mark_torn(self) -> None:
-        """Record that recovery is about to remove what may be a committed batch. Blocks. Raises OSError.
-
-        Only this process knows why the entry is untrusted. The next one treats it like a lost entry.
-        """
-        manifest = self.services.log_resources.manifest
-        key = (self.stream.stream_id, self.metadata.id)
-        if (entry := manifest.get(key)) is not None and entry.trusted:
-            self._is_torn = True
-            manifest.put(key, entry._replace(trusted=False))
-        manifest.flush_before_deletion()
-
     def record_commit(self, *, is_complete: bool) -> None:
         """Update the log's entry in the manifest. `is_complete` means that it has every committed message."""
         if self._log is None:
@@ -328,7 +310,6 @@ class ReplicaLog(ReplicaProgress):
             return
         trusted = is_complete or self._log.promised.trusted
         again = self._log.record_commit(self.high_watermark + 1, trusted=trusted)
-        self._is_torn = self._is_torn and not self._log.promised.trusted
         self.recorded = None if again or not trusted else self.high_watermark
 
     def _segment_full(self) -> None:
@@ -390,10 +371,9 @@ class ReplicaLog(ReplicaProgress):
             await trio.to_thread.run_sync(self._log.close)
 
     def continue_after(self, before: ReplicaLog) -> None:
-        """Keep the offsets, message times and torn state of the `ReplicaLog` that this one replaces."""
+        """Keep the offsets and message times of the `ReplicaLog` that this one replaces."""
         self.received = before.received
         self._last_bounds = before.bounds
-        self._is_torn = before._is_torn
 
     def release(self) -> None:
         """Release the log of a paused partition. Its offsets stay available."""
