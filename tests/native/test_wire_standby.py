@@ -9,7 +9,7 @@ from harness import run_command
 from test_wire_ingest import Receiver
 
 from liftbridge._log import DeduplicationState
-from liftbridge.core.replication.standby import MAX_SKEW, USUAL_SKEW, ListenerState
+from liftbridge.core.replication.standby import MAX_SKEW, USUAL_SKEW, ListenerState, interleave, without_newer
 from liftbridge.log import ReceivedBatches
 from liftbridge.native._wire import (
     KeyRouterSink,
@@ -356,3 +356,31 @@ def test_coverage_advances_only_with_committed_checkpoints(pair):
     pair.state.checkpoint(2.0, 2.0, pair.leader.log.next_offset, same_nats=True)
     pair.state.commit(0)
     assert pair.state.covered_until == 1.6
+
+
+@pytest.mark.parametrize("kinds", [1, 3, 300])
+@pytest.mark.parametrize("seed", range(5))
+def test_awaited_messages_take_their_places_among_those_of_a_listener(pair, kinds, seed):
+    """The leader has missed the first messages, which may equal later ones."""
+    chance = random.Random(seed)
+    missed = [b"%d" % chance.randrange(kinds) for _ in range(chance.randrange(10))]
+    heard = [b"%d" % chance.randrange(kinds) for _ in range(30)]
+    for number in range(5):
+        message = api_pb2.Message(value=b"%d" % number, ackInbox="inbox")
+        heard.insert(chance.randrange(len(heard)), encode_publish_envelope(message.SerializeToString()))
+    buffer = pair.buffer
+    buffer.mode = StandbyMode.STANDBY_HOLD_ALL
+    pair.hear(*heard)
+    buffer.mode, buffer.recovered = StandbyMode.STANDBY_RECORD, []
+    pair.hear(*missed, *filter(bytes.isdigit, heard))
+    merged = interleave(buffer.recovered, buffer.matches(0), buffer.take_awaited(buffer.position))
+    assert b"".join(merged) == delivered(*missed, *heard)
+    assert not pair.held
+
+
+def test_message_that_arrives_during_a_fetch_is_not_taken_for_an_equal_older_one():
+    recovered = [(1, b"missed"), (2, b"b"), (1, b"a"), (3, b"c")]
+    assert without_newer([(2, 10), (1, 11), (3, 12), (1, 13)], recovered) == [(2, 10), (1, 11), (3, 12)]
+    assert without_newer([(2, 10), (3, 12), (2, 13)], recovered) == [(2, 10), (3, 12)]
+    from_another_nats_server = [(1, 10), (3, 11), (2, 12)]
+    assert without_newer(from_another_nats_server, recovered) == from_another_nats_server

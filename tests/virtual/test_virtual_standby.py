@@ -10,6 +10,7 @@ import pytest
 import trio
 from chaos.gaps import check_once_and_in_order
 from virtual_cluster import servers
+from virtual_cluster.calls import described, poll
 from virtual_cluster.faults import FAULTS
 from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.nats_client import nats_subscriber
@@ -224,6 +225,37 @@ async def test_acked_message_does_not_pass_those_held_while_all_disks_were_full(
     assert not plain.gaps
 
 
+@pytest.mark.parametrize("values", ["distinct", "repeated"])
+@pytest.mark.parametrize("fault", ["full-disk", "nats-refused", "kill"])
+@scenario
+async def test_messages_with_and_without_acks_keep_the_order_of_their_publisher(cluster, fault, values):
+    """Every fifth message asks for an ack, and may be refused or lost. The others are all stored."""
+    plain = await listening(cluster, nats_acks=True)
+
+    async def cause_fault():
+        await trio.sleep(0.5)
+        names = cluster.names if fault == "full-disk" else [LEADER]
+        for name in names:
+            FAULTS[fault].begin(cluster, name)
+        await trio.sleep(0.7 if fault == "nats-refused" else 2)
+        for name in names:
+            FAULTS[fault].end(cluster, name)
+
+    def is_awaited(value):
+        return value.startswith(b"ack")
+
+    cluster.tasks.start_soon(cause_fault)
+    kinds = 7 if values == "repeated" else 10**6
+    sent = [b"%d" % (number % kinds) if number % 5 else b"ack %d" % number for number in range(700)]
+    for value in sent:
+        await plain.send(value, reply="inbox" * is_awaited(value))
+        await trio.sleep(0.01)
+    await wait_healthy(cluster)
+    stored = (await plain.stored())[1:]
+    assert stored == [each for each in sent if each in stored or not is_awaited(each)]
+    assert sent[-5] in stored and not plain.gaps
+
+
 @scenario
 async def test_incomplete_standby_stores_nothing_older_than_the_end_of_its_log(cluster):
     plain = await flowing(cluster, pause=0.002)
@@ -350,6 +382,7 @@ async def test_refused_messages_do_not_return(cluster):
     plain = await listening(cluster, nats_acks=True)
     async with cluster.client() as client:
         await client.set_readonly(PLAIN)
+        await poll(lambda: described(LEADER, PLAIN), lambda partition: partition.readonly)
         await plain.send(b"readonly")
         await trio.sleep(0.1)
         await client.set_readonly(PLAIN, readonly=False)

@@ -132,6 +132,7 @@ class StandbyMemory:
 class StandbyBuffer:
     mode: StandbyMode
     record_offset: int
+    recovered: list[tuple[int, bytes]] | None
     position: int
     evicted: int
     size: int
@@ -152,6 +153,8 @@ class StandbyBuffer:
     def position_of(self, offset: int) -> int | None: ...
     def read(self, first: int, end: int, max_bytes: int) -> tuple[bytes, int]: ...
     def take(self, end: int, max_bytes: int) -> bytes: ...
+    def matches(self, first: int) -> list[tuple[int, int]]: ...
+    def take_awaited(self, end: int) -> list[tuple[int, bytes]]: ...
 
 class PartitionSink(SubscriptionSink):
     standby: StandbyBuffer | None

@@ -34,7 +34,8 @@ Tests: tests/native/test_wire_standby.py.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 # The usual upper bound, in seconds, both for a subscription to reach all NATS servers and for the delay
@@ -187,3 +188,46 @@ class ListenerState:
         self._buffer.forget_doubtful(position)
         missed = self._buffer.forget_messages(checkpoint.surely_stored.position)
         return missed if self.is_complete else None
+
+
+def without_newer(
+    matches: Sequence[tuple[int, int]], recovered: Sequence[tuple[int, bytes]]
+) -> Sequence[tuple[int, int]]:
+    """Return the `matches` for `interleave`, without those that arrived after the last recovered message.
+
+    Such a message is matched only because it equals an older one that the leader has missed.
+    """
+    # Another NATS server may deliver in another order, but a message without an equal one is unambiguous.
+    fetched = Counter(identity for identity, _ in recovered)
+    heard = Counter(identity for identity, _ in matches)
+    end = len(matches) if recovered else 0
+    while (
+        end and (each := matches[end - 1][0]) != recovered[-1][0] and (fetched[each], heard[each]) != (1, 1)
+    ):
+        end -= 1
+    return matches[:end]
+
+
+def interleave(
+    recovered: Sequence[tuple[int, bytes]],
+    matches: Iterable[tuple[int, int]],
+    awaited: Iterable[tuple[int, bytes]],
+) -> Iterator[bytes]:
+    """Yield a listener's messages, and between them the awaited ones, which only the leader holds.
+
+    Arguments:
+        recovered: the listener's messages, each after its hash.
+        matches: the hashes and the positions of the leader's copies of those. It has missed the others.
+        awaited: the positions and the messages. Each goes before the first one that the leader heard later.
+    """
+    copies = defaultdict[int, list[int]](list)
+    for identity, position in matches:
+        copies[identity].append(position)
+    # What the leader has missed is older than what it holds, so of equal messages it has the last ones.
+    positions = [copies[each].pop() if copies[each] else -1 for each, _ in reversed(recovered)]
+    waiting = deque(awaited)
+    for position, (_, message) in zip(reversed(positions), recovered, strict=True):
+        while waiting and waiting[0][0] < position:
+            yield waiting.popleft()[1]
+        yield message
+    yield from (message for _, message in waiting)

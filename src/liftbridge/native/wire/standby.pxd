@@ -83,6 +83,7 @@ cdef class StandbyBuffer:
     cdef bint has_numbers  # whether an entry has had a producer number
     cdef public StandbyMode mode
     cdef public int64_t record_offset
+    cdef public list recovered
     cdef readonly uint64_t position, evicted
     cdef readonly size_t size
 

@@ -51,6 +51,16 @@ cdef int put_delivery(ByteBuffer* b, const Delivery* delivery) except -1 nogil:
     return 0
 
 
+cdef bytes encode_delivery(const Delivery* delivery):
+    cdef ByteBuffer out
+    bytes_init(&out)
+    try:
+        put_delivery(&out, delivery)
+        return bytes_take(&out)
+    finally:
+        bytes_free(&out)
+
+
 cdef inline Delivery delivery_of(const StandbyEntry* entry) noexcept nogil:
     cdef const uint8_t* subject = <const uint8_t*> (entry + 1)
     cdef const uint8_t* reply = subject + entry.subject_length
@@ -103,6 +113,7 @@ cdef class StandbyBuffer:
         evicted: how many entries were dropped for lack of memory. The oldest go first, so that keys get their newest
             values.
         size: the bytes in use.
+        recovered: if it is a list, each message that is offered as a record adds its hash and its encoding.
     """
 
     def __cinit__(self, StandbyMemory memory not None):
@@ -136,6 +147,9 @@ cdef class StandbyBuffer:
         identity.record_hash = self.hash_as_record(message, ids) if is_valid else 0
         if self.mode == STANDBY_RECORD:
             self.add_record(identity, self.record_offset)
+            if self.recovered is not None:
+                with gil:
+                    self.recovered.append((identity.record_hash, encode_delivery(delivery)))
             return True
         return self.hear(delivery, identity, ids, message.timestamp)
 
@@ -404,6 +418,28 @@ cdef class StandbyBuffer:
         taken, end = self.read(0, end, max_bytes)
         while self.messages.oldest != NULL and self.messages.oldest.position < end:
             self.remove_oldest(&self.messages)
+        return taken
+
+    def matches(self, uint64_t first) -> list:
+        """Return the hash and the position of each no-ack message from a position on that is matched with a record."""
+        cdef StandbyEntry* entry = self.messages.oldest
+        cdef list found = []
+        while entry != NULL:
+            if entry.position >= first and not entry.is_awaited and SETTLED < entry.offset < NO_RECORD:
+                found.append((entry.hash, entry.position))
+            entry = entry.newer
+        return found
+
+    def take_awaited(self, uint64_t end) -> list:
+        """Give up the unmatched awaited messages before a position. Returns each with its position, encoded."""
+        cdef StandbyEntry* entry = self.messages.oldest
+        cdef Delivery delivery
+        cdef list taken = []
+        while entry != NULL and entry.position < end:
+            if entry.is_awaited and self.settle(entry):
+                delivery = delivery_of(entry)
+                taken.append((entry.position, encode_delivery(&delivery)))
+            entry = entry.newer
         return taken
 
     # -- memory

@@ -6,7 +6,8 @@ serves as a checkpoint, until the leader's own standby is aligned with it. If no
 leader reports a gap.
 
 Invariants:
-- Messages are stored in the order of their arrival, and before all that arrive later.
+- Messages are stored in the order of their arrival, and before all that arrive later. That includes those
+  with an ack, which no listener has.
 - The leader gives no checkpoint meanwhile, so the listeners forget nothing.
 - A listener that is slow or briefly unreachable causes no gap. If the leader stops waiting for it, that is
   recorded in the metadata before any newer message is stored, unless the controller also fails to respond
@@ -25,7 +26,7 @@ from liftbridge.broker.partitions.replica.intake import NatsIntake
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.replication.intake import IntakeState
-from liftbridge.core.replication.standby import USUAL_SKEW
+from liftbridge.core.replication.standby import USUAL_SKEW, interleave, without_newer
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import standby_pb2
 
@@ -79,6 +80,7 @@ class StandbyRecovery:
         self._timeout = timeout
         self._replica = intake.replica
         self._buffer = standby.buffer
+        self._stored_position = 0  # the fetched messages have reached this position of the buffer
         self._connection = intake.replica.services.ingest.connection
 
     async def run(self) -> None:
@@ -162,9 +164,7 @@ class StandbyRecovery:
             if (answer := await self._ask_any([broker], position, STEP_BYTES)) is None:
                 break
             _, held = answer
-            self._intake.cancel_held(held.messages)
-            self._intake.store_recovered(held.messages)
-            self._check()
+            await self._store_fetched(held.messages)
             position = held.position
             end = self._replica.log.next_offset
             if not held.more:
@@ -178,6 +178,23 @@ class StandbyRecovery:
                     return True
                 await trio.sleep(ALIGNMENT_INTERVAL)
         return False
+
+    async def _store_fetched(self, messages: bytes) -> None:
+        """Store a listener's messages in place of this leader's copies, with the awaited ones among those."""
+        if not messages:
+            return
+        await self._connection.flush()  # a publisher's earlier messages may still be on their way here
+        self._check()
+        recovered: list[tuple[int, bytes]] = []
+        self._buffer.recovered = recovered
+        self._intake.cancel_held(messages)
+        self._buffer.recovered = None
+        if matches := without_newer(self._buffer.matches(self._stored_position), recovered):
+            self._stored_position = matches[-1][1] + 1
+        if awaited := self._buffer.take_awaited(self._stored_position):
+            messages = b"".join(interleave(recovered, matches, awaited))
+        self._intake.store_recovered(messages)
+        self._check()
 
     async def _ask_any(
         self, brokers: Sequence[str], position: int, max_bytes: int
