@@ -39,6 +39,7 @@ class Replica:
 
     def __post_init__(self) -> None:
         self.ready = trio.Event()
+        self.closing = False
         self.ready.set()
 
     @property

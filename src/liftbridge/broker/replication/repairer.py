@@ -182,6 +182,9 @@ class DamagedLogRepairer:
         """Report that the log is damaged at an offset. `finder` is one of `FINDERS`."""
         case = self._case(partition)
         if case.at(offset) is None:
+            # The scrubber reports a segment by its first offset, which may be the key of its known holes.
+            if (known := case.findings.get(offset)) is not None and (holes := _ranges(known.damage or ())):
+                case.findings.setdefault(holes[0][0], known)
             case.findings[offset] = _SegmentDamage(finder)
             case.reported.set()
         self._begin(case)
@@ -271,7 +274,7 @@ class DamagedLogRepairer:
     async def _repair_until_intact(self, case: _PartitionRepairState) -> None:
         partition = case.partition
         backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
-        while case.findings:
+        while case.findings and not partition.closing:  # damage can still be reported after `discard`
             await partition.ready.wait()
             case.reported = trio.Event()
             if case.changed_cluster:

@@ -89,6 +89,7 @@ class RepairableReplica(Protocol):
     stream: StreamRecord
     metadata: PartitionRecord
     ready: trio.Event
+    closing: bool
 
     @property
     def log(self) -> Log: ...
