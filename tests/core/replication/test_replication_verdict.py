@@ -18,6 +18,7 @@ from liftbridge.core.replication.verdict import (
     election_position,
     may_give_up,
     may_truncate,
+    most_complete,
     suppliable_end,
     verdict_on,
 )
@@ -169,3 +170,19 @@ def test_offsets_are_given_up_only_after_all_running_replicas_have_answered():
     assert may_give_up(["c"], ["a", "b"], matches_leader=True)
     assert not may_give_up(["b"], ["a", "b"], matches_leader=True)
     assert not may_give_up([], ["a", "b"], matches_leader=False)
+
+
+@pytest.mark.parametrize(
+    ("missing", "expected"),
+    [
+        ({"a": 0, "b": 0, "c": 0}, "a"),
+        ({"a": 5, "b": 0, "c": 0}, "b"),
+        ({"a": 5, "b": 3, "c": 1}, "c"),
+        ({"a": 5, "b": 5, "c": 9}, "a"),
+        ({"a": 5, "c": 0}, "c"),
+        ({"a": 5}, "a"),
+        ({"b": 0, "c": 0}, "a"),
+    ],
+)
+def test_first_candidate_gives_way_only_to_one_that_is_known_to_lack_less(missing, expected):
+    assert most_complete(["a", "b", "c"], missing) == expected

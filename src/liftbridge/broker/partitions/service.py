@@ -28,6 +28,7 @@ from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.handover.leadership_transfer import LeadershipTransfer
 from liftbridge.broker.partitions.handover.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.handover.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
 from liftbridge.broker.partitions.maintenance.commit_recorder import CommitRecorder
 from liftbridge.broker.partitions.maintenance.deletion_agreement import DeletionCoordinator
@@ -161,6 +162,13 @@ class PartitionService(BaseServerService):
             self.publisher.published,
             connections.streams,
             cluster.requests,
+            SuccessorChooser(
+                controller,
+                self.streams,
+                replication.repairer,
+                cluster.requests,
+                lambda: not cluster.is_running or cluster.sessions.state.is_yielding,
+            ),
         )
         self.local = LocalPartitionCallbacks(
             self.streams.positions,
@@ -181,6 +189,7 @@ class PartitionService(BaseServerService):
             self.tasks.start_soon(retrying, "erasure", self.eraser.run)
         await self.tasks.start(self.streams.run)
         self.tasks.start_soon(retrying, "standby", self._standbys.run)
+        self.tasks.start_soon(retrying, "repair", self.transfer.pass_on_incomplete)
         self.tasks.start_soon(retrying, "manifest", self._recorder.run)
         self.tasks.start_soon(retrying, "expiry", self._expirer.run)
         self.tasks.start_soon(retrying, "clocks", self._compare_clocks_early)

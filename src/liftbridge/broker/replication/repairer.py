@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
@@ -164,6 +164,16 @@ class DamagedLogRepairer:
         return sum(
             _size(finding.damage or ()) for case in self._cases.values() for finding in case.findings.values()
         )
+
+    @property
+    def damaged_replicas(self) -> Collection[RepairableReplica]:
+        return self._cases.keys()
+
+    def missing_offsets(self, partition: RepairableReplica) -> int:
+        """Return how many offsets a replica lacks that another one may have."""
+        case = self._cases.get(partition)
+        findings = () if case is None else case.findings.values()
+        return sum(_size(each.damage or ()) for each in findings if not each.lost)
 
     # -- reports -----------------------------------------------------------------------------------------
 

@@ -143,6 +143,16 @@ def election_position(log: LogView, committed: int, verdict: Verdict) -> LogEndP
     return LogEndPosition(epoch, end, min(end, log.synced_offset), False, damaged, verdict.awaits)
 
 
+def most_complete(candidates: Sequence[str], missing: Mapping[str, int]) -> str:
+    """Return the first of the in-sync `candidates` that has the fewest offsets left to repair.
+
+    `missing` has that number for those that have answered and can lead. Without an answer, only the first
+    candidate is considered, and counts as complete.
+    """
+    first, *others = candidates
+    return min([first, *filter(missing.__contains__, others)], key=lambda each: missing.get(each, 0))
+
+
 # -- what does it lack, and who may supply it?
 
 

@@ -14,6 +14,9 @@ been listening, their messages keep their order. Otherwise it joins the old lead
 milliseconds, and messages that arrive during that time may be stored out of order, unless another follower is
 listening.
 
+A successor that is being repaired gives way to a more complete replica, and so does such a leader
+(`successor_choice.py`).
+
 Invariants:
 - Every message is acked once, by one of the two leaders.
 - After an error or a timeout, the current leader stores messages again.
@@ -36,9 +39,11 @@ from contextlib import asynccontextmanager, suppress
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.handover.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.replica.intake import NatsIntake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata import operations
@@ -66,6 +71,8 @@ COMMIT_TIMEOUT = 1.0
 # The total timeout for leadership transfers during a shutdown. It must be long enough for a dead replica to
 # leave the ISR, because messages that are still uncommitted when it expires are rejected.
 SHUTDOWN_TRANSFER_TIMEOUT = 4.0
+# How often a server checks whether it leads a partition with holes.
+HOLES_POLL_INTERVAL = 0.5
 
 TRANSFERS_REMEMBERED = 256
 # The maximum number of partitions for which a server blocks publishers when it shuts down.
@@ -90,7 +97,9 @@ class LeadershipTransfer:
         published: Callable[[], Awaitable[None]],
         ingest: NatsConnection,
         requests: RequestRouter,
+        chooser: SuccessorChooser,
     ) -> None:
+        self._chooser = chooser
         self._controller = controller
         self._streams = streams
         self._held_messages = held_messages
@@ -137,8 +146,17 @@ class LeadershipTransfer:
     async def _answer_transfer(self, operation: operations.Operation) -> None:
         """Handle the controller's request to transfer leaderships, and wait for the outcome."""
         assert isinstance(operation, ChangeLeadersOperation), operation
-        for first in range(0, len(operation.changes), BATCH_SIZE):
-            await self._transfer(operation.changes[first : first + BATCH_SIZE], COMMIT_TIMEOUT, force=False)
+        await self._transfer_if_possible(operation.changes)
+
+    async def pass_on_incomplete(self) -> None:
+        """Pass on the leaderships of replicas with holes to more complete ones, until cancelled."""
+        while True:
+            await trio.sleep_until(next_check(HOLES_POLL_INTERVAL))
+            await self._transfer_if_possible(self._chooser.incomplete_leaderships())
+
+    async def _transfer_if_possible(self, changes: Sequence[LeaderChange]) -> None:
+        for first in range(0, len(changes), BATCH_SIZE):
+            await self._transfer(changes[first : first + BATCH_SIZE], COMMIT_TIMEOUT, force=False)
 
     async def _transfer(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
         """Transfer a batch of leaderships, after any transfer that is in progress.
@@ -153,6 +171,7 @@ class LeadershipTransfer:
             if waiting.cancelled_caught and not force:
                 logger.info("leaderships were not transferred: this server is still taking them over")
                 return
+            changes = await self._chooser.revise(changes, is_stopping=force)
             await self._streams.standbys.wait_listening(
                 [((change.stream_id, change.partition), change.leader) for change in changes]
             )
