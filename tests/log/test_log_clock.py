@@ -155,7 +155,7 @@ def test_retention_ignores_time_of_a_fast_clock(tmp_path, quiet):
     one(log, NOW + 300 * DAY)
     if not quiet:
         one(log, NOW)
-    assert log.maintenance.needs_retention(NOW)
+    assert log.maintenance.retention_due_ns(NOW) <= NOW
     log.maintenance.retain(NOW + SECOND, log.next_offset)
     for day in range(8):
         assert log.maintenance.retain(NOW + day * DAY, log.next_offset) == 0

@@ -193,8 +193,10 @@ class LogMachine(RuleBasedStateMachine):
         if self.model_old(self.now):
             self.segments.append(ModelSegment(self.next))
         gone = self.model_expired(limit)
-        if not self.log.maintenance.needs_retention(self.now):
-            assert gone == 0 and len(self.segments) == 1, "there was something to do"
+        if self.log.maintenance.retention_due_ns(self.now) > self.now:
+            assert gone == 0 and len(segments(self.directory)) == len(self.segments), (
+                "there was something to do"
+            )
         assert self.log.maintenance.retain(self.now, limit) == gone
         del self.segments[:gone]
         assert len(segments(self.directory)) == len(self.segments)

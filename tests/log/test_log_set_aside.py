@@ -82,7 +82,7 @@ def test_copy_is_deleted_when_its_messages_would_be(scratch, cause, reopens):
     last_ns = int(kept.stem.partition("-")[2]) + KEPT_DAYS * 86400 * 10**9
     maintenance.erase([29], DiskBandwidthThrottle())
     maintenance.drop_before(30)
-    assert not maintenance.has_expired_copies(last_ns, 30)
+    assert maintenance.copies_due_ns(30) > last_ns
     maintenance.drop_expired_copies(last_ns, 30)
     assert kept.exists()
     if cause == "erasure":
@@ -93,9 +93,9 @@ def test_copy_is_deleted_when_its_messages_would_be(scratch, cause, reopens):
         elif cause == "operator":
             shutil.rmtree(kept)
         due = last_ns + (cause in ("age", "operator")), 31 if cause == "purge" else 0
-        assert maintenance.has_expired_copies(*due)
+        assert maintenance.copies_due_ns(due[1]) <= due[0]
         maintenance.drop_expired_copies(*due)
-    assert not kept.exists() and not maintenance.has_expired_copies(2**62, 99)
+    assert not kept.exists() and maintenance.copies_due_ns(99) > 2**62
     log.close()
 
 

@@ -65,7 +65,7 @@ def test_new_limit_shortens_the_active_segment(tmp_path, limit):
     fill(log, 500)
     log.configure(LogOptions(**limit))
     assert log.maintenance.exceeds_limits()
-    assert log.maintenance.needs_retention(0)
+    assert log.maintenance.retention_due_ns(0) == 0
     log.maintenance.retain(0, 100)
     assert log.start_offset == 100, "what is not committed stays"
     log.maintenance.retain(0, 500)

@@ -114,6 +114,7 @@ PATHS = {
         "virtual/test_virtual_impairments.py::test_slow_leader_loses_no_message_that_it_has_acked_alone",
         "virtual/test_virtual_nats_cluster.py::test_machine_of_the_leader_dies_with_its_nats_server",
         "virtual/test_virtual_recovery.py::test_replicas_and_min_isr_return_as_servers_join",
+        "virtual/test_virtual_retention.py::test_closed_logs_are_opened_only_when_they_are_due",
         "virtual/test_virtual_standby.py::test_successor_fails_before_it_has_replicated_what_it_held",
         "virtual/test_virtual_stub_producers.py::test_leader_fails",
         "virtual/test_virtual_timers.py",

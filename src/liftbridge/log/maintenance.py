@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 
 from liftbridge._log import (
+    CLOCK_TOLERANCE_NS,
     SEGMENT_HEADER_BYTES,
     CorruptBatchError,
     LogSegment,
@@ -43,7 +44,7 @@ from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.retention import RetentionPlanner
 from liftbridge.log.segment_swap import swap_steps
 from liftbridge.log.segments import SealedSegment, write_segment
-from liftbridge.log.set_aside import damaged_files, delete_due, due_for_deletion, set_aside
+from liftbridge.log.set_aside import damaged_files, delete_due, deletion_time, set_aside
 from liftbridge.log.size_limits import (
     amounts,
     copy_end,
@@ -57,6 +58,7 @@ from liftbridge.log.truncation import LogTruncationOperation, begin_anew
 from liftbridge.log.unlinked import SegmentRestoreOperation, needs_restoring
 from liftbridge.log.writer import LogWriter
 from liftbridge.util.durable_files import sync_directory
+from liftbridge.util.quantities import INT64_MAX
 
 
 class LogMaintenance:
@@ -115,11 +117,25 @@ class LogMaintenance:
 
     # ---- retention ----
 
-    def needs_retention(self, now_ns: int) -> bool:
-        """Return whether `retain` may have work to do at the time `now_ns`. Does not block."""
-        segments = self._state.segments
-        pending = segments.sealed or self._writer.unsynced or self._removed or self._active_exceeds_limits()
-        return bool(pending) or segments.active.is_old(now_ns, self._state.options.segment_max_age_ns)
+    def retention_due_ns(self, now_ns: int) -> int:
+        """Return a time before which `retain` has nothing to do, unless the log or its options change.
+
+        Does not block, and also works on a closed log.
+        """
+        active = self._state.segments.active
+        max_age_ns = self._state.options.segment_max_age_ns
+        if (
+            self._writer.unsynced
+            or self._removed
+            or self.exceeds_limits()
+            or active.is_old(now_ns, max_age_ns)
+        ):
+            return 0
+        due = self._retention.first_aged_ns()
+        if not (active.count and max_age_ns):
+            return due
+        is_from_future = active.first_timestamp > now_ns + CLOCK_TOLERANCE_NS
+        return min(due, (active.created if is_from_future else active.first_timestamp) + max_age_ns)
 
     def exceeds_limits(self) -> bool:
         """Return whether the log exceeds its retention limits in bytes or messages. Does not block."""
@@ -277,10 +293,10 @@ class LogMaintenance:
         kept = [path for name in self._set_aside if (path := directory / name).exists()]
         return [*kept, *damaged_files(directory)]
 
-    def has_expired_copies(self, now_ns: int, purged: int) -> bool:
-        """Return whether `drop_expired_copies` has something to do. Does not block."""
+    def copies_due_ns(self, purged: int) -> int:
+        """Return when `drop_expired_copies` has something to do. Does not block."""
         removed_below = max(purged, self._state.segments.start)
-        return bool(self._set_aside and due_for_deletion(self._set_aside, now_ns, removed_below))
+        return min((deletion_time(each, removed_below) for each in self._set_aside), default=INT64_MAX)
 
     def drop_expired_copies(self, now_ns: int, purged: int) -> None:
         """Delete the messages that were set aside, if their time is up. Raises OSError."""

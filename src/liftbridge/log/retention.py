@@ -37,12 +37,13 @@ from liftbridge.log.size_limits import (
     total,
 )
 from liftbridge.log.state import LogState, SegmentSnapshot
+from liftbridge.util.quantities import INT64_MAX
 
 MIN_SEGMENT_LIFE_NS = 3600 * 10**9
 
 
 class RetentionPlanner:
-    """The retention of one log. Only one thread at a time may use it."""
+    """The retention of one log. Only one thread at a time may call `retained_start`."""
 
     __slots__ = ("_expiries", "_expiries_basis", "_reader", "_state")
 
@@ -72,6 +73,26 @@ class RetentionPlanner:
         count = max(count, min(excess, len(sealed) - sealed_early(self._state, segments)))
         return sealed[count - 1].next_offset if count else segments.start
 
+    def first_aged_ns(self) -> int:
+        """Return a time before which no sealed segment is too old or has expired. Does not block."""
+        state = self._state
+        segments = state.segments
+        if not segments.sealed:
+            return INT64_MAX
+        due = INT64_MAX
+        if max_age_ns := state.options.retention_max_age_ns:
+            bounds = [segments.active.created, *(each.created for each in segments.sealed[1:])]
+            bounds += (each.summary.last_timestamp for each in segments.sealed)
+            due = min(map(state.shared.clock.corrected, bounds)) + max_age_ns
+        if (first := segments.sealed[0]).summary.attributes & ATTRIBUTE_EXPIRY:
+            is_known = self._expiries_basis == self._basis
+            due = min(due, self._expiries.get(first, 0) if is_known else 0)
+        return due
+
+    @property
+    def _basis(self) -> object:
+        return self._state.shared.clock.history, self._state.options.compact
+
     def _count_old(self, segments: SegmentSnapshot, now_ns: int, lead_ns: int, max_age_ns: int) -> int:
         corrected = self._state.shared.clock.corrected
         oldest = now_ns - max_age_ns
@@ -91,7 +112,7 @@ class RetentionPlanner:
         return 0
 
     def _count_expired(self, sealed: Sequence[SealedSegment], now_ns: int) -> int:
-        if self._expiries_basis != (basis := (self._state.shared.clock.history, self._state.options.compact)):
+        if self._expiries_basis != (basis := self._basis):
             self._expiries_basis = basis
             self._expiries = {}
         known = self._expiries

@@ -83,21 +83,22 @@ def discard_log(directory: Path, *, keep: bool) -> Path | None:
     return kept
 
 
-def due_for_deletion(names: Iterable[str], now_ns: int, removed_below: int) -> list[str]:
-    """Return the directories that are too old, or that begin below the offset `removed_below`."""
-    oldest = now_ns - KEPT_DAYS * 86400 * 10**9
-    matches = filter(None, map(_NAME.fullmatch, names))
-    return [each[0] for each in matches if int(each[1]) < removed_below or int(each[2]) < oldest]
+def deletion_time(name: str, removed_below: int) -> int:
+    """Return when a directory is deleted (ns): at once if it begins below the offset `removed_below`."""
+    match = _NAME.fullmatch(name)
+    assert match is not None, name
+    return 0 if int(match[1]) < removed_below else int(match[2]) + KEPT_DAYS * 86400 * 10**9 + 1
 
 
 def delete_due(directory: Path, now_ns: int, removed_below: int) -> tuple[str, ...]:
-    """Delete what is `due_for_deletion` in the directory of a log, and return the names of the other copies.
+    """Delete the copies of a log whose `deletion_time` has come, and return the names of the others.
 
     The directory is synced in any case, which completes a deletion that was interrupted.
     """
     names = {each.name for each in directory.iterdir() if is_set_aside(each.name)}
-    for name in due_for_deletion(sorted(names), now_ns, removed_below):
-        shutil.rmtree(directory / name)
-        names.remove(name)
+    for name in sorted(names):
+        if deletion_time(name, removed_below) <= now_ns:
+            shutil.rmtree(directory / name)
+            names.remove(name)
     sync_directory(directory)
     return tuple(names)

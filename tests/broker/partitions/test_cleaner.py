@@ -35,11 +35,19 @@ class Cleaned:
         self.log, self.is_open = log, log is not None
         self.state = ReplicaState.OFFLINE if log is None else ReplicaState.LEADING
         self.leader_start = 0
-        self.leader_role = None
+        self.closing = self.closed = False
         self.metadata = SimpleNamespace(purged=0, deletions=NO_AGREEMENT)
         self.turns = 0
         self.failures = []
         self.changes = 0
+
+    @property
+    def leader_role(self):
+        return SimpleNamespace(followers=None) if self.state is ReplicaState.LEADING else None
+
+    @property
+    def offline_role(self):
+        return object() if self.state is ReplicaState.OFFLINE else None
 
     @property
     def high_watermark(self):

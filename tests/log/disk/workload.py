@@ -172,7 +172,7 @@ def retain(work: Workload, _: int) -> None:
     with work.may_fail("retain", log):
         log.maintenance.retain(1000 * log.next_offset, log.synced_offset)
         work.note("retained", start=log.start_offset)
-        if log.maintenance.has_expired_copies(0, 0):
+        if log.maintenance.copies_due_ns(0) == 0:
             log.maintenance.drop_expired_copies(0, 0)
 
 

@@ -202,6 +202,10 @@ class ReplicaLifecycle:
             await Takeover(partition, role, self._standbys).run()
         elif not role.ended:
             partition.intake.lead_without_nats(role.committer)
+        if partition.is_resumed and not role.ended:
+            # The pause may have outlasted a restart, after which the cleaner needs an interval to get here.
+            partition.is_resumed = False
+            await self._cleaner.remove_now(partition)
         if role.ended:
             return
         partition.replica_log.active_at = time.monotonic()
@@ -228,8 +232,7 @@ class ReplicaLifecycle:
         partition.set_ready()
         self._eraser.add(partition)
         self._expirer.add(partition)
-        if not partition.replicates_only:
-            self._cleaner.add(partition)
+        self._cleaner.add(partition)
 
     # -- failures ----------------------------------------------------------------------------------------
 

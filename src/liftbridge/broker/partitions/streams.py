@@ -10,7 +10,7 @@ the restart does not prove that the disk still has the data, and the leader may 
 A pause ends a `PartitionReplica` object, and a resume creates a new one. The new object waits until the old
 one has closed the log, so pauses and resumes can be applied faster than logs open and close. While a
 partition is paused, its log is still kept open if it has several replicas, has erasures, or is being read by
-a backup or a mirror (`_adjust_paused`).
+a backup or a mirror (`_adjust_paused`). Otherwise the cleaner opens it when retention has work to do.
 
 A stream with thousands of partitions is created a few partitions at a time (`time_slices.py`). `wait_created`
 waits until all of them exist.
@@ -125,6 +125,7 @@ class ReplicaManager:
         connections.streams.on_interrupted = self._interrupt
         self.ack_latency = ingest.ack_latency
         self._cleaner = cleaner
+        cleaner.open_paused = self.reading_paused
         self.standbys = standbys
         self._eraser = eraser
         self._expirer = expirer
@@ -401,6 +402,7 @@ class ReplicaManager:
         self.standbys.intakes.gaps.tracker.forget_stream(local.name.decode())
         for partition in local.partitions.values():
             partition.mark_deleted()
+            self._cleaner.discard(partition)
         self._spawn(partial(self.remover.remove_stream, stream_id, known))
 
     def _on_stream_changed(self, stream: StreamRecord) -> None:
@@ -545,6 +547,8 @@ class ReplicaManager:
         )
         if previous is not None:
             partition.replica_log.received = previous.replica_log.received
+            partition.is_resumed = not metadata.paused
+            self._cleaner.discard(previous)
             if replicates_only:
                 partition.replica_log.continue_after(previous.replica_log)
             if previous.replicates_only:  # otherwise `_pause` stops it after draining in-flight messages
@@ -583,6 +587,7 @@ class ReplicaManager:
         """Stop a replica that was moved to another broker, and remove its files in the background."""
         del local.partitions[metadata.id]
         partition.mark_moved(stream, metadata)
+        self._cleaner.discard(partition)
         self.remover.remove_replica(local, stream, metadata)
 
     async def _verify_range(self, question: internal_pb2.VerifyRange) -> internal_pb2.VerifiedRange:
@@ -630,6 +635,8 @@ class ReplicaManager:
         if needed and partition.closing:
             settings = partition_settings(self._config, stream)
             self._start_replica(local, stream, metadata, settings, replicates_only=True)
+        elif partition.closed:
+            self._cleaner.add(partition)
         elif not needed and partition.replicates_only:
             partition.stop()
 
@@ -641,11 +648,11 @@ class ReplicaManager:
         return needed and replicates_paused(self._state.brokers.values())
 
     @contextlib.asynccontextmanager
-    async def reading_paused(self, partition: PartitionReplica) -> AsyncIterator[None]:
+    async def reading_paused(self, partition: PartitionReplica) -> AsyncIterator[PartitionReplica | None]:
         """Keep the log of a paused partition open during the block, without resuming the partition.
 
-        A new object may have replaced `partition` by the time the block starts. If that object is the leader,
-        the block starts only after it has confirmed its high watermark with its followers.
+        Yields the object that may have replaced `partition` by then. If that is the leader, the block starts
+        only after it has confirmed its high watermark with its followers.
         """
         key = partition.stream.stream_id, partition.metadata.id
         local = self._local[key[0]]
@@ -665,7 +672,7 @@ class ReplicaManager:
                     await current.waiters.wait()
                 else:
                     break
-            yield
+            yield current
         finally:
             self._paused_readers[key] -= 1
             if not self._paused_readers[key]:

@@ -69,6 +69,9 @@ class ReplicatedLog(Protocol):
     def truncated(self) -> None:
         """Handle a truncation of the log."""
 
+    def notify_cleaner(self) -> None:
+        """Called on a follower when the start of the leader's log has advanced."""
+
     @property
     def repaired(self) -> Callable[[int, str], Awaitable[bool]]:
         """A function that reports damage, waits for the repair and returns whether it succeeded.

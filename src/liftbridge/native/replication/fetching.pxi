@@ -28,6 +28,7 @@ cdef class BatchReceiver:
             self.partition.contain("replication", error)
 
     cpdef _handle(self, message, bytes payload):
+        cdef int64_t leader_start = self.machine.leader_start
         action = self.machine.receive(message)
         if isinstance(action, AppendBatchesAction):
             self.append(message, (<AppendBatchesAction> action).count, payload)
@@ -37,6 +38,8 @@ cdef class BatchReceiver:
             self.partition.advance(self.machine._high_watermark)
             if self._listener.standby is not None:
                 self._listener.committed()
+            if self.machine.leader_start > leader_start:
+                self.partition.notify_cleaner()
 
     cdef append(self, ReplicationDataMessage message, int64_t count, bytes payload):
         try:

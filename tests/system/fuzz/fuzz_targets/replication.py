@@ -63,7 +63,12 @@ class Follower(BatchReceiver):
         )
         machine = FollowerStateMachine("f", 1, metadata, log, high_watermark=-1, sessions=itertools.count(1))
         replica = SimpleNamespace(
-            log=log, acks_need_sync=False, advance=self.advance, request_sync=id, contain=self.contain
+            log=log,
+            acks_need_sync=False,
+            advance=self.advance,
+            request_sync=id,
+            contain=self.contain,
+            notify_cleaner=tuple,
         )
         super().__init__(SimpleNamespace(other_appends=0), replica, SimpleNamespace(standby=None), machine)
         self.link, self._linked = link, LinkedPartition(KEY, self)

@@ -8,11 +8,15 @@ Only the partition leader applies the retention rules, so the clocks of follower
 remove the segments before the leader's start offset. Each replica is compacted separately, but removes
 tombstones and expired records only as all have agreed (`deletion_agreement.py`).
 
-A partition is due at once when its settings have changed, or its first messages were purged. With a retention
-limit in bytes or messages, it is also due whenever a segment is full, because a disk can fill long before the
-interval ends. A log can still exceed that limit after cleaning, because only committed messages are removed
-and a follower waits for its leader. Such a log is checked again with a backoff. Very small logs are cleaned
-only at the regular interval.
+A partition is due at once when its settings have changed, its first messages were purged, or its leader has
+removed segments. With a retention limit in bytes or messages, it is also due whenever a segment is full,
+because a disk can fill long before the interval ends. A log can still exceed that limit after cleaning,
+because only committed messages are removed. Such a log is checked again with a backoff. Very small logs are
+cleaned only at the regular interval.
+
+Paused partitions are not compacted, but retention applies to them too. If such a log is closed, a check only
+compares the clock with the time at which it has something to remove. That time is unknown after a start of
+the server, so each log is opened once. A worker waits for each, so only a few are open at a time.
 
 A keyed partition is due whenever a segment is full, and its index is updated after each job.
 
@@ -40,8 +44,8 @@ import random
 import time
 import uuid
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, inf
@@ -55,7 +59,7 @@ from liftbridge.log.compaction import CompactionResult, DeletionRemoval
 from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 from liftbridge.util.containment import contained, retrying
 
-_CLEANED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
+_RUNNING = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 STEPS_PER_INTERVAL = 100
 """The cleaning interval is divided into this many steps. Due times are rounded up to the next step, so that
 one wakeup checks many partitions."""
@@ -105,7 +109,13 @@ class LogCleaner:
         clock: returns ns since the epoch.
         clock_lead: returns how many ns that clock is ahead of the slowest one in the cluster.
         compacted: is awaited after each compaction on a leader, with its `CompactionResult.deletions_end`.
+
+    Attributes:
+        open_paused: keeps the log of a paused partition open, and yields its current replica. The owner of
+            the replicas sets it.
     """
+
+    open_paused: Callable[[PartitionReplica], AbstractAsyncContextManager[PartitionReplica | None]]
 
     def __init__(
         self,
@@ -138,7 +148,7 @@ class LogCleaner:
         if partition not in self._entries:
             entry = self._entries[partition] = _PartitionCleaningState(partition)
             # A bound method needs half the memory of `functools.partial`, and every replica has one.
-            partition.replica_log.on_segment_full = MethodType(self._on_segment_full, partition)
+            partition.replica_log.on_cleanable = MethodType(self._on_cleanable, partition)
             self._schedule(entry, random.random() * _interval(partition))  # noqa: S311 # jitter
         if (
             partition.replica_log.is_open
@@ -147,8 +157,9 @@ class LogCleaner:
         ):
             self.clean_soon(partition)  # the job reports any damage, which is then repaired
 
-    def _on_segment_full(self, partition: PartitionReplica) -> None:
-        if _has_urgent_size_limit(partition) or partition.settings.log.keyed:
+    def _on_cleanable(self, partition: PartitionReplica) -> None:
+        is_behind_leader = partition.log.maintenance.ends_before(partition.leader_start)
+        if is_behind_leader or _has_urgent_size_limit(partition) or partition.settings.log.keyed:
             self.clean_soon(partition)
 
     def clean_soon(self, partition: PartitionReplica) -> None:
@@ -163,6 +174,17 @@ class LogCleaner:
             self._push(entry, trio.current_time())
             self._forget_outdated()
 
+    async def remove_now(self, partition: PartitionReplica) -> None:
+        """Remove what retention calls for, in the caller's task. Does not wait if that is nothing."""
+        if self._removal(partition) is None:
+            return
+        self.add(partition)
+        entry = self._entries[partition]
+        await self._wait_current()
+        with contained("retention", partition):
+            async with self._running_job(entry):
+                await self._retain(entry)
+
     def compact_below(self, partition: PartitionReplica, offset: int) -> None:
         """Compact a registered partition up to an offset as soon as possible, even if little is dirty."""
         if (entry := self._entries.get(partition)) is not None and entry.required != offset:
@@ -174,13 +196,14 @@ class LogCleaner:
         entry = self._entries.get(partition)
         if entry is not None:
             entry.discarded = True
-            partition.replica_log.on_segment_full = None
+            partition.replica_log.on_cleanable = None
             if entry.idle is None:
                 self._forget(entry)
 
     def _forget(self, entry: _PartitionCleaningState) -> None:
-        del self._entries[entry.partition]
-        self._forget_outdated()
+        if self._entries.get(entry.partition) is entry:
+            del self._entries[entry.partition]
+            self._forget_outdated()
 
     def _forget_outdated(self) -> None:
         # Drop the heap items of rescheduled and cancelled jobs, which could otherwise keep closed partitions
@@ -238,8 +261,11 @@ class LogCleaner:
             self._wake.set()
             self._wake = trio.Event()
 
-    @contextmanager
-    def _running_job(self, entry: _PartitionCleaningState) -> Iterator[None]:
+    @asynccontextmanager
+    async def _running_job(self, entry: _PartitionCleaningState) -> AsyncIterator[None]:
+        """Run the block as the only job of a partition. It must do nothing if the entry is discarded."""
+        while entry.idle is not None:  # `remove_now` does not take turns through the heap
+            await entry.idle.wait()
         entry.idle = trio.Event()
         try:
             yield
@@ -269,22 +295,38 @@ class LogCleaner:
 
     async def _remove(self, entry: _PartitionCleaningState) -> None:
         partition = entry.partition
-        if removes := self._removal(partition) is not None:
-            await self._wait_current()
+        if partition.closed:
+            await self._remove_from_closed(entry)
+        else:
+            await self._remove_from_open(entry)
         if entry.discarded:
             return
-        with self._running_job(entry):
-            if removes:
-                await self._retain(entry)
-            await self._index_keys(partition)
-            partition.replica_log.shrink_buffers()
-        if entry.discarded:
-            return
-        if partition.settings.log.compact and partition.state in _CLEANED:
+        if partition.settings.log.compact and partition.state in _RUNNING:
             self._queue.append(entry)
             self._change_queue()
         else:
             self._schedule(entry, _interval(partition))
+
+    async def _remove_from_open(self, entry: _PartitionCleaningState) -> None:
+        partition = entry.partition
+        if removes := self._removal(partition) is not None:
+            await self._wait_current()
+        async with self._running_job(entry):
+            if removes:
+                await self._retain(entry)
+            await self._index_keys(entry)
+            partition.replica_log.shrink_buffers()
+
+    async def _remove_from_closed(self, entry: _PartitionCleaningState) -> None:
+        """Open the log of a paused partition if it is due. Another replica object then replaces this one."""
+        if entry.partition.replica_log.removal_due_ns > self._clock():
+            return
+        await self._wait_current()
+        if entry.discarded:
+            return
+        async with self.open_paused(entry.partition) as opened:
+            if opened is not None:
+                await self.remove_now(opened)
 
     async def _next_due(self) -> _PartitionCleaningState:
         """Wait until a partition is due, and return it."""
@@ -301,18 +343,16 @@ class LogCleaner:
 
     def _removal(self, partition: PartitionReplica) -> Callable[[], int] | None:
         """Return a blocking function that removes old segments and counts them, or None if there are none."""
-        if partition.state not in _CLEANED:
+        if not _is_usable(partition):
             return None
         log = partition.log.maintenance
         committed = partition.replica_log.high_watermark + 1
         # Purged messages are already unreadable. This removes the segments that contain nothing else.
-        start = min(partition.metadata.purged, committed)
+        start = max(min(partition.metadata.purged, committed), partition.leader_start)
         now = self._clock()
         lead = self._clock_lead()
-        retains = partition.state is ReplicaState.LEADING and log.needs_retention(now)
-        if partition.state is ReplicaState.FOLLOWING:
-            start = max(start, partition.leader_start)
-        if not retains and not log.ends_before(start) and not log.has_expired_copies(now, start):
+        retains = partition.leader_role is not None and log.retention_due_ns(now) <= now
+        if not retains and not log.ends_before(start) and log.copies_due_ns(start) > now:
             return None
 
         def remove() -> int:
@@ -324,7 +364,7 @@ class LogCleaner:
 
     async def _retain(self, entry: _PartitionCleaningState) -> None:
         partition = entry.partition
-        if (remove := self._removal(partition)) is None:
+        if entry.discarded or (remove := self._removal(partition)) is None:
             return
         try:
             removed = await trio.to_thread.run_sync(remove, limiter=self._removers)
@@ -341,8 +381,9 @@ class LogCleaner:
             if partition.leader_role is not None and partition.leader_role.followers is not None:
                 partition.leader_role.followers.offer()  # send the new start offset even if the log is idle
 
-    async def _index_keys(self, partition: PartitionReplica) -> None:
-        if partition.state not in _CLEANED or not partition.log.maintenance.has_outdated_keys():
+    async def _index_keys(self, entry: _PartitionCleaningState) -> None:
+        partition = entry.partition
+        if entry.discarded or not _is_usable(partition) or not partition.log.maintenance.has_outdated_keys():
             return
         try:
             index = partition.log.maintenance.index_keys
@@ -369,11 +410,10 @@ class LogCleaner:
         self._compacting[stream] += 1
         try:
             await self._wait_current()
-            if not entry.discarded:
-                with self._running_job(entry):
-                    done = await self._compact(entry)
-                    entry.unfinished = done is not None and done.unfinished
-                    await self._index_keys(partition)
+            async with self._running_job(entry):
+                done = await self._compact(entry)
+                entry.unfinished = done is not None and done.unfinished
+                await self._index_keys(entry)
         finally:
             self._compacting[stream] -= 1
             self._change_queue()
@@ -410,7 +450,7 @@ class LogCleaner:
         """Run one compaction pass, and return its result if it has succeeded."""
         partition = entry.partition
         agreed = entry.partition.metadata.deletions
-        if partition.state not in _CLEANED or not partition.settings.log.compact:
+        if entry.discarded or partition.state not in _RUNNING or not partition.settings.log.compact:
             return None
         log = partition.log
         compact = partial(
@@ -444,12 +484,17 @@ class LogCleaner:
         return None
 
 
+def _is_usable(partition: PartitionReplica) -> bool:
+    """Return whether a replica has a log to remove segments from, even if it is paused or about to lead."""
+    return partition.replica_log.is_open and partition.offline_role is None and not partition.closing
+
+
 def _has_urgent_size_limit(partition: PartitionReplica) -> bool:
     """Return whether a log should be cleaned ahead of schedule: its retention is limited by bytes or
     messages, and it is larger than SMALL_SEGMENT_BYTES."""
     options = partition.settings.log
     limited = bool(options.retention_max_bytes or options.retention_max_messages)
-    return limited and partition.state in _CLEANED and partition.log.size_bytes > SMALL_SEGMENT_BYTES
+    return limited and _is_usable(partition) and partition.log.size_bytes > SMALL_SEGMENT_BYTES
 
 
 def _interval(partition: PartitionReplica) -> float:

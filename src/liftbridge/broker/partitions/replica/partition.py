@@ -91,6 +91,8 @@ class PartitionReplica:
         prefix: the encoded stream name and partition id, which are part of each message to subscribers.
         predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
         intake: the NATS subscriptions, and what happens to their messages.
+        is_resumed: whether this object has replaced a paused one, and the first leader since has yet to
+            apply retention here.
         was_opened: whether the log has been opened once, and so has been verified after any power loss.
         cut_off: why clients must use another server, as a phrase that follows the partition's name in an
             error. Empty if this server can serve them.
@@ -109,6 +111,7 @@ class PartitionReplica:
         "intake",
         "is_final",
         "is_named_leader",
+        "is_resumed",
         "metadata",
         "predecessor",
         "prefix",
@@ -166,7 +169,7 @@ class PartitionReplica:
         self.ready = _READY if metadata.paused else trio.Event()
         # A paused replica has no task and no log.
         self.closing = self.closed = self._state is ReplicaState.PAUSED
-        self.was_opened = False
+        self.is_resumed = self.was_opened = False
         self.cut_off = ""
         self.is_named_leader = is_named_leader
         self.predecessor = ""
@@ -530,6 +533,7 @@ class PartitionReplica:
         """
         affected = metadata is not self.metadata or is_named_leader != self.is_named_leader
         if metadata.leader != self.metadata.leader:
+            self.is_resumed = self.is_resumed and not self.metadata.leader
             self.predecessor = (
                 self.metadata.leader if self._hands_over(self.metadata.leader, metadata) else ""
             )

@@ -119,7 +119,10 @@ class ReplicaLog(ReplicaProgress):
         erasures_before: how many erasures were complete on all replicas when this log was last empty.
         clean_before: `DeletionAgreement.clean` when this log was last empty.
         recorded: the high watermark that the manifest has, or None if the entry must be rewritten regardless.
-        on_segment_full: called when an append begins a new segment. The cleaner sets it.
+        on_cleanable: called when an append begins a new segment, or the leader's log starts later. The
+            cleaner sets it.
+        removal_due_ns: while the log of a paused partition is closed, nothing in it has to be removed before
+            this time. 0 if that is unknown.
         outdated: whether the log is an old copy that may have erased or deleted messages (`replace_log`).
     """
 
@@ -133,10 +136,11 @@ class ReplicaLog(ReplicaProgress):
         "directory",
         "erasures_before",
         "log_version",
-        "on_segment_full",
+        "on_cleanable",
         "outdated",
         "problems",
         "recorded",
+        "removal_due_ns",
         "repaired",
         "services",
         "space",
@@ -179,7 +183,8 @@ class ReplicaLog(ReplicaProgress):
         self.log_version = object()
         self.erasures_before = self.clean_before = 0
         self.outdated = False
-        self.on_segment_full: Callable[[], None] | None = None
+        self.removal_due_ns = 0
+        self.on_cleanable: Callable[[], None] | None = None
         self.recorded: int | None = self.high_watermark
         self._log: Log | None = None
         self._last_bounds: tuple[int, int] | None = None
@@ -296,7 +301,7 @@ class ReplicaLog(ReplicaProgress):
             )
         )
         self._log.configure(self.settings.log)  # the settings may have changed in the meantime
-        self._log.writer.on_segment_full = self._segment_full
+        self._log.writer.on_segment_full = self.notify_cleaner
         self.sync_times.continue_at(self._log.next_offset)
         known = max(self.high_watermark + 1, self._log.promised.committed)
         self.high_watermark = min(known, self._log.next_offset) - 1
@@ -312,9 +317,9 @@ class ReplicaLog(ReplicaProgress):
         again = self._log.record_commit(self.high_watermark + 1, trusted=trusted)
         self.recorded = None if again or not trusted else self.high_watermark
 
-    def _segment_full(self) -> None:
-        if self.on_segment_full is not None:
-            self.on_segment_full()
+    def notify_cleaner(self) -> None:
+        if self.on_cleanable is not None:
+            self.on_cleanable()
 
     def hide_removed(self) -> None:
         """Hide the messages that the metadata lists as erased or purged, and keep the erased ids known.
@@ -324,6 +329,7 @@ class ReplicaLog(ReplicaProgress):
         log = self._log
         erasures = self.metadata.erasures
         if log is None:
+            self.removal_due_ns = 0
             return
         log.hide(
             tuple(sorted(erasures.offsets)), self.metadata.purged, [*map(ERASED_KEY.unpack, erasures.keys)]
@@ -349,6 +355,7 @@ class ReplicaLog(ReplicaProgress):
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         self.settings = settings
+        self.removal_due_ns = 0
         if self._log is not None:
             self._log.configure(settings.log)
             self.hide_removed()  # from a new key table
@@ -377,6 +384,11 @@ class ReplicaLog(ReplicaProgress):
 
     def release(self) -> None:
         """Release the log of a paused partition. Its offsets stay available."""
+        if self._log is not None and not self._log.maintenance.ends_before(self.metadata.purged):
+            self.removal_due_ns = min(
+                self._log.maintenance.retention_due_ns(self.services.clock()),
+                self._log.maintenance.copies_due_ns(self.metadata.purged),
+            )
         self._last_bounds = self.bounds
         self._log = None
 
