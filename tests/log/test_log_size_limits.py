@@ -8,11 +8,22 @@ from functools import partial
 import pytest
 from log_helpers import STREAM, numbered, numbers, open_log, open_recorded, read_all, segments
 
-from liftbridge.log import DiskBandwidthThrottle, Log, LogOptions, MasterKeyring, maintenance, size_limits
+from liftbridge.log import (
+    DiskBandwidthThrottle,
+    Log,
+    LogFailedError,
+    LogOptions,
+    MasterKeyring,
+    maintenance,
+    segment_shift,
+    size_limits,
+    writer,
+)
 from liftbridge.log.encryption_keys import MasterKey
 from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectionFinding
 from liftbridge.log.manifest import Manifest
+from liftbridge.log.reader import LogReader
 
 MESSAGE = 10_000
 LIMITS = [{"retention_max_bytes": 600 * MESSAGE}, {"retention_max_messages": 600}]
@@ -119,27 +130,101 @@ def test_crash_at_any_step_of_shortening_leaves_a_whole_log(tmp_path, monkeypatc
     assert starts == [0, 0, 70, 70]
 
 
-def test_segment_is_not_shortened_without_the_manifest(tmp_path, monkeypatch):
+def full(*_):
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+def test_segment_is_not_copied_without_the_manifest(tmp_path, monkeypatch):
     """After a crash, nothing would tell recovery that the copy replaces the segment."""
-
-    def full(*_):
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
     log = open_log(tmp_path / "log", manifest=Manifest(tmp_path / "manifest"), retention_max_messages=40)
     fill(log, 100)
     monkeypatch.setattr("liftbridge.log.manifest.sync_data", full)
-    with pytest.raises(OSError, match="No space"):
-        log.maintenance.retain(0, 100)
-    assert kept(log) == 100
+    monkeypatch.setattr(maintenance, "copy_end", None)
+    log.maintenance.retain(0, 100)
+    assert kept(log) == 30
     log.close()
 
 
-def test_shortening_on_a_full_disk_loses_nothing(tmp_path, monkeypatch):
-    def full(*arguments):
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+@pytest.mark.parametrize("limit", [8, 40, 96])
+def test_shift_on_a_full_disk_leaves_the_same_file_as_a_copy(tmp_path, monkeypatch, limit):
+    log = open_log(tmp_path / "copied")
+    fill(log, 100)
+    log.close()
+    shutil.copytree(tmp_path / "copied", tmp_path / "shifted")
+    for name in "copied", "shifted":
+        log = open_log(tmp_path / name, retention_max_messages=limit)
+        log.maintenance.retain(0, 100)
+        assert kept(log) == limit * 3 // 4
+        log.close()
+        assert not [
+            each for each in LogInspector(log.directory).items() if isinstance(each, InspectionFinding)
+        ]
+        monkeypatch.setattr(size_limits, "write_all", full)
+    copied, shifted = (segments(tmp_path / name)[0] for name in ("copied", "shifted"))
+    assert (copied.name, copied.read_bytes()) == (shifted.name, shifted.read_bytes())
 
+
+@pytest.mark.parametrize("offset", [0, 20, 80])
+@pytest.mark.parametrize("read", ["forwards", "backwards", "batches"])
+def test_read_that_a_shift_overtakes_is_repeated(tmp_path, monkeypatch, read, offset):
+    """The batches have equal sizes, so the reader finds another valid one where it looks."""
     log = open_log(tmp_path, retention_max_messages=40)
     fill(log, 100)
+    log.maintenance.retain(0, 0)  # seals the segment
+    reads = {
+        "forwards": partial(log.reader.read_frames, offset, 100, b""),
+        "backwards": partial(log.reader.read_frames_reverse, offset, 0, b""),
+        "batches": partial(log.reader.read_batches, offset, 0),
+    }
+    original = LogReader._read_around_damage
+
+    def shift_first(*arguments):
+        monkeypatch.setattr(LogReader, "_read_around_damage", original)
+        log.maintenance.retain(0, 100)
+        return original(*arguments)
+
+    monkeypatch.setattr(size_limits, "write_all", full)
+    monkeypatch.setattr(LogReader, "_read_around_damage", shift_first)
+    assert reads[read]() == reads[read]()
+    assert kept(log) == 30
+    log.close()
+
+
+def test_failed_shift_is_reported_and_completed_by_recovery(tmp_path, monkeypatch):
+    log = open_log(tmp_path, retention_max_messages=40)
+    fill(log, 100)
+    with monkeypatch.context() as patch:
+        for module in size_limits, segment_shift:
+            patch.setattr(module, "write_all", full)
+        with pytest.raises(LogFailedError, match="No space"):
+            log.maintenance.retain(0, 100)
+    log.close()
+    findings = [each for each in LogInspector(tmp_path).items() if isinstance(each, InspectionFinding)]
+    assert [each.advice for each in findings if each.damage] == ["start the server, which completes that"]
+    log = open_log(tmp_path)
+    assert (kept(log), log.damage) == (30, ())
+    log.close()
+
+
+def test_older_segments_make_room_for_sealing_the_active_one(tmp_path, monkeypatch):
+    log = open_log(tmp_path, segment_max_bytes=60 * MESSAGE)
+    fill(log, 100)
+    log.configure(LogOptions(retention_max_messages=20))
+    first, create = segments(tmp_path)[0], writer.create_segment
+    monkeypatch.setattr(writer, "create_segment", lambda *each: full() if first.exists() else create(*each))
+    log.maintenance.retain(0, 100)
+    assert 14 <= kept(log) <= 16
+    log.close()
+
+
+@pytest.mark.parametrize("obstacle", ["upgrade", "link"])
+def test_segment_that_may_not_be_shifted_stays_whole_on_a_full_disk(tmp_path, monkeypatch, obstacle):
+    log = open_log(tmp_path, retention_max_messages=40)
+    fill(log, 100)
+    if obstacle == "link":
+        os.link(segments(tmp_path)[0], tmp_path / "snapshot")
+    else:
+        log._state.shared.may_shift = lambda: False
     with monkeypatch.context() as patch:
         patch.setattr(size_limits, "write_all", full)
         with pytest.raises(OSError, match="No space"):
@@ -150,8 +235,11 @@ def test_shortening_on_a_full_disk_loses_nothing(tmp_path, monkeypatch):
     log.close()
 
 
+@pytest.mark.parametrize("is_full", [False, True])
 @pytest.mark.parametrize("erased", [False, True])
-def test_encrypted_segment_with_epochs_and_gaps_is_shortened(tmp_path, erased):
+def test_encrypted_segment_with_epochs_and_gaps_is_shortened(tmp_path, monkeypatch, erased, is_full):
+    if is_full:
+        monkeypatch.setattr(size_limits, "write_all", full)
     options = LogOptions(encryption=True, retention_max_messages=40)
     keyring = MasterKeyring(MasterKey.of(b"sixteen bytes ok", "key"))
     reopen = partial(Log.open, tmp_path, stream_id=STREAM, partition=3, options=options, keyring=keyring)

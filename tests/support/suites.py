@@ -45,6 +45,7 @@ PATHS = {
         "log/test_log_kill_everywhere.py",
         "log/test_log_kill9.py",
         "log/test_log_power_loss.py",
+        "log/test_log_segment_shift.py",
         "net/rpc/test_rpc_abuse.py",
         "net/rpc/test_rpc_attacks.py",
     ),

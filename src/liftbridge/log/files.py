@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import sys
@@ -37,6 +38,10 @@ def summary_path(segment: Path) -> Path:
 
 def keys_path(segment: Path) -> Path:
     return segment.with_suffix(KEYS_SUFFIX)
+
+
+def is_disk_full(error: OSError) -> bool:
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def remove_derived(segment: Path) -> None:

@@ -49,6 +49,7 @@ from liftbridge.log.segment_scan import (
     BufferedFile,
     SegmentScan,
 )
+from liftbridge.log.segment_shift import is_shift_name
 from liftbridge.log.set_aside import DAMAGED_SUFFIX, KEPT_DAYS, is_set_aside
 
 __all__ = [
@@ -174,7 +175,8 @@ class LogInspector:
                 yield from self._unreadable(path, error)
                 continue
             (in_place if self._is_in_place(segment) else misplaced).append(segment)
-        yield from self._compare_start(promised, in_place)
+        if not any(map(is_shift_name, names)):
+            yield from self._compare_start(promised, in_place)
         if in_place and self._is_incomplete_file(in_place[-1]):
             yield from self._report_incomplete_file(in_place.pop())
         for segment, after in zip(in_place, [*in_place[1:], None], strict=False):
@@ -437,6 +439,12 @@ class LogInspector:
                 if not self.live:
                     text = "a temporary file that a stopped server has left behind"
                     yield InspectionFinding("leftover", False, path, text, ADVICE_NOTHING)
+            elif is_shift_name(name):
+                if not self.live:
+                    text = "the server was stopped while retention shortened this segment on a full disk"
+                    yield InspectionFinding(
+                        "unreadable", True, path, text, "start the server, which completes that"
+                    )
             elif is_set_aside(name):
                 text = "messages that the server has removed from the log, and that may have been committed"
                 advice = (

@@ -35,15 +35,16 @@ from liftbridge.log.compaction import NO_REMOVAL, CompactionResult, CompactionRu
 from liftbridge.log.compaction_state import read_state, truncate_state, write_state
 from liftbridge.log.erasure import ErasureResult, erase_keys, erase_records, forget_erased_keys, unerased_keys
 from liftbridge.log.errors import CleaningStoppedError
-from liftbridge.log.files import remove_segment
+from liftbridge.log.files import is_disk_full, remove_segment
 from liftbridge.log.holes import LogHoles
 from liftbridge.log.keys import KeyIndexer
 from liftbridge.log.range_repair import ReplicaBatchRange, SegmentRepairOperation, first_bounds
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.retention import RetentionPlanner
+from liftbridge.log.segment_shift import begin_shift, can_shift, finish_shift
 from liftbridge.log.segment_swap import swap_steps
-from liftbridge.log.segments import SealedSegment, write_segment
+from liftbridge.log.segments import PreviousBatchInfo, SealedSegment, open_segment, scan_to, write_segment
 from liftbridge.log.set_aside import damaged_files, delete_due, deletion_time, set_aside
 from liftbridge.log.size_limits import (
     amounts,
@@ -155,15 +156,42 @@ class LogMaintenance:
         Raises LogFailedError, LogClosedError, or OSError if a file cannot be deleted; the next call retries
         the deletion.
         """
-        state = self._state
+
+        def is_due(active: LogSegment) -> bool:
+            return (
+                active.is_old(now_ns, self._state.options.segment_max_age_ns) or self._active_exceeds_limits()
+            )
+
         with self._lock:
+            return self._remove(
+                is_due, now_ns, lambda: min(self._retention.retained_start(now_ns, lead_ns), limit_offset)
+            )
+
+    def _remove(
+        self, must_seal: Callable[[LogSegment], bool], now_ns: int, new_start: Callable[[], int]
+    ) -> int:
+        """Seal the active segment if `must_seal` says so, and call `_remove_before` with `new_start()`."""
+        state = self._state
+
+        def seal() -> None:
             with state.lock:
                 state.check_usable()
-                is_old = state.segments.active.is_old(now_ns, state.options.segment_max_age_ns)
-                if is_old or self._active_exceeds_limits():
+                if must_seal(state.segments.active):
                     self._writer.roll(now_ns)
+
+        def remove() -> int:
             self._writer.sync_sealed()
-            return self._remove_before(min(self._retention.retained_start(now_ns, lead_ns), limit_offset))
+            return self._remove_before(new_start())
+
+        count = 0
+        try:
+            state.shared.with_reserve(seal)
+        except OSError as error:
+            if not is_disk_full(error):
+                raise
+            count = remove()  # the older segments may make room for the new one
+            seal()
+        return count + remove()
 
     def ends_before(self, offset: int) -> bool:
         """Return whether `drop_before` may have something to do. Does not block."""
@@ -183,15 +211,12 @@ class LogMaintenance:
 
         A follower calls this to match its leader's start offset. Raises the errors of `retain`.
         """
-        state = self._state
+
+        def is_cut(active: LogSegment) -> bool:
+            return active.count > 0 and self._is_cut_by(active, offset)
+
         with self._lock:
-            with state.lock:
-                state.check_usable()
-                active = state.segments.active
-                if active.count and self._is_cut_by(active, offset):
-                    self._writer.roll(time.time_ns())
-            self._writer.sync_sealed()
-            return self._remove_before(offset)
+            return self._remove(is_cut, time.time_ns(), lambda: offset)
 
     def _remove_before(self, offset: int) -> int:
         """Remove the segments that end at or before `offset`, and return how many.
@@ -217,7 +242,7 @@ class LogMaintenance:
         return count
 
     def _shorten(self, sealed: SealedSegment, offset: int) -> None:
-        """Replace an intact first segment with a copy that starts at the batch containing `offset`."""
+        """Replace an intact first segment with one that starts at the batch containing `offset`."""
         state = self._state
         old = self._state.shared.open_segments.get(sealed)
         try:
@@ -227,8 +252,39 @@ class LogMaintenance:
         if old.holes or start <= sealed.base_offset:
             return
         self._store_start(start)
-        state.shared.manifest.flush()  # without the file, recovery would find two overlapping segments
-        cleaned, new = copy_end(state, old, position, start)
+        try:
+            state.shared.manifest.flush()  # without the file, recovery would find two overlapping segments
+            cleaned, new = copy_end(state, old, position, start)
+        except OSError as error:
+            if not (is_disk_full(error) and state.shared.may_shift() and can_shift(old, position)):
+                raise
+            new = self._shift(sealed, old, position, start)
+        else:
+            self._install_copy(cleaned, new)
+        if not new.holes:
+            state.try_write_index(new)
+        self._removed += (sealed,)
+        self._delete_removed()
+
+    def _shift(self, sealed: SealedSegment, old: LogSegment, position: int, start: int) -> LogSegment:
+        """Shorten the first segment in place. Its readers wait meanwhile."""
+        state = self._state
+        with self._reader.opening:
+            state.check_usable()
+            path = begin_shift(old, position, start)
+            sealed.is_shifted = True
+            state.shared.open_segments.forget(sealed)
+            try:
+                new, _ = open_segment(finish_shift(path), os.O_RDONLY, state.codecs, PreviousBatchInfo())
+                scan_to(new, new.size, sealed.next_offset)
+            except OSError as error:
+                state.failed = error
+                state.check_usable()
+            self._replace_first(new)
+        return new
+
+    def _install_copy(self, cleaned: Path, new: LogSegment) -> None:
+        state = self._state
         with self._writer.sync_lock:
             state.check_usable()
             try:
@@ -237,14 +293,13 @@ class LogMaintenance:
             except OSError as error:
                 state.failed = error  # only recovery can tell which file begins the log
                 state.check_usable()
-            with state.lock:
-                rest = state.segments.sealed[1:]
-                state.segments = SegmentSnapshot(
-                    (SealedSegment.of(new, state.codecs), *rest), state.segments.active
-                )
-        state.try_write_index(new)
-        self._removed += (sealed,)
-        self._delete_removed()
+            self._replace_first(new)
+
+    def _replace_first(self, new: LogSegment) -> None:
+        state = self._state
+        with state.lock:
+            sealed = (SealedSegment.of(new, state.codecs), *state.segments.sealed[1:])
+            state.segments = SegmentSnapshot(sealed, state.segments.active)
 
     def _store_start(self, offset: int) -> None:
         with self._state.lock:

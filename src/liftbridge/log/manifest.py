@@ -25,7 +25,6 @@ Any thread may call any method. Those that do not say that they block never wait
 
 from __future__ import annotations
 
-import errno
 import os
 import struct
 import threading
@@ -39,7 +38,7 @@ from typing import NamedTuple, TypeAlias
 from liftbridge._log import crc32c
 from liftbridge.core.epochs import Epochs
 from liftbridge.core.offset_ranges import OffsetRanges
-from liftbridge.log.files import sync_data
+from liftbridge.log.files import is_disk_full, sync_data
 from liftbridge.util.durable_files import replace_file, sync_directory, write_all
 
 MANIFEST_FILE = "manifest"
@@ -227,7 +226,7 @@ class Manifest:
         try:
             self.flush()
         except OSError as error:
-            if self.path is None or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            if self.path is None or not is_disk_full(error):
                 raise
             with self._writing:
                 if not self._size:

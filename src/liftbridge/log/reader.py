@@ -4,7 +4,7 @@ Threads: any thread may read at any time. With `nowait`, a read does not block, 
 It raises BlockingIOError if it would have to wait, and the caller repeats it in a worker thread.
 
 A read works on one snapshot of `LogState.segments`. If a segment is removed or replaced meanwhile, the read
-restarts with the current snapshot.
+restarts with the current snapshot. Only a shift changes a sealed file under its readers (`_unless_shifted`).
 
 Reads of messages skip erased offsets, whether the files still have them or not. Other replicas get the stored
 batches unfiltered, and apply the erasures themselves.
@@ -23,7 +23,7 @@ from contextlib import suppress
 from functools import partial
 from operator import methodcaller
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from liftbridge._log import (
     ATTRIBUTE_EXPIRY,
@@ -66,6 +66,8 @@ from liftbridge.log.writer import LogWriter
 Framing = bytes | int
 """How a read encodes its records. With bytes, each is a `Message` that also has these encoded fields (stream,
 partition). With a number, they are in `RecordBatch`es of at most that size, or of a single record."""
+
+_Result = TypeVar("_Result")
 
 
 class LogReader(ActiveSegmentReader):
@@ -142,6 +144,37 @@ class LogReader(ActiveSegmentReader):
             raise BlockingIOError(f"{active.path} is not open")
         self._writer.wake()
         return None
+
+    def _unless_shifted(
+        self, segments: SegmentSnapshot, offset: int, nowait: bool, read: Callable[[], _Result]
+    ) -> _Result | None:
+        """Return `read()`, or None if a shift of the segment with `offset` has outdated `segments`."""
+        sealed = segments.holder(offset)
+        try:
+            result = read()
+        except CorruptBatchError:
+            if sealed is None or not sealed.is_shifted:
+                raise
+        else:
+            if sealed is None or not sealed.is_shifted:
+                return result
+        if nowait:
+            raise BlockingIOError(f"{sealed.path} is being shortened")
+        with self.opening:
+            self._state.check_usable()
+        return None
+
+    def _read_segment(
+        self,
+        segments: SegmentSnapshot,
+        offset: int,
+        segment: LogSegment,
+        nowait: bool,
+        read: Callable[[LogSegment], Any],
+    ) -> Any:
+        """Return `read(segment)`, or None if `segments` is outdated."""
+        around_damage = partial(self._read_around_damage, segments, offset, segment, nowait, read)
+        return self._unless_shifted(segments, offset, nowait, around_damage)
 
     def _read_around_damage(
         self,
@@ -222,7 +255,9 @@ class LogReader(ActiveSegmentReader):
                 clock,
                 self._state.erased_keys,
             )
-            frames, next_offset = self._read_around_damage(segments, offset, segment, nowait, read)
+            if (result := self._read_segment(segments, offset, segment, nowait, read)) is None:
+                continue
+            frames, next_offset = result
             assert next_offset > offset, "a read must make progress"
             if frames or next_offset < min(end, segment.next_offset) or only is not None:
                 return frames, next_offset
@@ -269,7 +304,9 @@ class LogReader(ActiveSegmentReader):
                 clock=clock,
                 erased=self._state.erased_keys,
             )
-            frames, next_offset = self._read_around_damage(segments, offset, segment, nowait, read)
+            if (result := self._read_segment(segments, offset, segment, nowait, read)) is None:
+                continue
+            frames, next_offset = result
             assert next_offset < offset, "a read must make progress"
             if lowest > floor:
                 next_offset = max(
@@ -291,7 +328,11 @@ class LogReader(ActiveSegmentReader):
         while (segments := self._state.segments).start <= offset < segments.active.next_offset:
             segment = self._open_segment_at(segments, offset, nowait)
             if segment is not None:
-                return self._summaries.forecast(segment, offsets, only, reverse=reverse, nowait=nowait)
+                read = partial(
+                    self._summaries.forecast, segment, offsets, only, reverse=reverse, nowait=nowait
+                )
+                if (ranges := self._unless_shifted(segments, offset, nowait, read)) is not None:
+                    return ranges
         return CandidateOffsetRanges()
 
     def _read_batches(
@@ -317,7 +358,9 @@ class LogReader(ActiveSegmentReader):
             if segment is None:
                 continue
             read = partial(read_whole_batches, offset=place, epoch=epoch, max_bytes=max_bytes, nowait=nowait)
-            payload, described = self._read_around_damage(segments, place, segment, nowait, read)
+            if (result := self._read_segment(segments, place, segment, nowait, read)) is None:
+                continue
+            payload, described = result
             if described:
                 if described[0][3] == BATCH_HEADER:
                     payload = _trim_first_gap(payload, offset)
@@ -356,8 +399,8 @@ class LogReader(ActiveSegmentReader):
             segment = self._open_segment_at(segments, offset, nowait=False)
             if segment is None:
                 return None
-            found: int = self._read_around_damage(segments, offset, segment, False, search)
-            if found >= 0:
+            found: int | None = self._read_segment(segments, offset, segment, False, search)
+            if found is None or found >= 0:
                 return found
             if sealed is not None:
                 sealed.older_than = min(timestamp_ns, sealed.older_than)
@@ -385,7 +428,9 @@ class LogReader(ActiveSegmentReader):
             offset = max(offset, segments.start)
             if (segment := self._open_segment_at(segments, offset, nowait=False)) is not None:
                 end = segment.next_offset
-                return first_misplaced(segment, offset, self._state.partition, partitions), end
+                read = partial(first_misplaced, segment, offset, self._state.partition, partitions)
+                if (found := self._unless_shifted(segments, offset, False, read)) is not None:
+                    return found, end
 
     def current_offsets(self, offsets: range, now_ns: int, part: int, parts: int) -> memoryview:
         """Return the offsets of the values that were current when the log ended at `offsets.stop`.
@@ -399,10 +444,10 @@ class LogReader(ActiveSegmentReader):
         table.complete_from = 0
         table.hide(offset, state.erased, state.erased_keys)
         while offset < min(offsets.stop, (segments := state.segments).active.next_offset):
-            segment = self._open_segment_at(segments, max(offset, segments.start), nowait=False)
-            if segment is not None:
-                offset = segment.next_offset
-                table.add(segment, offsets.stop)
+            offset = max(offset, segments.start)
+            if (segment := self._open_segment_at(segments, offset, nowait=False)) is not None:
+                add = partial(_add_keys, table, segment, offsets.stop)
+                offset = self._unless_shifted(segments, offset, False, add) or offset
         return table.offsets(offsets.start, offsets.stop, tombstones=not state.options.tombstones, now=now_ns)
 
     # ---- for repair ----
@@ -421,8 +466,9 @@ class LogReader(ActiveSegmentReader):
             segment = self._open_segment_at(segments, place, nowait=False)
             if segment is not None:
                 read = partial(message_digests, first=place, limit=limit, max_bytes=max_bytes)
-                digests, next_offset = self._read_around_damage(segments, place, segment, False, read)
-                return digests, next_offset, min(max_bytes, segment.end)
+                if (result := self._read_segment(segments, place, segment, False, read)) is not None:
+                    digests, next_offset = result
+                    return digests, next_offset, min(max_bytes, segment.end)
 
     def has(self, offset: int) -> bool:
         """Return whether the files have a record at an offset, even an expired or hidden one. Blocks.
@@ -539,6 +585,13 @@ class LogReader(ActiveSegmentReader):
                 return True  # the segment is unreadable, so trust its last timestamp
             sealed.older_than = last if found < 0 else last + 1
         return sealed.older_than > last
+
+
+def _add_keys(table: KeyTable, segment: LogSegment, limit: int) -> int:
+    """Add the records below `limit` to a table, and return the offset after the segment."""
+    end = segment.next_offset
+    table.add(segment, limit)
+    return end
 
 
 def _trim_first_gap(payload: bytes, offset: int) -> bytes:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from liftbridge.log.clock import TimestampCorrector
 from liftbridge.log.manifest import Manifest
 from liftbridge.log.open_files import OpenLogFileLimiter
@@ -9,10 +11,17 @@ from liftbridge.log.segments import OpenSegmentCache
 
 
 class SharedLogResources:
-    """The manifest, the known errors of the machine's clock, and the limits on open segments."""
+    """The manifest, the known errors of the machine's clock, and the limits on open segments.
+
+    Attributes:
+        with_reserve: runs a small write that has to precede a removal, and finds room for it on a full disk.
+        may_shift: returns whether the format of the data directory allows `segment_shift.py`.
+    """
 
     def __init__(self, manifest: Manifest | None = None) -> None:
         self.manifest = manifest or Manifest()
         self.clock = TimestampCorrector()
         self.open_files = OpenLogFileLimiter()
         self.open_segments = OpenSegmentCache()
+        self.with_reserve: Callable[[Callable[[], object]], object] = lambda write: write()
+        self.may_shift: Callable[[], bool] = lambda: True

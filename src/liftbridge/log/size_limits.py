@@ -7,7 +7,7 @@ newest batches are copied to a new segment, which then begins the log.
 
 The copy is written as a `.cleaned` file, which recovery would delete. The log's new start offset is stored
 next, and only then is the copy renamed. If recovery finds both files, it deletes the old one, as after any
-interrupted retention (`start_note.py`).
+interrupted retention. If the copy does not fit on the disk, `segment_shift.py` gets the same result in place.
 
 Invariant: the copy has the same bytes and the same data key, and is verified before the
 old segment is deleted.

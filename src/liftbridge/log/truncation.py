@@ -24,12 +24,13 @@ import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
 from liftbridge._log import CorruptBatchError, LogSegment
 from liftbridge.log.compaction_state import truncate_state
-from liftbridge.log.files import index_path, remove_derived, sync_data
+from liftbridge.log.files import index_path, remove_derived, segment_path, sync_data
 from liftbridge.log.recovery import MISSING
 from liftbridge.log.segments import (
     PreviousBatchInfo,
@@ -65,7 +66,7 @@ class LogTruncationOperation:
         active = self.log.segments.active
         files = [*log.segments.sealed, SealedSegment.of(active, log.codecs)]
         holder = next(each for each in reversed(files) if each.base_offset <= offset)
-        truncate_state(log.directory, holder.base_offset)
+        log.shared.with_reserve(partial(truncate_state, log.directory, holder.base_offset))
         index_path(active.path).unlink(missing_ok=True)
         count, position, start, lost = self._find_cut(files, offset)
         self._sync(files[:count])
@@ -74,7 +75,10 @@ class LogTruncationOperation:
         for each in reversed(files[count:]):
             self._drop(each, keep_file=each.base_offset == start)
         files = files[:count]
-        path = write_segment(log.directory, log.header(start, time.time_ns()), log.codecs)
+        log.shared.with_reserve(
+            partial(write_segment, log.directory, log.header(start, time.time_ns()), log.codecs)
+        )
+        path = segment_path(log.directory, start)
         if files:
             before = files[-2].behind if len(files) > 1 else PreviousBatchInfo()
             files[-1] = self._cut(files[-1], before, position, start, lost=lost)

@@ -1,9 +1,9 @@
 """Keeps disk space in reserve, so that the metadata journal can grow on a full disk.
 
 Deleting a stream is the usual way to free space, and a deletion is an entry in the metadata journal. A server
-that starts also writes such an entry. Both would fail on a full disk. The file `reserve` in the data
-directory therefore occupies some blocks, and shrinks whenever an entry finds no space. It grows again when
-enough space is free (`DiskSpaceMonitor.run`).
+that starts also writes such an entry, and a log begins a new segment before it removes its last one. All
+would fail on a full disk. The file `reserve` in the data directory therefore occupies some blocks, and
+shrinks whenever such a write finds no space. It grows again when enough is free (`DiskSpaceMonitor.run`).
 
 The reserve helps, but it guarantees nothing. Another process may take the released blocks first, and a disk
 that never had free space has no reserve. The content of the file has no meaning.
@@ -28,14 +28,16 @@ MIN_FREE_FACTOR = 8
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
-def write_with_reserve(data_dir: Path, write: Callable[[], None]) -> None:
+def write_with_reserve(data_dir: Path, write: Callable[[], object]) -> None:
     """Call `write`, releasing more of the reserve and retrying as long as it fails on a full disk."""
     while True:
         try:
-            return write()
+            write()
         except OSError as error:  # noqa: PERF203 (a retry loop)
             if error.errno not in _FULL or not _release(data_dir):
                 raise
+        else:
+            return
 
 
 def is_short(data_dir: Path, free: int) -> bool:

@@ -42,6 +42,7 @@ from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
+from liftbridge.broker.datadir.reserve import write_with_reserve
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
@@ -88,6 +89,8 @@ MAX_OPEN_LOGS = 32768
 OPEN_FILES_POLL_INTERVAL = 1.0
 # How long a pause waits for messages that are on their way to the partition.
 DRAIN_TIMEOUT = 10.0
+# From this feature level on, recovery completes the shift of a segment (`log/segment_shift.py`).
+SHIFT_LEVEL = 9
 
 
 class ReplicaManager:
@@ -167,6 +170,8 @@ class ReplicaManager:
         self._has_started = False  # whether the partitions from before this process have been created
         self._nursery: trio.Nursery | None = None  # None while no tasks may start
         storage.log_resources.open_files.capacity = _max_open_logs()
+        storage.log_resources.with_reserve = partial(write_with_reserve, data_dir)
+        storage.log_resources.may_shift = partial(state.in_effect, SHIFT_LEVEL)
         requests = replication.repairer.requests
         self.remover = ReplicaRemover(
             config, controller, requests, storage, self._files, self._local, self._spawn
