@@ -185,7 +185,9 @@ class ClusterAdmin:
                 continue
             reason = ""
             if not partition.leader or (new_leader and partition.leader != new_leader):
-                reason = self._obstacle(where, new_leader) or "it could not be changed now; try again"
+                reason = self._obstacle(where, new_leader) or (
+                    "it could not be changed now; try again once `liftbridge cluster status` shows no problem"
+                )
             else:
                 streams.setdefault(where[0], []).append(where[1])
             found.append(
