@@ -1,6 +1,6 @@
 """`Http2FrameReader` compared with a model in plain Python."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import pytest
 from hypothesis import example, given
@@ -31,7 +31,7 @@ class Stream(InboundHttp2Stream):
         self.receive_window = STREAM_WINDOW
 
     def on_data(self):
-        self.events.append((self.number, *self.take_fresh()))
+        self.events.append((self.number, self.waiting))
 
 
 @dataclass
@@ -42,7 +42,6 @@ class Model:
     finished: bool = False
     window: int = STREAM_WINDOW
     content: bytes = b""
-    fresh: list[int] = field(default_factory=lambda: [0, 0])
 
 
 def frames():
@@ -101,9 +100,7 @@ def test_data_frames_go_to_their_stream_and_others_are_returned(script, cuts, st
         touched = []
 
         def notified(touched=touched):
-            expected.extend((number, *models[number].fresh) for number in touched)
-            for number in touched:
-                models[number].fresh = [0, 0]
+            expected.extend((number, len(models[number].content)) for number in touched)
             touched.clear()
 
         count, failed = 0, False
@@ -121,8 +118,6 @@ def test_data_frames_go_to_their_stream_and_others_are_returned(script, cuts, st
                 window -= len(payload)
                 model.window -= len(payload)
                 model.content += content
-                model.fresh[0] += len(content)
-                model.fresh[1] += len(payload) - len(content)
         except http2.Http2ConnectionFailure:
             failed = True
         notified()
@@ -150,7 +145,7 @@ def test_stream_ended_while_reading_gets_no_more_data():
     data = http2.frame(http2.DATA, 0, 1, b"a")
     back = []
     for frame in reader.frames(data + http2.frame(http2.PING, 0, 0, bytes(8)) + data):
-        assert events == [(1, 1, 0)]
+        assert events == [(1, 1)]
         stream.finished = True
         back.append(frame[0])
     assert back == [http2.PING, http2.DATA]
@@ -193,11 +188,10 @@ def test_stream_returns_complete_messages(messages, missing, longest, before):
     data = b"".join(bytes((flag,)) + len(text).to_bytes(4, "big") + text for flag, text in messages)
     data = data[: max(0, len(data) - missing)]
     stream = Stream(1, [])
-    stream.add(bytes(before), 0)
+    stream.add(bytes(before))
     stream.take(before)
-    stream.add(data[:7], 2)
-    stream.add(data[7:], 1)
-    assert stream.take_fresh() == (before + len(data), 3)
+    stream.add(data[:7])
+    stream.add(data[7:])
     assert stream.waiting == len(data)
     assert stream.whole(longest) == whole_messages(data, longest)
     whole = len(data) >= 5
@@ -208,14 +202,11 @@ def test_stream_returns_complete_messages(messages, missing, longest, before):
     part = min(len(data), 6)
     skipped = min(5, part)
     assert stream.take(part, skipped) == data[skipped:part]
-    stream.add(b"more", 0)
-    assert stream.drop() == len(data) - part  # nobody was told of the rest
-    assert stream.waiting == 0 and stream.take_fresh() == (0, 0)
 
 
 def test_taking_more_than_available_raises_an_error():
     stream = Stream(1, [])
-    stream.add(b"abc", 0)
+    stream.add(b"abc")
     with pytest.raises(AssertionError, match="exceeds the buffered"):
         stream.take(4)
     with pytest.raises(AssertionError, match="exceeds the buffered"):

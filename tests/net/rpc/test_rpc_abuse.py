@@ -345,29 +345,17 @@ async def test_stalled_stream_does_not_delay_others(api, connect):
 async def test_unfinished_messages_are_bounded(api, connect):
     """Messages may be longer than the window, but few of them at a time."""
     client = await connect(api.port)
-    first = client.headers("/proto.API/Publish")
-    second = client.headers("/proto.API/Publish")
+    first, second = (client.headers("/proto.API/Publish") for _ in range(2))
     for head in (first, second):
         await client.send(head, DataFrame(head.stream_id, b"\0\0\x20\0\0"))
-    statuses = {}
-    window = {first.stream_id: 60_000, second.stream_id: 60_000}
-    for head in (first, second) * 10:
-        while window[head.stream_id] < 16_000 and head.stream_id not in statuses:
-            frame = await client.read()
-            if isinstance(frame, WindowUpdateFrame) and frame.stream_id:
-                window[frame.stream_id] += frame.window_increment
-            if "END_STREAM" in frame.flags:
-                statuses[frame.stream_id] = frame.fields["grpc-status"]
-        if statuses:
-            break
-        await client.send(DataFrame(head.stream_id, bytes(16_000)))
-        window[head.stream_id] -= 16_000
-    while not statuses:
-        frame = await client.read()
-        if "END_STREAM" in frame.flags:
-            statuses[frame.stream_id] = frame.fields["grpc-status"]
-    assert set(statuses.values()) == {"8"}
+        await client.ping()
     assert await client.alive()
+    updated = {frame.stream_id for frame in client.frames if isinstance(frame, WindowUpdateFrame)}
+    assert updated - {0} == {first.stream_id}
+    await client.send(RstStreamFrame(first.stream_id, error_code=8))
+    await client.until(
+        lambda frame: isinstance(frame, WindowUpdateFrame) and frame.stream_id == second.stream_id
+    )
 
 
 async def test_lost_connection_cancels_its_calls(api, connect):

@@ -188,9 +188,22 @@ def test_unread_responses_count_towards_the_request_budget_and_slow_the_publishe
     request = batch(stream, [b"x"], correlationId="c" * 4000)
     count = 1500
     calls = [server.api(**SMALL_WINDOWS).PublishBatches(itertools.repeat(request, count)) for _ in range(5)]
-    until(lambda: server.metric("grpc_request_bytes") > INFLIGHT // 2)
+    # Publishers slow down at half of the budget, of which their windows take up to three eighths.
+    until(lambda: server.metric("grpc_request_bytes") > INFLIGHT // 8)
     publish(server.api(), stream)
     assert server.metric("grpc_request_bytes") <= INFLIGHT
     offsets = {offset for call in calls for response in call for offset in response.offsets}
     assert len(offsets) == len(calls) * count
+    until(lambda: server.metric("grpc_request_bytes") == 0)
+
+
+@pytest.mark.parametrize("compression", [grpc.Compression.NoCompression, grpc.Compression.Gzip])
+def test_burst_of_producers_is_only_slowed_down(servers, compression):
+    server = servers[0]
+    stream = create(server.api(), partitions=4)
+    messages = [{"key": b"%d" % number, "value": bytes(5000)} for number in range(100)]
+    request = batch(stream, messages, partition=-2)
+    clients = [server.api() for _ in range(40)]
+    calls = [api.PublishBatches(itertools.repeat(request, 3), compression=compression) for api in clients]
+    assert [[len(response.offsets) for response in call] for call in calls] == [[100] * 3] * 40
     until(lambda: server.metric("grpc_request_bytes") == 0)

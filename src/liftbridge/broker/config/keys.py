@@ -396,10 +396,10 @@ class LimitsConfig:
     request_timeout: int = _option(values.duration(TIMEOUT, minimum=1), 60 * SECOND)
     """† The time for a frame, a call's headers or a unary request to arrive completely."""
     inflight_max_bytes: int = _option(values.size(1 << 20), 1 << 30)
-    """† The maximum bytes of requests that are unread or wait for acks, on all connections together."""
+    """† The maximum bytes of requests that are unread or wait for acks, on all connections together. Clients
+    get their flow-control windows out of it."""
     inflight_connection_max_bytes: int = _option(values.size(1 << 20), 64 << 20)
-    """† The maximum bytes of partly received requests that are buffered for a connection, in addition to its
-    16 MiB flow-control window."""
+    """† The maximum bytes of partly received requests on one connection. Further requests wait."""
     unsent_max_bytes: int = _option(values.size(1 << 20), 256 << 20)
     """† The maximum bytes of responses that clients have not read yet, on all connections together."""
     idle_timeout: int = _option(values.duration(TIMEOUT), HOUR)

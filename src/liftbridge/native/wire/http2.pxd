@@ -3,6 +3,9 @@ cdef enum:
     FRAME_DATA = 0
     # A WINDOW_UPDATE is sent when at least a quarter of the window has been consumed.
     WINDOW_UPDATE_DIVISOR = 4
+    # The window of a call on a narrow connection. So many bytes of requests belong to the fixed cost of a call, and no
+    # budget counts them.
+    CALL_BYTES = 16384
 
 cdef void put_frame_header(
     uint8_t* out, size_t length, uint8_t kind, uint8_t flags, uint32_t stream_id,
@@ -17,13 +20,15 @@ cdef class InboundHttp2Stream:
     cdef public int64_t receive_window  # how many bytes the client may send
     cdef ByteBuffer inbound
     cdef size_t start
-    cdef size_t fresh, padding  # bytes of data and of padding received since the last `on_data`
+    cdef size_t fresh  # bytes received since the last `on_data`
     cdef bint touched
 
     cpdef on_data(self)
+    # Apply a change of the connection's SETTINGS_INITIAL_WINDOW_SIZE.
+    cdef int shift_window(self, int64_t change) except -1
 
     # Internal to this part:
-    cdef int append(self, const uint8_t* data, size_t size, size_t padding) except -1
+    cdef int append(self, const uint8_t* data, size_t size) except -1
     cdef int move_to_smaller_buffer(self) except -1
 
 
@@ -62,24 +67,38 @@ cdef class ConnectionFlowControl:
     cdef public int64_t send_window  # how many bytes the client accepts
     cdef public size_t frame_size  # the maximum size of a frame for the client
     cdef readonly int64_t held  # bytes of requests that are unread, being handled, or waiting for acks
-    cdef public int64_t partial_bytes  # bytes of incomplete messages whose window was returned early
+    cdef int64_t granted  # see `SharedBufferBudget`
+    cdef readonly int64_t partial_bytes  # bytes that are reserved for requests which no handler has taken yet
     cdef public int64_t max_partial_bytes
+    cdef public int64_t progress  # bytes that were reserved or have filled a reservation; the owner resets it
+    cdef public bint has_used_window  # set whenever the window of a wide connection is renewed; the owner resets it
+    cdef readonly int64_t stream_window  # the receive window of a new call
     cdef int64_t extra_window  # by how much the receive windows of its calls have grown
+    cdef int64_t max_window
     cdef public int64_t due_updates  # how many window updates the client may send before they count as a flood
     cdef public bint answered  # set whenever a frame of a call is sent; the owner resets it
     cdef bint due_ping  # whether DATA was sent since the last PING
     cdef bint probe_waits  # whether the answer to a bandwidth probe is delayed
     cdef int64_t sent_since_probe  # bytes of DATA since the last answer to a probe
     cdef object on_probe_delayed
-    cdef int64_t full_window
-    cdef int64_t owed
+    cdef int64_t full_window  # the receive window after its last renewal
+    cdef int64_t funded  # the part of the account's `extra_window` that is for the connection's own window
+    cdef int64_t wide_window  # `stream_window` while the connection is wide
+    cdef bint is_wide
+    cdef int unacked_settings
 
     cpdef int64_t send_room(self) noexcept
-    cpdef bint hold(self, int64_t change) noexcept
-    cpdef int give_back(self, int64_t size) except -1
+    cpdef void hold(self, int64_t change) noexcept
+    cpdef bint may_reserve(self, int64_t size) noexcept
+    cpdef int replenish(self) except -1
+    cpdef int narrow(self) except -1
     cpdef int write(self, bytes frames) except -1
     cpdef int count_sent(self, int64_t size, bint whole) except -1
     cpdef int answer_probe(self) except -1
 
     # Internal to this part:
+    cdef int64_t wide_target(self, int64_t wanted) except -1
+    cdef void fund(self, int64_t window) noexcept
+    cdef int announce(self, int64_t stream_window) except -1
+    cdef int set_stream_window(self, int64_t stream_window) except -1
     cdef bint handle_control_frame(self, const uint8_t* frame) except -1

@@ -5,6 +5,14 @@
 # other frames go to net/rpc/connection.py, which also rejects invalid ones.
 # `ConnectionFlowControl` handles the control frames that follow each response.
 #
+# A connection's receive window is renewed as data arrives, so a stalled call blocks no other. What a client may send is
+# limited in one of two ways:
+# - On a wide connection, calls begin with a large window. The connection's window is the limit, and the server's budget
+#   funds all of it. It grows with use, up to an equal share.
+# - On a narrow connection, calls begin with CALL_BYTES, and get more only out of the budget (stream.pxi).
+# HTTP/2 cannot withdraw a connection's window, but SETTINGS can withdraw those of its calls. The funds of a connection
+# therefore return to the budget when its client acknowledges that it is narrow.
+#
 # The GIL is not released: parsing 64 KiB takes a few microseconds, and reacquiring the GIL may take longer.
 #
 # Uses: bytes, grpc, read_cycle
@@ -18,7 +26,8 @@ cdef enum:
     FLAG_END_HEADERS = 0x4
     FLAG_PADDED = 0x8
     MAX_STREAM_ID = 0x7FFFFFFF
-    SMALLEST_WINDOW = 65535  # the smallest receive window that this server gives a stream
+    DEFAULT_WINDOW = 65535  # of a connection and of its streams, until the client has the server's SETTINGS
+    MIN_CONNECTION_WINDOW = 262144
     # Flood detection allows a client one WINDOW_UPDATE frame for this many bytes of DATA sent to it.
     TYPICAL_WINDOW_UPDATE = 2048
     MAX_WINDOW = 0x7FFFFFFF
@@ -28,6 +37,7 @@ cdef enum:
 
 # The payload of the PINGs with which grpc-go estimates bandwidth.
 cdef bytes PROBE_PAYLOAD = b"\x02\x04\x10\x10\x09\x0e\x07\x07"
+cdef bytes INITIAL_WINDOW_SETTING = b"\x00\x00\x06\x04\x00\x00\x00\x00\x00\x00\x04"  # a frame without its value
 cdef bytes PING_ACK_HEADER = b"\x00\x00\x08\x06\x01\x00\x00\x00\x00"
 
 cdef inline size_t frame_length(const uint8_t* header) noexcept:
@@ -113,7 +123,7 @@ cdef class InboundHttp2Stream:
         """The number of received bytes that have not been read."""
         return self.inbound.length - self.start
 
-    cdef int append(self, const uint8_t* data, size_t size, size_t padding) except -1:
+    cdef int append(self, const uint8_t* data, size_t size) except -1:
         if self.start:
             memmove(self.inbound.data, self.inbound.data + self.start, self.inbound.length - self.start)
             self.inbound.length -= self.start
@@ -122,23 +132,16 @@ cdef class InboundHttp2Stream:
             raise MemoryError("no memory to buffer data received from a client")
         put(&self.inbound, data, size)
         self.fresh += size
-        self.padding += padding
         return 0
 
-    def add(self, data, size_t padding) -> None:
-        """Append the payload of a DATA frame. `padding` is the number of bytes of padding, with its length field."""
+    def add(self, data) -> None:
+        """Append the payload of a DATA frame, without its padding."""
         cdef Py_buffer view
         PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
         try:
-            self.append(<const uint8_t*> view.buf, view.len, padding)
+            self.append(<const uint8_t*> view.buf, view.len)
         finally:
             PyBuffer_Release(&view)
-
-    def take_fresh(self):
-        """Return how many bytes of messages and padding were received since the last call."""
-        cdef size_t fresh = self.fresh, padding = self.padding
-        self.fresh = self.padding = 0
-        return fresh, padding
 
     def first_header(self):
         """Return the flag and the length of the first message, (0, -1) if its header is incomplete."""
@@ -197,15 +200,10 @@ cdef class InboundHttp2Stream:
         self.start = 0
         return 0
 
-    def drop(self) -> int:
-        """Discard the buffered data. Returns the number of bytes removed, excluding those that `take_fresh` has
-        not yet reported."""
-        cdef size_t size = self.inbound.length - self.start - self.fresh
-        bytes_free(&self.inbound)
-        self.start = self.fresh = self.padding = 0
-        return size
-
     cpdef on_data(self):
+        raise NotImplementedError
+
+    cdef int shift_window(self, int64_t change) except -1:
         raise NotImplementedError
 
 
@@ -317,6 +315,8 @@ cdef class Http2FrameReader:
             return p[3], p[4], stream_id, PyBytes_FromStringAndSize(<char*> p + FRAME_HEADER, length)
         self.keep_rest()
         self.notify_streams()
+        if self.flow is not None:
+            self.flow.replenish()
         raise StopIteration
 
     cdef bint take_whole_call(self, const uint8_t* headers, size_t block_length, uint32_t stream_id) except -1:
@@ -328,7 +328,7 @@ cdef class Http2FrameReader:
         length = frame_length(p)
         if p[3] != FRAME_DATA or p[4] != FLAG_END_STREAM or memcmp(p + 5, headers + 5, 4) != 0:
             return False
-        if length > min(left - FRAME_HEADER, self.max_frame_size, SMALLEST_WINDOW) or <int64_t> length > self.window:
+        if length > min(left - FRAME_HEADER, self.max_frame_size, DEFAULT_WINDOW) or <int64_t> length > self.window:
             return False
         p += FRAME_HEADER
         if p[0] != 0 or <size_t> message_length(p) + GRPC_PREFIX != length:
@@ -353,7 +353,7 @@ cdef class Http2FrameReader:
             return 0
         if <int64_t> length > self.window or <int64_t> length > stream.receive_window:
             return 0
-        stream.append(data, size, length - size)
+        stream.append(data, size)
         self.window -= length
         stream.receive_window -= length
         if not stream.touched:
@@ -390,6 +390,8 @@ cdef class Http2FrameReader:
 cdef class ConnectionFlowControl:
     """The flow-control windows of one connection, and the client's bandwidth probes.
 
+    The connection is wide, and has the window of `reader`, unless its owner calls `open`.
+
     grpc-go follows each response with a probe, a PING and a WINDOW_UPDATE, unless its previous probe is unanswered.
     For a publisher that waits for each ack, that can double the system calls on both sides. The answer is therefore
     delayed while little DATA is sent. `on_probe_delayed` is then called, and must arrange a call of `answer_probe`.
@@ -407,8 +409,31 @@ cdef class ConnectionFlowControl:
         self.send_window = send_window
         self.frame_size = frame_size
         self.max_partial_bytes = max_partial_bytes
-        self.full_window = reader.window
+        self.full_window = self.max_window = reader.window
+        self.is_wide = True
         self.on_probe_delayed = on_probe_delayed
+
+    def open(self, int64_t wide_window) -> int:
+        """Return the SETTINGS_INITIAL_WINDOW_SIZE for the server's preface, after which `replenish` is due."""
+        cdef SharedBufferBudget account = self.account
+        cdef int64_t window = min(max(wide_window, MIN_CONNECTION_WINDOW), self.max_window)
+        self.wide_window = wide_window
+        self.unacked_settings = 1
+        self.reader.window = DEFAULT_WINDOW
+        # Many connections never send much, so only the first ones are wide from the start.
+        self.is_wide = account.extra_window < account.max_held // 16 and window <= account.window_room()
+        if self.is_wide:
+            self.fund(window)
+        self.full_window = window if self.is_wide else DEFAULT_WINDOW
+        self.stream_window = wide_window if self.is_wide else DEFAULT_WINDOW
+        return wide_window if self.is_wide else CALL_BYTES
+
+    def close(self) -> None:
+        """Return everything to the budget, after the calls have ended."""
+        self.hold(-self.held)
+        self.fund(0)
+        if self.account.has_waiters:
+            self.account.serve_waiters()
 
     cpdef int64_t send_room(self) noexcept:
         """Return how many bytes of DATA may be written now: the smaller of the send window and the
@@ -416,27 +441,112 @@ cdef class ConnectionFlowControl:
         cdef int64_t room = self.account.write_room(self.writer.queued)
         return room if room < self.send_window else self.send_window
 
-    cpdef bint hold(self, int64_t change) noexcept:
-        """Adjust the count of buffered request bytes. Returns whether this connection now exceeds its share."""
+    cpdef void hold(self, int64_t change) noexcept:
+        """Adjust the count of request bytes."""
         self.held += change
         self.account.held += change
-        return change > 0 and self.account.exceeds_share(self.held)
+
+    cpdef bint may_reserve(self, int64_t size) noexcept:
+        """Return whether the connection stays within its own limits with `size` more reserved bytes."""
+        if self.partial_bytes and self.partial_bytes + size > self.max_partial_bytes:
+            return False
+        return not self.granted or self.granted + size <= self.account.max_held // 2
 
     def move_to(self, SharedBufferBudget account not None) -> None:
-        """Count this connection's buffered bytes against another `SharedBufferBudget` from now on."""
-        self.account.held -= self.held
-        account.held += self.held
+        """Count this connection against another `SharedBufferBudget` from now on. No call may be waiting."""
+        cdef int64_t funded = self.funded
+        cdef SharedBufferBudget each
+        self.fund(0)
+        for each, sign in ((self.account, -1), (account, 1)):
+            each.held += sign * self.held
+            each.granted += sign * self.granted
+            each.extra_window += sign * self.extra_window
+            each.call_windows += sign * self.extra_window
         self.writer.charge(account)
         self.account = account
+        self.fund(funded)
 
-    cpdef int give_back(self, int64_t size) except -1:
-        """Return `size` bytes to the client's receive window. Small amounts are combined into one WINDOW_UPDATE."""
-        self.owed += size
-        if self.owed * WINDOW_UPDATE_DIVISOR >= self.full_window:
-            self.reader.window += self.owed
-            self.writer.write_urgent(window_update(0, self.owed))
-            self.owed = 0
+    # -- the receive window
+
+    cpdef int replenish(self) except -1:
+        """Renew the connection's window if enough of it is used, and make the connection wide or narrow."""
+        cdef int64_t window = self.reader.window, used = self.full_window - window, target = 0
+        if self.is_wide:
+            if used * WINDOW_UPDATE_DIVISOR < self.full_window:
+                return 0
+            if self.account.is_short():
+                return self.narrow()
+            target = self.wide_target(self.full_window + used)
+        elif self.stream_window != CALL_BYTES:
+            return 0  # until the client acknowledges the narrow windows, only the connection's window limits it
+        elif used >= CALL_BYTES and (target := self.wide_target(self.wide_window)):
+            self.is_wide = True
+            self.announce(self.wide_window)
+            self.set_stream_window(self.wide_window)
+        if self.is_wide:
+            self.has_used_window = True
+            self.fund(target)
+        else:
+            target = min(MIN_CONNECTION_WINDOW + self.partial_bytes, self.max_window)
+            if used < CALL_BYTES and target - window < CALL_BYTES:
+                return 0
+        if target > window:
+            self.writer.write_urgent(window_update(0, target - window))
+            self.reader.window = target
+        self.full_window = self.reader.window
         return 0
+
+    cdef int64_t wide_target(self, int64_t wanted) except -1:
+        """Return the window that the budget can fund, or 0 if that is too little to become wide."""
+        cdef SharedBufferBudget account = self.account
+        cdef int64_t least = max(min(MIN_CONNECTION_WINDOW, self.max_window), self.reader.window)
+        # One share stays free for the next connection.
+        cdef int64_t share = account.max_held // 4 // (account.wide_connections + (1 if self.funded else 2))
+        cdef int64_t affordable = self.funded + account.window_room()
+        wanted = min(wanted, self.max_window)
+        if min(share, affordable) < wanted and not account.is_watched:
+            account.on_shortage()
+        if affordable < least:
+            return self.full_window if self.is_wide else 0
+        return max(min(wanted, share, affordable), least)
+
+    cdef void fund(self, int64_t window) noexcept:
+        self.account.wide_connections += (window > 0) - (self.funded > 0)
+        self.account.extra_window += window - self.funded
+        self.funded = window
+
+    cpdef int narrow(self) except -1:
+        """Withdraw the large windows of the calls, if the connection is wide."""
+        if self.is_wide:
+            self.is_wide = False
+            self.announce(CALL_BYTES)
+        return 0
+
+    cdef int announce(self, int64_t stream_window) except -1:
+        self.unacked_settings += 1
+        self.writer.write_urgent(INITIAL_WINDOW_SETTING + int(stream_window).to_bytes(4, "big"))
+        return 0
+
+    def on_settings_ack(self) -> None:
+        """Handle the client's acknowledgement of a SETTINGS frame."""
+        self.unacked_settings = max(self.unacked_settings - 1, 0)
+        if not self.unacked_settings and not self.is_wide:
+            self.full_window = self.reader.window
+            self.fund(0)
+            self.set_stream_window(CALL_BYTES)
+            if self.account.has_waiters:
+                self.account.serve_waiters()
+
+    cdef int set_stream_window(self, int64_t stream_window) except -1:
+        cdef InboundHttp2Stream stream
+        cdef int64_t change = stream_window - self.stream_window
+        self.stream_window = stream_window
+        if change:
+            for stream in self.reader.streams.values():
+                stream.shift_window(change)
+        return 0
+
+    # -- sending
 
     cpdef int write(self, bytes frames) except -1:
         """Send frames of a call."""

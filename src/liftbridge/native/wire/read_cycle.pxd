@@ -50,12 +50,26 @@ cdef class SendBuffer:
 cdef class SharedBufferBudget:
     cdef public int64_t held  # bytes of requests
     cdef public int64_t unsent  # bytes of responses
-    cdef readonly int64_t extra_window  # by how much the receive windows of all calls have grown
+    cdef readonly int64_t extra_window  # bytes that clients may still send without asking: the sum of funded windows
+    cdef int64_t call_windows  # the part of `extra_window` by which the windows of calls have grown
+    cdef int64_t wide_connections
+    cdef int64_t granted  # the part of `held` that handlers have reserved, or are working on
+    cdef public bint has_granted  # set by each reservation; the owner resets it
+    cdef public bint has_waiters  # whether calls wait for a reservation
+    cdef public bint is_watched  # whether `on_shortage` need not be called
     cdef int64_t max_held
     cdef int64_t max_unsent
     cdef int64_t write_buffer
 
-    cpdef bint exceeds_share(self, int64_t held) noexcept
+    # Return by how many bytes windows may grow.
+    cdef int64_t window_room(self) noexcept
+    # Return whether wide connections have to become narrow.
+    cdef bint is_short(self) noexcept
+    cpdef bint has_room(self, int64_t size) noexcept
+    cpdef enqueue(self, stream)
+    cpdef dequeue(self, stream)
+    cpdef serve_waiters(self)
+    cpdef on_shortage(self)
     cpdef int64_t write_room(self, int64_t unsent) noexcept
 
 

@@ -11,8 +11,7 @@
 # Uses: bytes, socket
 
 cdef enum:
-    MIN_SHARE_BYTES = 65536  # the bytes that a connection may always hold; see `SharedBufferBudget`
-    SHARE_FACTOR = 16
+    MIN_SHARE_BYTES = 65536  # the bytes of responses that a connection may always buffer
 
 
 cdef int call_contained(call) except -1:
@@ -226,9 +225,14 @@ cdef class SendBuffer:
 cdef class SharedBufferBudget:
     """The request and response bytes that all connections of a server buffer, and the limits on them.
 
-    Each total stays below its limit plus MIN_SHARE_BYTES per connection. A connection's share of the requests is
-    SHARE_FACTOR times what is still free. One connection can thus use most of the limit, but the shares shrink as it
-    fills up, and the connections that hold the most are refused first.
+    Responses stay below their limit plus MIN_SHARE_BYTES per connection. Requests stay below theirs because clients get
+    windows only out of it. The rules depend on the share of `max_held` that is held or promised as windows:
+
+        up to 3/8    windows grow
+        above 1/2    connections become narrow (http2.pxi), so that each large request needs a reservation
+        above 3/4    reservations wait (stream.pxi); the rest is for what handlers make of their requests
+
+    The subclass `BufferBudget` (net/rpc/budget.py) has the waiting calls. A connection with one call needs none.
     """
 
     def __init__(self, int64_t max_held, int64_t max_unsent, int64_t write_buffer):
@@ -236,9 +240,30 @@ cdef class SharedBufferBudget:
         self.max_unsent = max_unsent
         self.write_buffer = write_buffer
 
-    cpdef bint exceeds_share(self, int64_t held) noexcept:
-        """Return whether a connection that holds `held` bytes of requests exceeds its share."""
-        return held > MIN_SHARE_BYTES and held // SHARE_FACTOR > self.max_held - self.held
+    cdef int64_t window_room(self) noexcept:
+        return max(self.max_held // 8 * 3 - self.held - self.extra_window, 0)
+
+    cdef bint is_short(self) noexcept:
+        return self.held + self.extra_window > self.max_held // 2
+
+    cpdef bint has_room(self, int64_t size) noexcept:
+        """Return whether `size` more bytes may be reserved. One request at a time always may, however large it is."""
+        return not self.granted or self.held + self.extra_window + size <= self.max_held // 4 * 3
+
+    cpdef enqueue(self, stream):
+        """Let a call wait for its reservation."""
+        raise NotImplementedError
+
+    cpdef dequeue(self, stream):
+        """Remove a call that no longer needs its reservation."""
+        raise NotImplementedError
+
+    cpdef serve_waiters(self):
+        """Grant the reservations for which there is room."""
+        raise NotImplementedError
+
+    cpdef on_shortage(self):
+        """Note that a connection gets a smaller window than it could use."""
 
     cpdef int64_t write_room(self, int64_t unsent) noexcept:
         """Return how many more response bytes a connection may buffer if it has `unsent` bytes already."""

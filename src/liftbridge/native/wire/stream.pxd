@@ -15,20 +15,24 @@ cdef class GrpcCallStream(InboundHttp2Stream):
     cdef public object intake
     cdef int64_t full_window
     cdef int64_t extra_window  # the part of `full_window` that it has gained
-    cdef int64_t owed
-    cdef int64_t ahead  # waiting bytes whose window was already given back
-    cdef int64_t kept  # see `keep`
+    cdef readonly int64_t wanted  # the size of the reservation for which the call waits, or 0
+    cdef public bint is_stalled  # set by the owner, and reset whenever the handler reads a request
+    cdef int64_t reserved  # bytes for the next request
+    cdef int64_t kept  # bytes of the requests that the handler is working on
+    cdef readonly int64_t held  # this and the next are the call's parts of those in `SharedBufferBudget`
+    cdef readonly int64_t granted
 
     cpdef on_data(self)
-    cpdef int consumed(self, int64_t size) except -1
-    cpdef bint keep(self, int64_t size) noexcept
-    cpdef int give_back_ahead(self) except -1
+    cdef int shift_window(self, int64_t change) except -1
+    cpdef bint reserve(self, int64_t size) except -1
+    cpdef int grant(self) except -1
+    cpdef int replenish(self) except -1
     cdef bint put_at_once(self, const uint8_t* data, size_t size) except -1
 
     # Internal to this part:
     cdef bint take_in(self) except -1
-    cdef int remove_consumed(self, int64_t size) except -1
+    cdef int end_reservation(self) except -1
+    cdef int update_charge(self) except -1
     cdef void resize_window(self, int64_t change) noexcept
-    cdef int give_back(self, int64_t size) except -1
     cdef int put_frames(self, const uint8_t* data, size_t size) except -1
     cdef int64_t free_room(self) noexcept

@@ -4,12 +4,14 @@
 # A receive window limits a call's rate on a link with long round trips. It grows while large requests are handled as
 # they arrive, and shrinks while they have to wait for the handler's task.
 #
-# Invariants:
-# - The receive window is replenished only for bytes that the handler has read, except while the handler waits for the
-#   rest of a message, which may be longer than the window. A stream thus buffers at most one window and one message.
-# - A call's requests count towards the limits of its connection and of the server until its handler is done with them.
+# A handler that needs more than CALL_BYTES for its next request reserves all of that at once, and only then does the
+# client get the window for the rest of it. Every reserved request can therefore be completed, however many are partial.
 #
-# Uses: grpc, read_cycle, socket, http2
+# Invariants:
+# - A stream buffers at most one window and the request that it has reserved memory for.
+# - A call's requests count towards the server's budget until its handler is done with them, except for CALL_BYTES.
+#
+# Uses: bytes, grpc, read_cycle, socket, http2
 
 cdef enum:
     # The maximum number of bytes per write, so that the streams of a connection share it fairly.
@@ -75,9 +77,8 @@ cdef class MessageIntake(InlineRequestHandler):
 cdef class GrpcCallStream(InboundHttp2Stream):
     """One end of an HTTP/2 stream, limited to the operations that do not wait.
 
-    Subclasses define `wake`, which wakes the waiting handler; `refuse_held` and `refuse_partial`, which end a call
-    whose buffered requests exceed a memory limit; and `response_headers`, which returns the frame that precedes the
-    first response.
+    Subclasses define `wake`, which wakes the waiting handler, and `response_headers`, which returns the frame that
+    precedes the first response.
     """
 
     def __cinit__(self, ConnectionFlowControl flow not None, uint32_t stream_id, *args, **kwargs):
@@ -92,17 +93,14 @@ cdef class GrpcCallStream(InboundHttp2Stream):
 
     cpdef on_data(self):
         """Account for newly received DATA. If the handler task waits for it, pass it to `intake` or wake the task."""
-        cdef int64_t size = self.fresh, padding = self.padding
-        self.fresh = self.padding = 0
-        if padding:
-            self.give_back(padding)
-        if self.flow.hold(size):
-            self.refuse_held()
-        if self.needed:
-            if <int64_t> (self.inbound.length - self.start) < self.needed:
-                self.give_back_ahead()
-            elif self.intake is None or not self.take_in():
+        if self.reserved:
+            self.flow.progress += self.fresh
+        self.fresh = 0
+        if self.needed and <int64_t> (self.inbound.length - self.start) >= self.needed:
+            if self.intake is None or not self.take_in():
                 self.wake()
+        self.update_charge()
+        self.replenish()
 
     cdef bint take_in(self) except -1:
         """Pass the complete requests to the inline handler `intake`, without waking the handler task.
@@ -121,78 +119,126 @@ cdef class GrpcCallStream(InboundHttp2Stream):
             self.take(used, used)
             if used == found.end and used >= BUSY_READ_BYTES and not self.finished:
                 self.resize_window(used)
-            self.remove_consumed(used)
+            if used:
+                self.end_reservation()
             if used < found.end:
                 return False
         if found.flag or found.length > <int64_t> self.max_message:
             return False
         self.needed = GRPC_PREFIX + (found.length if found.length > 0 else 0)
-        self.give_back_ahead()
+        if self.needed > CALL_BYTES:
+            self.update_charge()
+            self.reserve(self.needed)
         return True
 
-    cpdef int consumed(self, int64_t size) except -1:
-        """Record that the handler's task has read `size` bytes of requests."""
+    def consumed(self, int64_t size, int64_t kept) -> None:
+        """Record that the handler's task has read `size` bytes of requests, which take `kept` bytes until `handled`."""
         self.resize_window(-(size // 4))
-        return self.remove_consumed(size)
+        self.kept += kept
+        self.end_reservation()
+        self.update_charge()
+        self.replenish()
+
+    def handled(self) -> None:
+        """Record that the handler is done with the requests that it has read."""
+        self.kept = 0
+        self.update_charge()
+
+    def release(self) -> None:
+        """Discard the bytes that the handler did not read, and return the call's memory to the budget."""
+        bytes_free(&self.inbound)
+        self.start = self.fresh = self.kept = 0
+        self.resize_window(-self.extra_window)
+        self.end_reservation()
+        self.update_charge()
+
+    # -- memory --
+
+    cpdef bint reserve(self, int64_t size) except -1:
+        """Reserve `size` bytes for the next request, including those that have arrived.
+
+        Returns False if the call has to wait. It is woken once it has both the reservation and the `needed` bytes.
+        """
+        cdef SharedBufferBudget account = self.flow.account
+        if size <= max(CALL_BYTES, self.reserved, <int64_t> (self.inbound.length - self.start)):
+            return True
+        if not self.wanted:
+            self.wanted = size
+            if not account.has_waiters and self.flow.may_reserve(size) and account.has_room(size - self.held):
+                self.grant()
+            else:
+                account.enqueue(self)
+        return not self.wanted
+
+    cpdef int grant(self) except -1:
+        """Give the call the reservation that it has asked for."""
+        self.flow.partial_bytes += self.wanted - self.reserved
+        self.flow.progress += self.wanted
+        self.flow.account.has_granted = True
+        self.reserved = self.wanted
+        self.wanted = 0
+        self.update_charge()
+        if 0 < self.needed <= <int64_t> (self.inbound.length - self.start):
+            self.wake()
+        self.replenish()
+        return self.flow.replenish()
+
+    cdef int end_reservation(self) except -1:
+        self.is_stalled = False
+        self.flow.partial_bytes -= self.reserved
+        self.reserved = 0
+        if self.wanted:  # the request has fitted into the window
+            self.flow.account.dequeue(self)
+            self.wanted = 0
+        return 0
+
+    cdef int update_charge(self) except -1:
+        cdef SharedBufferBudget account = self.flow.account
+        cdef int64_t buffered = self.inbound.length - self.start
+        cdef int64_t held = max(self.kept + max(buffered, self.reserved) - CALL_BYTES, 0)
+        cdef int64_t granted = max(self.kept + self.reserved - CALL_BYTES, 0)
+        cdef bint has_freed = held < self.held or granted < self.granted
+        self.flow.hold(held - self.held)
+        self.flow.granted += granted - self.granted
+        account.granted += granted - self.granted
+        self.held = held
+        self.granted = granted
+        if has_freed and account.has_waiters:
+            account.serve_waiters()
+        return 0
+
+    # -- the receive window --
+
+    cpdef int replenish(self) except -1:
+        """Renew the receive window if enough of it is free, or if the handler waits for more than it allows."""
+        cdef int64_t allowed = self.receive_window + <int64_t> (self.inbound.length - self.start)
+        cdef int64_t limit = self.full_window + (self.needed if self.reserved else 0)
+        if self.ended or self.finished or limit <= allowed:
+            return 0
+        if (limit - allowed) * WINDOW_UPDATE_DIVISOR >= self.full_window or allowed < self.needed:
+            self.receive_window += limit - allowed
+            self.flow.writer.write_urgent(window_update(self.id, limit - allowed))
+        return 0
+
+    cdef int shift_window(self, int64_t change) except -1:
+        self.full_window += change
+        self.receive_window += change
+        return self.replenish()
 
     cdef void resize_window(self, int64_t change) noexcept:
-        """Change the receive window, within half of the connection's and a quarter of the server's budget."""
+        """Change the receive window, within half of the connection's largest one.
+
+        An idle call keeps what it has gained, so all calls together get only an eighth of the server's budget.
+        """
         cdef SharedBufferBudget account = self.flow.account
-        change = min(change, self.flow.full_window // 2 - self.flow.extra_window)
-        change = min(change, account.max_held // 4 - account.extra_window)
+        change = min(change, self.flow.max_window // 2 - self.flow.extra_window)
+        change = min(change, account.max_held // 8 - account.call_windows, account.window_room())
         change = max(change, -self.extra_window)
         account.extra_window += change
+        account.call_windows += change
         self.flow.extra_window += change
         self.extra_window += change
         self.full_window += change
-        self.owed += change
-
-    cdef int remove_consumed(self, int64_t size) except -1:
-        cdef int64_t ahead = size if size < self.ahead else self.ahead
-        self.flow.hold(-size)
-        self.ahead -= ahead
-        self.flow.partial_bytes -= ahead
-        return self.give_back(size - ahead)
-
-    cpdef bint keep(self, int64_t size) noexcept:
-        """Set how many bytes of requests the handler has in memory. Returns whether that exceeds the budget."""
-        cdef int64_t change = size - self.kept
-        self.kept = size
-        return self.flow.hold(change)
-
-    cpdef int give_back_ahead(self) except -1:
-        """Replenish the receive window for the buffered part of a message, so that the client can send the rest."""
-        cdef int64_t size = self.inbound.length - self.start - self.ahead
-        if not size:
-            return 0
-        if self.flow.partial_bytes + size > self.flow.max_partial_bytes:
-            self.refuse_partial()
-            return 0
-        self.ahead += size
-        self.flow.partial_bytes += size
-        return self.give_back(size)
-
-    cdef int give_back(self, int64_t size) except -1:
-        self.flow.give_back(size)
-        self.owed += size
-        if not self.ended and self.owed * WINDOW_UPDATE_DIVISOR >= self.full_window:
-            self.receive_window += self.owed
-            self.flow.writer.write_urgent(window_update(self.id, self.owed))
-            self.owed = 0
-        return 0
-
-    def release(self) -> None:
-        """Discard the bytes that the handler did not read, and return them to the connection's receive window."""
-        cdef int64_t dropped, unread
-        self.flow.partial_bytes -= self.ahead
-        dropped = self.drop()
-        unread = dropped - self.ahead
-        self.flow.hold(-dropped)
-        self.keep(0)
-        self.resize_window(-self.extra_window)
-        self.ahead = 0
-        if unread:
-            self.flow.give_back(unread)
 
     # -- sending --
 

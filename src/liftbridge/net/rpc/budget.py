@@ -1,4 +1,4 @@
-"""The memory that the calls of a server share for requests and responses.
+"""The memory that the calls of a server share for responses. `request_budget.py` covers their requests.
 
 `RpcLimits.max_unsent` has three parts: a quarter for the send buffers of connections, a quarter for the
 windows of forwarded calls, and half for responses that wait for their client's window or quota.
@@ -18,20 +18,19 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection
-from typing import Protocol
 
 import trio
 from xxhash import xxh3_128_digest
 
-from liftbridge.native._wire import ConnectionFlowControl, SharedBufferBudget
 from liftbridge.protocol.reasons import Reason
 
 from .errors import ErrorStatus, Status, rpc_error
 from .limits import KIB, MIB, RpcLimits
 from .messages import EncodedGrpcMessages
+from .request_budget import RequestBudget, RequestHolder
 
 SMALL_MESSAGE = 4 * KIB
-"""A request or response up to this size is part of the fixed cost of its call, and no budget counts it."""
+"""A response up to this size is part of the fixed cost of its call, and no budget counts it."""
 # Even with a low limit, a burst of responses to healthy clients must not end their calls.
 _MIN_ABORT_BYTES = 32 * MIB
 _TOO_SLOW = (
@@ -39,16 +38,7 @@ _TOO_SLOW = (
 )
 
 
-class RequestHolder(Protocol):
-    """A connection whose requests count towards the budget."""
-
-    flow: ConnectionFlowControl
-    budget: BufferBudget
-
-    def refuse_requests(self) -> bool: ...
-
-
-class BufferBudget(SharedBufferBudget):
+class BufferBudget(RequestBudget):
     """The budgets of one gRPC server. The base class counts requests and send buffers.
 
     Attributes:
@@ -58,8 +48,7 @@ class BufferBudget(SharedBufferBudget):
     """
 
     def __init__(self, limits: RpcLimits, connections: Collection[RequestHolder] = ()) -> None:
-        super().__init__(limits.max_held, limits.max_unsent // 4, limits.write_buffer)
-        self._connections = connections
+        super().__init__(limits, connections)
         self._max_waiting = limits.max_unsent // 2
         self._max_reserved = limits.max_unsent // 4
         # The id of each response's buffer, in the order of their last progress.
@@ -69,15 +58,6 @@ class BufferBudget(SharedBufferBudget):
         self.waiting = 0
         self.reserved = 0
         self.dropped = 0
-
-    def evict_larger(self, held: int) -> bool:
-        """Make room for a connection with `held` bytes of requests, if another one holds much more.
-
-        Otherwise stalled clients would keep the budget for ever, because only those that send are refused.
-        """
-        larger = (each for each in self._connections if each.flow.held > 2 * held and each.budget is self)
-        largest = max(larger, key=lambda each: each.flow.held, default=None)
-        return largest is not None and largest.refuse_requests()
 
     def reserve(self, size: int) -> int:
         """Reserve up to `size` bytes for the window of a forwarded call, and return how many were free."""

@@ -31,6 +31,7 @@ from .stream import Http2ServerStream
 _GENERATED = "_grpc"  # the suffix of purerpc's generated modules
 _RAW_REQUESTS = "_liftbridge_raw_requests"
 _BEGIN = "_liftbridge_begin"
+_OVERLOADED = "the server had no memory for it; call again, or raise limits.inflight.max.bytes"
 # A guard checks every call before its handler runs. It receives the context, the request (None for a stream
 # of requests), and a function that aborts the call with a status. It may return a function to be called when
 # the handler ends, or raise RpcFailedError or `AdmissionPendingException`. See also `inline`.
@@ -185,28 +186,30 @@ class RpcMethod:
         with trio.move_on_after(timeout):
             return self._decode(await self._only_data(stream))
         text = f"the request of {self._name} had not arrived completely after {timeout:g} seconds"
+        if stream.was_delayed:
+            raise rpc_error(Reason.UNAVAILABLE, f"{text}, because {_OVERLOADED}")
         raise rpc_error(Reason.RESOURCE_EXHAUSTED, text)
 
     async def _only_data(self, stream: Http2ServerStream) -> bytes:
-        data = await stream.receive_message()
+        data = await stream.receive_message(copies=2)  # handlers encode it again to publish or forward it
         if data is None:
             raise rpc_error(Reason.INTERNAL, f"{self._name} takes one request message and got none")
-        stream.count_handled(2 * len(data))  # handlers encode a request again to publish or forward it
         if await stream.receive_message() is not None:
             raise rpc_error(Reason.INTERNAL, f"{self._name} takes one request message and got more")
         return data
 
     async def _messages(self, stream: Http2ServerStream) -> AsyncIterator[Message]:
-        while (data := await stream.receive_message()) is not None:
+        while (data := await stream.receive_message(copies=1)) is not None:
             yield self._decode(data)
+            del data
+            stream.handled()
             # Receiving a buffered message is not a checkpoint, so let other tasks run here.
             await trio.lowlevel.checkpoint()
 
     async def _batches(self, stream: Http2ServerStream) -> AsyncIterator[EncodedGrpcMessages]:
-        while (requests := EncodedGrpcMessages(await stream.receive_batch() or b"")).data:
-            stream.count_handled(len(requests.data))
+        while (requests := EncodedGrpcMessages(await stream.receive_batch(copies=1) or b"")).data:
             yield requests
-            stream.count_handled(0)
+            stream.handled()
             await trio.lowlevel.checkpoint()
 
     def _decode(self, data: bytes) -> Message:

@@ -25,7 +25,6 @@ import trio
 from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader
 from liftbridge.net.sockets import SocketConnection, wait_sent
 from liftbridge.protocol import http2
-from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import report_failure
@@ -48,6 +47,10 @@ MAX_PROBE_DELAY = 0.05
 _REMEMBERED_RESETS = 1_000
 _ONLY_SERVERS = "this connection is only for other servers of the cluster: open another one"
 _SHUTTING_DOWN = "the server is shutting down"
+_STALLED = (
+    "the call has held memory without progress while others waited for it; call again and read the "
+    "responses, or raise limits.inflight.max.bytes"
+)
 
 
 def log_broken(peer: str, error: Exception) -> None:
@@ -191,12 +194,18 @@ class GrpcServerConnection:
         for stream in list(self._streams.values()):
             stream.abort(ErrorStatus(Reason.UNAVAILABLE, _SHUTTING_DOWN))
 
-    def refuse_requests(self) -> bool:
-        """Abort the calls that are still sending or have unread requests. Return whether there are any."""
-        sending = [stream for stream in self._streams.values() if stream.waiting or not stream.ended]
-        for stream in sending:
-            stream.refuse_requests()
-        return bool(sending)
+    def reset_progress(self) -> None:
+        """Begin a period in which the budget watches the connection's progress."""
+        self.flow.progress = 0
+        self.flow.has_used_window = False
+        for stream in self._streams.values():
+            stream.is_stalled = True
+
+    def end_stalled_calls(self) -> None:
+        """End the calls that hold memory and have read no request since, unless they only wait for more."""
+        for stream in list(self._streams.values()):
+            if stream.is_stalled and (stream.granted or (stream.held and not stream.wanted)):
+                stream.abort(ErrorStatus(Reason.UNAVAILABLE, _STALLED))
 
     def _forget_calls(self) -> None:
         """Abort the inline calls, which have no task that could be cancelled."""
@@ -206,7 +215,7 @@ class GrpcServerConnection:
 
     def release(self) -> None:
         """Close the socket, and return the connection's buffered bytes to the server-wide memory account."""
-        self.flow.hold(-self.flow.held)
+        self.flow.close()
         self._transport.close()
 
     def _write_preface(self) -> None:
@@ -215,15 +224,14 @@ class GrpcServerConnection:
             http2.settings(
                 {
                     http2.SETTINGS_MAX_CONCURRENT_STREAMS: limits.max_concurrent_streams,
-                    http2.SETTINGS_INITIAL_WINDOW_SIZE: limits.stream_window,
+                    http2.SETTINGS_INITIAL_WINDOW_SIZE: self.flow.open(limits.stream_window),
                     http2.SETTINGS_MAX_FRAME_SIZE: limits.max_frame_size,
                     http2.SETTINGS_MAX_HEADER_LIST_SIZE: limits.max_header_list_size,
                     http2.SETTINGS_TAKES_PINGS: 1,
                 }
             )
         )
-        if limits.connection_window > http2.DEFAULT_WINDOW:
-            self.flow.write(http2.window_update(0, limits.connection_window - http2.DEFAULT_WINDOW))
+        self.flow.replenish()
 
     async def _read(self) -> None:
         try:
@@ -333,8 +341,13 @@ class GrpcServerConnection:
             return
         self._counted = False
         default = RpcLimits()
+        waiting = [stream for stream in self._streams.values() if stream.wanted]
+        for stream in waiting:
+            self.budget.remove_waiter(stream)
         self.budget = BufferBudget(default)
         self.flow.move_to(self.budget)
+        for stream in waiting:
+            self.budget.enqueue(stream)
         self.limits = replace(self.limits, write_buffer=default.write_buffer)
         self._max_unsent = 2 * default.write_buffer
         self.flow.max_partial_bytes = default.max_partial_bytes
@@ -395,7 +408,6 @@ class GrpcServerConnection:
         stream = self._streams.get(stream_id)
         if stream is None:
             self._check_not_idle(stream_id, "DATA")
-            self.flow.give_back(flow_length)
             if stream_id not in self._reset_streams:
                 raise Http2StreamFailure(
                     stream_id, Http2ErrorCode.STREAM_CLOSED, "DATA for a stream that has ended"
@@ -515,7 +527,6 @@ class GrpcServerConnection:
             if method is None or not method.inline or head.refusal is not None:
                 self._open(stream_id, head, last=False)
             elif method.offer_inline(request, InlineUnaryCall(self, stream_id, head), self._deadlines):
-                self.flow.give_back(PREFIX_SIZE + len(request))
                 return True
             else:
                 self._start(method, self.add_stream(stream_id, head, ended=False))
@@ -638,6 +649,7 @@ class GrpcServerConnection:
                 raise Http2ConnectionFailure(
                     Http2ErrorCode.FRAME_SIZE_ERROR, "a SETTINGS ACK must have no payload"
                 )
+            self.flow.on_settings_ack()
             return
         self._timeouts.has_settings = True
         for name, value in http2.parse_settings(payload):

@@ -43,15 +43,15 @@ class RpcLimits:
     max_frame_size: int = 256 * KIB
     """Maximum size of an accepted frame (SETTINGS_MAX_FRAME_SIZE)."""
     stream_window: int = 1 * MIB
-    """Bytes that a client may send on one stream before the handler takes them."""
+    """Bytes that a client may send on a new stream before the handler takes them, if `max_held` has room."""
     connection_window: int = 16 * MIB
-    """Bytes that a client may send on one connection before its handlers take them. Sixteen stalled streams
-    are needed to stall a connection."""
+    """The size to which the window of a connection can grow."""
     max_partial_bytes: int = 64 * MIB
-    """Bytes of incomplete request messages that one connection may hold beyond its window."""
+    """Bytes that one connection may reserve for incomplete request messages. Further ones wait."""
     max_held: int = 1024 * MIB
-    """Bytes of requests in memory across all connections. A call is aborted if it sends more data on a
-    connection that holds more than its share of them; see `SharedBufferBudget`."""
+    """Bytes of requests across all connections, in memory or allowed by windows; see `SharedBufferBudget`."""
+    stall_timeout: float = 5.0
+    """How long a call may hold a part of `max_held` without progress, while others wait for it."""
     write_buffer: int = 1 * MIB
     """The size of a connection's send buffer for responses. Handlers wait while it is full."""
     max_unsent: int = 256 * MIB

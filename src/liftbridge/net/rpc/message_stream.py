@@ -38,12 +38,13 @@ class StreamCarrier(Protocol):
 class Http2MessageStream(GrpcCallStream):
     """One end of an HTTP/2 stream. `gzip` says whether received messages may be compressed."""
 
-    __slots__ = ("_arrived", "_gzip", "_window_changed", "connection")
+    __slots__ = ("_arrived", "_gzip", "_window_changed", "connection", "was_delayed")
 
     def __init__(
         self, flow: ConnectionFlowControl, stream_id: int, connection: StreamCarrier, *, gzip: bool = False
     ) -> None:
         self.connection = connection
+        self.was_delayed = False  # whether the handler has had to wait for the server's budget
         self._gzip = gzip
         self._arrived: trio.Event | None = None
         self._window_changed: trio.Event | None = None
@@ -65,11 +66,9 @@ class Http2MessageStream(GrpcCallStream):
             raise Http2StreamFailure(
                 self.id, Http2ErrorCode.FLOW_CONTROL_ERROR, "DATA beyond the stream's window"
             )
-        if self.finished:
-            self.flow.give_back(flow_length)
-            return
-        self.add(data, flow_length - len(data))
-        self.on_data()
+        if not self.finished:
+            self.add(data)
+            self.on_data()
 
     def feed_end(self) -> None:
         """Record that the client has finished sending."""
@@ -102,36 +101,42 @@ class Http2MessageStream(GrpcCallStream):
 
     # Receiving: called by the task of the handler.
 
-    async def receive_message(self) -> bytes | None:
+    async def receive_message(self, copies: int = 0) -> bytes | None:
         """Return the next request message, None at the end of the stream.
 
-        Raises RpcFailedError if the message is too long, invalid or cut off.
+        The message counts `copies` times towards the budget, until `handled` is called. Raises RpcFailedError
+        if it is too long, invalid or cut off.
         """
-        while True:
-            needed = PREFIX_SIZE
-            flag, length = self.first_header()
-            if length >= 0:
-                self._check_message(flag, length)
-                needed += length
-                if self.waiting >= needed:
-                    return self._take_message(flag, needed)
-            if not await self._wait(needed):
+        while not self._has_message(copies):
+            if not await self._wait():
                 return None
+        size = self.waiting
+        message = self._take_message()
+        self.consumed(size - self.waiting, copies * len(message))
+        return message
 
-    async def receive_batch(self) -> bytes | None:
-        """Return all complete messages that have arrived, at least one. See `receive_message` for errors."""
-        while True:
-            end, flag, length = self.whole(self.max_message)
-            if end:
-                batch = self.take(end)
-                self.consumed(end)
-                return batch
-            if length >= 0:
-                self._check_message(flag, length)
-                if self.waiting >= PREFIX_SIZE + length:
-                    return self._take_compressed_batch()
-            if not await self._wait(PREFIX_SIZE + max(length, 0)):
+    async def receive_batch(self, copies: int = 0) -> bytes | None:
+        """Return all complete messages that have arrived, at least one. See `receive_message`."""
+        while not (end := self.whole(self.max_message)[0]) and not self._has_message(copies):
+            if not await self._wait():
                 return None
+        size = self.waiting
+        batch = self.take(end) if end else self._take_compressed_batch()
+        self.consumed(size - self.waiting, copies * len(batch))
+        return batch
+
+    def _has_message(self, copies: int) -> bool:
+        """Return whether the next message has arrived and has its memory, which this asks for."""
+        flag, length = self.first_header()
+        if length < 0:
+            return False
+        self._check_message(flag, length)
+        size = PREFIX_SIZE + length
+        # The size of a compressed message is known only when it is too late to wait.
+        memory = size + copies * self.max_message if flag else max(size, copies * length)
+        is_reserved = self.reserve(memory)
+        self.was_delayed |= not is_reserved
+        return is_reserved and self.waiting >= size
 
     def _take_compressed_batch(self) -> bytes:
         """Decompress the complete messages, until they fill a chunk. The first one must be complete."""
@@ -142,21 +147,21 @@ class Http2MessageStream(GrpcCallStream):
                 break
             try:
                 self._check_message(flag, length)
-                batch += message_frame(self._take_message(flag, PREFIX_SIZE + length))
+                batch += message_frame(self._take_message())
             except RpcFailedError:
                 if not batch:
                     raise
                 break  # the handler gets the earlier messages first, and the error with its next call
         return bytes(batch)
 
-    def _take_message(self, flag: int, size: int) -> bytes:
-        """Remove and return the first message, of `size` bytes with its prefix. An invalid one stays."""
-        if flag:
-            message = _decompress(self.peek(size)[PREFIX_SIZE:], self.max_message)
-            self.take(size, size)
-        else:
-            message = self.take(size, PREFIX_SIZE)
-        self.consumed(size)
+    def _take_message(self) -> bytes:
+        """Remove and return the first message, which is complete. An invalid one stays."""
+        flag, length = self.first_header()
+        size = PREFIX_SIZE + length
+        if not flag:
+            return self.take(size, PREFIX_SIZE)
+        message = _decompress(self.peek(size)[PREFIX_SIZE:], self.max_message)
+        self.take(size, size)
         return message
 
     def _check_message(self, flag: int, length: int) -> None:
@@ -172,14 +177,15 @@ class Http2MessageStream(GrpcCallStream):
                 "(limits.request.max.bytes)",
             )
 
-    async def _wait(self, needed: int) -> bool:
-        """Wait until `needed` bytes have arrived. Return False if the client has ended the stream."""
-        if self.ended:
+    async def _wait(self) -> bool:
+        """Wait for the rest of the next message, or for its memory. Return False at the end of the stream."""
+        needed = PREFIX_SIZE + max(self.first_header()[1], 0)
+        if self.ended and self.waiting < needed:
             if self.waiting:
                 raise rpc_error(Reason.INTERNAL, "the request ends in the middle of a message")
             return False
         self.needed = needed
-        self.give_back_ahead()
+        self.replenish()
         self._arrived = trio.Event()
         try:
             await self._arrived.wait()

@@ -1,4 +1,4 @@
-"""The server's end of a call: its budgets, its responses, and how it ends.
+"""The server's end of a call: its responses, and how it ends.
 
 Invariant: nothing is sent after the end of the stream, whichever side ended it.
 """
@@ -19,9 +19,9 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import report_failure
 
 from . import headers
-from .budget import SMALL_MESSAGE, BufferBudget, WaitingResponse
+from .budget import BufferBudget, WaitingResponse
 from .context import CallContext, Metadata
-from .errors import ErrorStatus, Status, StatusCode, failure_in, rpc_error, status_of
+from .errors import ErrorStatus, Status, StatusCode, failure_in, status_of
 from .limits import RpcLimits
 from .message_stream import Http2MessageStream, StreamCarrier
 from .messages import EncodedGrpcMessages
@@ -30,10 +30,6 @@ _OK = Status(StatusCode.OK)
 # Before 0.4.0, the Python client sent no version, and did not close calls that the server had ended. Unless
 # they are reset, such calls count towards a proxy's limit on concurrent calls.
 _EARLY_PYTHON_CLIENT = ("user-agent", PYTHON_CLIENT)
-_TOO_MANY_REQUESTS = (
-    "the server holds as many requests as it can: wait for answers before sending more, or raise "
-    "limits.inflight.max.bytes"
-)
 
 
 class Http2ConnectionProtocol(StreamCarrier, Protocol):
@@ -82,7 +78,7 @@ class Http2ServerStream(Http2MessageStream):
         send_window: int,
     ) -> None:
         super().__init__(flow, stream_id, connection, gzip=head.gzip)
-        self.open_windows(send_window, connection.limits.stream_window)
+        self.open_windows(send_window, flow.stream_window)
         self.head = head
         self.max_message = connection.limits.max_request_message  # in bytes
         self.started = connection.last_received
@@ -101,27 +97,6 @@ class Http2ServerStream(Http2MessageStream):
     def deadline(self) -> float:
         """The caller's deadline, on Trio's clock."""
         return math.inf if self.head.timeout is None else self.started + self.head.timeout
-
-    # Limits on requests.
-
-    def refuse_held(self) -> None:
-        """Abort this call or another connection's, because the server buffers too many request bytes."""
-        if not self.connection.budget.evict_larger(self.flow.held):
-            self.refuse_requests()
-
-    def refuse_requests(self) -> None:
-        self.abort(ErrorStatus(Reason.RESOURCE_EXHAUSTED, _TOO_MANY_REQUESTS))
-
-    def refuse_partial(self) -> None:
-        """Abort the call because incomplete messages on its connection use too much memory."""
-        text = "unfinished messages hold too much memory: send fewer large messages at a time"
-        self.abort(ErrorStatus(Reason.RESOURCE_EXHAUSTED, text))
-
-    def count_handled(self, size: int) -> None:
-        """Set the memory of the requests that the handler is working on. Raises RpcFailedError."""
-        # Uncompressed requests were admitted when they arrived.
-        if self.keep(size if size > SMALL_MESSAGE else 0) and self.head.gzip:
-            raise rpc_error(Reason.RESOURCE_EXHAUSTED, _TOO_MANY_REQUESTS)
 
     # Sending: called by the task of the handler.
 
