@@ -39,6 +39,15 @@ MEMORY_CASES = {
     "docker --memory": ("0::/\n", {"memory.max": "536870912\n"}, 512 << 20),
     "MemoryHigh of a slice": ("0::/a/b\n", {"a/memory.high": "4096\n", "a/b/memory.max": "8192\n"}, 4096),
     "version 1 in a container": ("5:memory:/docker/1\n", {"memory/memory.limit_in_bytes": "4096\n"}, 4096),
+    "version 1 with a hidden parent": (
+        "4:memory:/task/container\n",
+        {
+            "memory/memory.limit_in_bytes": "9223372036854771712\n",
+            "memory/memory.stat": "rss 1\nhierarchical_memory_limit 8192\nhierarchical_memsw_limit 16384\n",
+        },
+        8192,
+    ),
+    "statistics of version 2": ("0::/\n", {"memory.stat": "anon 4096\nfile 0\n"}, math.inf),
 }
 
 

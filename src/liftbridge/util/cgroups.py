@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 MEMBERSHIPS = Path("/proc/self/cgroup")
 GROUPS = Path("/sys/fs/cgroup")
+_INHERITED_LIMIT = re.compile(r"^hierarchical_memory_limit (\d+)$", re.MULTILINE)  # cgroup v1
 
 
 def usable_processors(memberships: Path = MEMBERSHIPS, groups: Path = GROUPS) -> float:
@@ -29,6 +31,10 @@ def memory_limit(memberships: Path = MEMBERSHIPS, groups: Path = GROUPS) -> floa
         for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
             with suppress(OSError, ValueError):  # the file is missing, or says "max"
                 limit = min(limit, int((directory / name).read_text()))
+        # Only this shows the limit of a parent that the container cannot see, as on Amazon ECS.
+        with suppress(OSError):
+            if inherited := _INHERITED_LIMIT.search((directory / "memory.stat").read_text()):
+                limit = min(limit, int(inherited[1]))
     return limit
 
 
