@@ -173,7 +173,7 @@ async def test_server_that_is_cut_off_while_it_stops_does_not_wait_for_a_control
         cluster.network.cut("s3", *(["s1", "s2"] if fault == "cut-from-servers" else ["s1"]))
         cluster.stop("s3")
         with within(CUT_OFF_SECONDS, "s3 ends the subscription and exits"):
-            with pytest.raises((CallEndedError, ConnectionResetError)):  # the latter stands for GOAWAY
+            with pytest.raises(CallEndedError):
                 await call.receive()
             assert await cluster.wait_exit("s3") is None
 

@@ -289,7 +289,6 @@ class DefaultStubMember(Member):
             async with open_balanced_call(self._cluster, "Consume") as self._call:
                 server = self._call.server
                 world.log(f"calls {server}", self.name)
-                self._call.ignore_goaway()
                 await self._call.send(open=request | {"start": _group_start(self.start)})
                 while True:
                     sender.send_nowait(await self._call.receive())

@@ -17,10 +17,9 @@ from urllib.parse import unquote
 import h2.config
 import h2.connection
 import h2.events
-import h2.exceptions
 import trio
 from google.protobuf.message_factory import GetMessageClass
-from hyperframe.frame import GoAwayFrame
+from hyperframe.frame import Frame, GoAwayFrame
 
 from liftbridge.client import StatusCode
 from liftbridge.proto import api_pb2, cluster_pb2, health_pb2, queue_pb2
@@ -28,6 +27,7 @@ from virtual_cluster.network import HOST, PORTS, as_stream
 from virtual_cluster.world import world
 
 PREFIX_SIZE = 5
+FRAME_HEADER_SIZE = 9
 NO_FORWARDING = {"liftbridge-forwarded": ""}  # a call that was forwarded is not forwarded again
 METHODS = {
     method.name: method
@@ -52,6 +52,7 @@ class RawCall:
         self._method = method
         self._http = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
         self._events: deque[h2.events.Event] = deque()
+        self._received = bytearray()  # an incomplete frame
         self._data = bytearray()
         self._sending = trio.StrictFIFOLock()  # one task may send while another receives
         self._awaits_ping_ack = False
@@ -70,10 +71,6 @@ class RawCall:
         }
         self._http.initiate_connection()
         self._http.send_headers(1, list((headers | metadata).items()))
-
-    def ignore_goaway(self) -> None:
-        """Continue the call after a GOAWAY, as gRPC libraries do. h2 would refuse all further frames."""
-        self._http._frame_dispatch_table[GoAwayFrame] = lambda _: ([], [])
 
     async def send(self, **fields: Any) -> None:
         """Send a request. It is the last one, unless the method takes a stream of them."""
@@ -114,12 +111,23 @@ class RawCall:
             try:
                 await self._flush()
                 data = await self._stream.receive_some()
-                self._events.extend(self._http.receive_data(data))
-            except (trio.BrokenResourceError, h2.exceptions.ProtocolError):  # h2 takes no frame after GOAWAY
+            except trio.BrokenResourceError:
                 data = b""
             if not data:
                 raise ConnectionResetError("the server has closed the connection")
+            self._received += data
+            self._parse_frames()
         return self._events.popleft()
+
+    def _parse_frames(self) -> None:
+        """Continue after a GOAWAY, as gRPC libraries do. h2 would refuse all further frames."""
+        while len(self._received) >= FRAME_HEADER_SIZE:
+            frame, length = Frame.parse_frame_header(memoryview(self._received[:FRAME_HEADER_SIZE]))
+            if len(self._received) < (end := FRAME_HEADER_SIZE + length):
+                return
+            if not isinstance(frame, GoAwayFrame):
+                self._events.extend(self._http.receive_data(bytes(self._received[:end])))
+            del self._received[:end]
 
     def _handle(self, event: h2.events.Event) -> None:
         if isinstance(event, h2.events.DataReceived):
