@@ -342,8 +342,8 @@ async def test_idle_connection_gets_a_goaway(nursery, connect, autojump_clock):
         await answer(idle)
         answering.cancel_scope.cancel()
     assert 100 <= trio.current_time() - start < 200
-    (goaway,) = [read for read in idle.frames if read.type == 7]
-    assert goaway.error_code == 0
+    goaways = [(read.error_code, read.last_stream_id) for read in idle.frames if read.type == 7]
+    assert goaways == [(0, 2**31 - 1), (0, 0)]
     assert not [read for read in busy.frames if read.type == 7]
     assert await busy.alive()
 

@@ -200,12 +200,13 @@ async def test_closed_connection_ends_its_calls(api, client):
     api.calls[0].respond(RESPONSE)  # without effect
 
 
-async def test_shutdown_waits_for_calls(api, client):
+async def test_shutdown_waits_for_calls(api, client, autojump_clock):
     stream_id = await call(client, "wait")
     await taken(api)
     async with trio.open_nursery() as ending:
         ending.start_soon(api.server.shutdown, 60)
-        await client.goaway()
+        for _ in ("announced", "final"):
+            await client.goaway()
         api.calls[0].respond(RESPONSE)
         assert await answer(client, stream_id) == "at once"
         assert await client.read() is None

@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 import trustme
-from hyperframe.frame import GoAwayFrame, PingFrame, SettingsFrame, WindowUpdateFrame
+from hyperframe.frame import DataFrame, GoAwayFrame, HeadersFrame, PingFrame, SettingsFrame, WindowUpdateFrame
 from rpc_support import PREFACE, Api, RawClient, grpcio, serve
 
 from liftbridge.net.rpc import HealthServicer, RpcLimits, RpcServer
@@ -24,17 +24,64 @@ async def api(nursery):
 SUBSCRIBE_IDLE = api_pb2.SubscribeRequest(stream="idle").SerializeToString()
 
 
-async def test_shutdown_ends_streams_and_lets_unary_calls_end(nursery, api, connect):
+async def announcement(client) -> bytes:
+    """Read the GOAWAY that excludes no call, and return the payload of the PING that follows it."""
+    goaway = await client.goaway()
+    assert (goaway.error_code, goaway.last_stream_id) == (0, 2**31 - 1)
+    return (await client.until(lambda frame: isinstance(frame, PingFrame))).opaque_data
+
+
+async def test_calls_that_cross_the_goaway_get_a_status(api, connect, mock_clock):
+    client = await connect(api.port)
+    assert await client.alive()
+    async with trio.open_nursery() as ending:
+        ending.start_soon(api.server.shutdown, 60)
+        ping = await announcement(client)
+        assert await client.alive()
+        subscription = await client.call("Subscribe", SUBSCRIBE_IDLE)
+        assert (await client.trailers(subscription))["grpc-status"] == "14"
+        await client.send(PingFrame(0, opaque_data=ping, flags=["ACK"]))
+        assert (await client.goaway()).last_stream_id == subscription
+        assert await client.read() is None
+        await client.stream.aclose()
+
+
+async def test_final_goaway_does_not_wait_long_for_a_silent_client(api, connect, autojump_clock):
+    client = await connect(api.port)
+    assert await client.alive()
+    async with trio.open_nursery() as ending:
+        ending.start_soon(api.server.shutdown, 60)
+        await announcement(client)
+        with trio.fail_after(1):
+            assert (await client.goaway()).last_stream_id == 1
+        await client.stream.aclose()
+
+
+async def test_subscription_that_crosses_the_goaway_of_an_idle_connection_continues(
+    nursery, connect, autojump_clock
+):
+    _, port = await serve(nursery, Api(), limits=RpcLimits(idle_timeout=20))
+    client = await connect(port)
+    await announcement(client)
+    subscription = await client.call("Subscribe", SUBSCRIBE_IDLE)
+    assert (await client.goaway()).last_stream_id == subscription
+    await client.ping()
+    assert [frame.type for frame in client.frames if frame.stream_id] == [HeadersFrame.type, DataFrame.type]
+
+
+async def test_shutdown_ends_streams_and_lets_unary_calls_end(nursery, api, connect, mock_clock):
     client = await connect(api.port)
     subscription = await client.call("Subscribe", SUBSCRIBE_IDLE)
     publish = await client.call("Publish", api_pb2.PublishRequest(stream="wait").SerializeToString())
     await api.state.until(lambda state: state.running == 2)
     async with trio.open_nursery() as ending:
         ending.start_soon(api.server.shutdown, 60)
-        goaway = await client.goaway()
-        assert (goaway.error_code, goaway.last_stream_id) == (0, publish)
+        ping = await announcement(client)
         trailers = await client.trailers(subscription)
         assert trailers["grpc-status"] == "14"
+        await client.send(PingFrame(0, opaque_data=ping, flags=["ACK"]))
+        goaway = await client.goaway()
+        assert (goaway.error_code, goaway.last_stream_id) == (0, publish)
         late = await client.call("Publish", b"")
         assert await client.reset(late) == 7
         with pytest.raises(OSError, match="all attempts to connect"):

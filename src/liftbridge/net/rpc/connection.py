@@ -9,6 +9,8 @@ Invariants:
   twice that amount.
 - Frames of one stream are sent in order. Urgent frames (PING answers, window updates) overtake the others.
 - Header blocks are decoded in order, even for rejected calls, because the compression state depends on them.
+- An orderly end is announced first (RFC 9113, 6.8), so the final GOAWAY excludes no call of a client that
+  answers PINGs. Libraries retry excluded calls themselves, and grpcio can then block for ever.
 - A misbehaving peer can affect only its own connection.
 """
 
@@ -44,6 +46,9 @@ logger = logging.getLogger("liftbridge.rpc")
 
 # The longest delay of the answer to a bandwidth probe (see `ConnectionFlowControl`).
 MAX_PROBE_DELAY = 0.05
+# How long the final GOAWAY waits for the client to confirm the announced one.
+GOAWAY_TIMEOUT = 0.5
+_GOAWAY_PING = b"goingawy"
 _REMEMBERED_RESETS = 1_000
 _ONLY_SERVERS = "this connection is only for other servers of the cluster: open another one"
 _SHUTTING_DOWN = "the server is shutting down"
@@ -59,14 +64,11 @@ def log_broken(peer: str, error: Exception) -> None:
 
 
 @dataclass(slots=True)
-class _DelayedProbe:
-    """The deadline for the answer to a bandwidth probe."""
+class _Delayed:
+    """A callback for the `DeadlineScheduler`."""
 
-    flow: ConnectionFlowControl
+    expire: Callable[[], object]
     ended: bool = False
-
-    def expire(self) -> None:
-        self.flow.answer_probe()
 
 
 class GrpcServerConnection:
@@ -111,6 +113,8 @@ class GrpcServerConnection:
         self._reset_streams: OrderedDict[int, None] = OrderedDict()  # streams that the server ended first
         self._highest_stream = 0
         self._accepted_stream = http2.MAX_STREAM_ID  # the highest stream id to accept; lowered by our GOAWAY
+        self._goaway_reason = ""  # set once a GOAWAY is announced
+        self._is_stopping = False  # whether streaming calls have to end
         self._header_block: bytearray | None = None  # an incomplete block that awaits CONTINUATION frames
         self._header_stream = 0
         self._header_flags = 0
@@ -178,16 +182,28 @@ class GrpcServerConnection:
             await self._transport.finish()
 
     def shut_down(self, reason: str = _SHUTTING_DOWN) -> None:
-        """Refuse new calls, end streaming ones with UNAVAILABLE, and close after the last call has ended."""
-        if self._accepted_stream != http2.MAX_STREAM_ID:
-            return
-        self._accepted_stream = self._highest_stream
-        self.flow.write(http2.goaway(self._highest_stream, Http2ErrorCode.NO_ERROR, reason))
+        """End streaming calls with UNAVAILABLE, and close after the last unary call has ended."""
+        self._announce_goaway(reason)
+        self._is_stopping = True
         for stream in list(self._streams.values()):
             if stream.streaming:
                 stream.abort(ErrorStatus(Reason.UNAVAILABLE, _SHUTTING_DOWN))
-        if not self._streams:
-            self._read_scope.cancel()
+
+    def _announce_goaway(self, reason: str) -> None:
+        """Tell the client to begin no more calls here. Those that are on their way are still accepted."""
+        if not self._goaway_reason and self._accepted_stream == http2.MAX_STREAM_ID:
+            self._goaway_reason = reason
+            announcement = http2.goaway(http2.MAX_STREAM_ID, Http2ErrorCode.NO_ERROR, reason)
+            self.flow.write(announcement + http2.frame(http2.PING, 0, 0, _GOAWAY_PING))
+            self._deadlines.add(self._now() + GOAWAY_TIMEOUT, _Delayed(self._send_final_goaway))
+
+    def _send_final_goaway(self) -> None:
+        """Refuse new calls, and close after the last call has ended."""
+        if self._accepted_stream == http2.MAX_STREAM_ID and self._writer.is_open:
+            self._accepted_stream = self._highest_stream
+            self.flow.write(http2.goaway(self._highest_stream, Http2ErrorCode.NO_ERROR, self._goaway_reason))
+            if not self._streams:
+                self._read_scope.cancel()
 
     def end_calls(self) -> None:
         """End all calls with UNAVAILABLE; the second step after `shut_down`."""
@@ -283,11 +299,10 @@ class GrpcServerConnection:
 
     async def _watch(self) -> None:
         """Close the connection when one of its timeouts expires."""
-        expired = await self._timeouts.wait_expired(self._ping)
-        if expired is TimeoutKind.IDLE:
+        # A call that crosses the GOAWAY keeps an idle connection open.
+        while (expired := await self._timeouts.wait_expired(self._ping)) is TimeoutKind.IDLE:
             logger.debug("closing the connection of %s: %s", self.peer, expired.value)
-            self.shut_down(f"{expired.value}; connect again")
-            return
+            self._announce_goaway(f"{expired.value}; connect again")
         logger.info("closing the connection of %s: %s", self.peer, expired.value)
         if expired is TimeoutKind.INCOMPLETE_FRAME:
             self._accepted_stream = min(self._accepted_stream, self._highest_stream)
@@ -304,7 +319,7 @@ class GrpcServerConnection:
     def _answer_probe_later(self) -> None:
         # The deadline is rounded so that one wakeup answers the probes of all connections.
         deadline = (math.floor(self._now() / MAX_PROBE_DELAY) + 1) * MAX_PROBE_DELAY
-        self._deadlines.add(deadline, _DelayedProbe(self.flow))
+        self._deadlines.add(deadline, _Delayed(self.flow.answer_probe))
 
     # Writing.
 
@@ -579,6 +594,9 @@ class GrpcServerConnection:
         if self._internal and not method.internal:
             self._refuse_client(stream)
             return
+        if self._is_stopping and method.streaming:
+            stream.refuse(ErrorStatus(Reason.UNAVAILABLE, _SHUTTING_DOWN))
+            return
         stream.streaming = method.streaming
         self._streams[stream_id] = stream
         self._timeouts.idle_since = None
@@ -681,6 +699,8 @@ class GrpcServerConnection:
         self._floods.count_control_frame()
         if not flags & http2.ACK:
             self._writer.write_urgent(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
+        elif self._goaway_reason and payload == _GOAWAY_PING:
+            self._send_final_goaway()
 
     def _on_goaway(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
         if stream_id:

@@ -1,10 +1,11 @@
-"""Deadlines for work that has no task of its own: inline calls, and delayed answers to bandwidth probes.
+"""Deadlines for work that has no task of its own: inline calls, and frames that a connection sends later.
 
 One heap and one task serve the whole server, because a task for each deadline would cost more than the work.
 """
 
 import heapq
 import math
+from collections.abc import Callable
 from typing import Protocol
 
 import trio
@@ -17,7 +18,8 @@ class Expiring(Protocol):
 
     ended: bool
 
-    def expire(self) -> None: ...
+    @property
+    def expire(self) -> Callable[[], object]: ...
 
 
 class DeadlineScheduler:

@@ -147,7 +147,7 @@ class RpcServer:
     async def shutdown(self, grace_seconds: float) -> None:
         """Shut down within a bounded time, and return when every connection is closed.
 
-        New connections and calls are refused at once (GOAWAY), and streaming calls end with UNAVAILABLE.
+        New connections are refused at once, clients get a GOAWAY, and streaming calls end with UNAVAILABLE.
         Unary calls can complete within `grace_seconds`, and then end with UNAVAILABLE, too.
         """
         if not self._shutting_down:
