@@ -14,6 +14,7 @@ from test_wire_ingest import NOW, Receiver, envelope, msg, published_acks
 from liftbridge._log import DeduplicationState, ReceivedBatches
 from liftbridge.log import DiskBandwidthThrottle, Log, LogOptions, SharedLogResources
 from liftbridge.log.clock import ClockSkewHistory
+from liftbridge.log.deduplication import limit_producers
 from liftbridge.log.files import index_path
 from liftbridge.proto import api_pb2
 
@@ -220,11 +221,77 @@ def test_start_forgets_the_producers_of_a_damaged_end(leader, found, damaged):
 
 
 def test_offsets_of_acked_messages_are_forgotten(receiver):
-    for number in range(10):
+    for number in range(100):
         publish(receiver, 1, number, unacked=min(number, 3))
         publish(receiver, 2, number)
-    found = [publish(receiver, 1, number) for number in range(10)]
-    assert found == [IN_DOUBT] * 6 + [12, 14, 16, 18]
+    found = [publish(receiver, 1, number) for number in range(100)]
+    assert found[:70] == [IN_DOUBT] * 70  # they go in chunks of a few dozen
+    assert found[96:] == [192, 194, 196, 198]
+
+
+def upload(receiver, producer, numbers, now=NOW, unacked=10_000):
+    """Store numbers with gaps, as a partition gets them from a producer that numbers them by key."""
+    fields = {"stream": "other", "producer": producer, "unacked": unacked}
+    receiver.receive(b"".join(msg(envelope(number=number, **fields)) for number in numbers), now)
+
+
+def test_numbers_with_gaps_take_about_two_bytes_each(tmp_path):
+    known = DeduplicationState()
+    receiver = Receiver(tmp_path / "log", deduplication=known)
+    for producer in range(1, 21):
+        upload(receiver, producer, range(0, 5000, 12))
+    assert known.producers_size < 2.5 * 20 * 417
+    assert [publish(receiver, 3, number) for number in (0, 12, 4992)] == [834, 835, 1250]
+    assert publish(receiver, 3, 13) == IN_DOUBT
+
+
+@pytest.mark.usefixtures("unsynced")
+@pytest.mark.parametrize("seed", range(3))
+def test_numbers_with_gaps_keep_their_offsets_through_truncations(tmp_path, seed):
+    draw = random.Random(seed)
+    log = Log.open(tmp_path / "x", stream_id=uuid.uuid4(), partition=0, options=LogOptions())
+    receiver = Receiver(tmp_path / "log", deduplication=log.deduplication)
+    receiver.log = log
+    stored = {1: {}, 2: {}}  # by producer: the offset of each number
+    for _ in range(600):
+        producer = draw.choice([1, 2])
+        first = log.deduplication.next_number(producer) + draw.choice([0, 0, 1, 40, 20_000])
+        numbers = range(first, first + draw.choice([1, 1, 3, 150]))
+        stored[producer].update(zip(numbers, itertools.count(log.next_offset)))
+        upload(receiver, producer, numbers, unacked=(1 << 24) - 1)
+        if draw.random() < 0.03:
+            end = log.maintenance.truncate(max(0, log.next_offset - draw.randrange(1000)))
+            receiver.sink.skip_to(end)
+            stored = {each: {n: at for n, at in known.items() if at < end} for each, known in stored.items()}
+    for producer, offsets in stored.items():
+        for number in draw.sample(range(max(offsets)), 100) + draw.sample(list(offsets), 500):
+            assert publish(receiver, producer, number) == offsets.get(number, IN_DOUBT)
+    log.close()
+
+
+def test_tables_share_one_budget_that_spares_recent_producers(tmp_path):
+    tables = [DeduplicationState() for _ in range(3)]
+    receivers = [Receiver(tmp_path / str(at), deduplication=table) for at, table in enumerate(tables)]
+    for receiver, minutes in zip(receivers, (20, 10, 2), strict=True):
+        for minute in range(minutes):
+            upload(receiver, minute + 1, range(0, 5000, 12), NOW + minute * 60 * SECOND)
+    size = sum(table.producers_size for table in tables)
+    limit_producers(tables, size, SECOND)
+    assert [table.producers_count for table in tables] == [20, 10, 2]
+    limit_producers(tables, size * 3 // 4, SECOND)
+    assert sum(table.producers_size for table in tables) <= size * 3 // 4
+    assert [table.producers_count for table in tables][1:] == [10, 2]
+
+    limit_producers(tables, 0, HOUR)  # the producers may have been waiting for their partitions
+    assert [table.producers_count for table in tables] == [2, 2, 2]
+    now = NOW + 20 * 60 * SECOND
+    assert publish(receivers[0], 19, 12, now=now, age=150_000) == 18 * 417 + 1
+    assert publish(receivers[0], 18, 12, now=now, age=210_000) == IN_DOUBT
+    assert publish(receivers[0], 99, 0, now=now, age=150_000) == 20 * 417
+
+    limit_producers(tables, 0, SECOND + HOUR)
+    assert [table.producers_count for table in tables][1:] == [0, 0]
+    assert tables[1].producers_size == 0
 
 
 def test_memory_holds_many_producers_and_then_forgets_the_oldest(tmp_path):

@@ -94,6 +94,22 @@ def load_deduplication(state: LogState) -> list[DamagedLogRange]:
     return damage
 
 
+def limit_producers(tables: Iterable[DeduplicationState], max_bytes: int, now: int) -> None:
+    """Forget the producers that have been idle longest, until all tables together fit into `max_bytes`.
+
+    Those that a restart would load stay, because they may still resend. `now` is a monotonic time in ns.
+    """
+    idle = {table: table.longest_idle(now) for table in tables if table.producers_count}
+    size = sum(table.producers_size for table in idle)
+    while size > max_bytes and (longest := max(idle.values())) >= _PRODUCERS_READ_NS:
+        threshold = max(longest * 9 // 10, _PRODUCERS_READ_NS)
+        for table in [each for each in idle if idle[each] >= threshold]:
+            size -= table.producers_size
+            table.forget_idle(now, threshold)
+            size += table.producers_size
+            idle[table] = table.longest_idle(now)
+
+
 def ids_of(state: LogState, copied: Iterable[ReplicaBatchRange]) -> DeduplicationState:
     """Return the unexpired message ids of batches that another replica has sent for a repair."""
     ids = DeduplicationState()

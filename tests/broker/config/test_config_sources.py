@@ -163,6 +163,7 @@ OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "streams.compact.memory.bytes": ("4096", lambda c: c.streams.compact_memory_bytes, 4096),
     "streams.dedup.window": ("0", lambda c: c.streams.dedup_window, 0),
     "streams.dedup.max.bytes": ("1048576", lambda c: c.streams.dedup_max_bytes, 1 << 20),
+    "streams.producers.max.bytes": ("1048576", lambda c: c.streams.producers_max_bytes, 1 << 20),
     "streams.nats.acks": ("true", lambda c: c.streams.nats_acks, True),
     "streams.disk.min.free": ("4096", lambda c: c.streams.disk_min_free, 4096),
     "streams.segment.preallocate.bytes": ("4096", lambda c: c.streams.segment_preallocate_bytes, 4096),

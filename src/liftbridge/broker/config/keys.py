@@ -123,6 +123,9 @@ class StreamsConfig:
     """† How long new streams recognize a duplicate message. 0 disables deduplication."""
     dedup_max_bytes: int = _option(values.size(1 << 20), 256 << 20)
     """† Memory for a partition's message ids, 36 bytes each. Beyond it, the oldest are evicted."""
+    producers_max_bytes: int = _option(values.size(1 << 20), 32 << 20)
+    """† Memory for the numbers of idle producers, in all partitions together. Beyond it, the oldest are
+    forgotten, but not those of a partition's last two minutes."""
     nats_acks: bool = _default("nats_acks", False)
     """† Send JetStream-style acks to NATS publishers that set a reply subject, unless one of the stream's
     subjects is `>` or begins with `*.`."""

@@ -53,6 +53,7 @@ def _budgets(config: ServerConfig) -> dict[str, int]:
         "limits.inflight.max.bytes": config.limits.inflight_max_bytes,
         "limits.unsent.max.bytes": config.limits.unsent_max_bytes,
         "streams.read.cache.max.bytes": streams.read_cache_max_bytes,
+        "streams.producers.max.bytes": streams.producers_max_bytes,
         "nats.standby.max.bytes": config.nats.standby_max_bytes,
         "cursors.index.max.bytes": config.cursors.index_max_bytes,
         "streams.compact.memory.bytes": compactions * streams.compact_memory_bytes,

@@ -56,6 +56,9 @@ cdef extern from "native/log/producers.h" nogil:
     bint producers_rule_out(const known_producers* table, uint64_t producer, int64_t sent)
     void producers_stored_by(known_producers* table, int64_t timestamp)
     void producers_clear(known_producers* table)
+    size_t producers_memory(const known_producers* table)
+    int64_t producers_idle(known_producers* table, int64_t now)
+    void producers_forget_idle(known_producers* table, int64_t now, int64_t idle)
 
 cdef extern from "native/log/known_messages.h" nogil:
     const char* known_learn(
@@ -120,6 +123,19 @@ cdef class DeduplicationState:
     def producers_count(self) -> int:
         """How many producers are known."""
         return (<known_producers*> self.producers).count
+
+    @property
+    def producers_size(self) -> int:
+        """The size of the producer table in bytes."""
+        return producers_memory(<known_producers*> self.producers)
+
+    def longest_idle(self, int64_t now) -> int:
+        """Return for how long the oldest producer has been idle (ns). Call it regularly, with a monotonic time."""
+        return producers_idle(<known_producers*> self.producers, now)
+
+    def forget_idle(self, int64_t now, int64_t idle):
+        """Forget the producers that have been idle for at least `idle`, as in `longest_idle`."""
+        producers_forget_idle(<known_producers*> self.producers, now, idle)
 
     @property
     def complete_since(self) -> int:

@@ -7,10 +7,10 @@
  *
  * Invariants:
  *
- * - A run maps consecutive numbers to consecutive offsets. The runs of a producer follow each other without a gap, and
- *   the last run ends just before the producer's next expected number. A run with the offset MISSING holds numbers
- *   that are not in the log, because the leader refused them permanently or never received them.
- * - Producers are in the order of their last messages. When the table is full, the oldest one is forgotten.
+ * - A number below a producer's next one that has no offset is not in the log, because the leader refused it permanently
+ *   or never received it, or it was acked long ago.
+ * - Producers are in the order of their last messages. When the table is full or the server's budget is exceeded, the
+ *   oldest ones are forgotten.
  * - If a message was stored at `complete_since` or later, its producer is in the table. So a producer that is not in
  *   the table is new, unless it first sent its message before `complete_since`.
  * - Messages that were removed before the table could learn them lie below `removed_end`, and were stored by
@@ -25,11 +25,11 @@
 #include <string.h>
 
 #include "../shared/batch.h"
+#include "number_runs.h"
 
 #define PRODUCERS_MAX (1u << 17)               /* 15 MiB */
 #define PRODUCER_EXPIRY (3600 * 1000000000ll)    /* ns after the last message */
 #define MAX_CLOCK_STEP (60 * 1000000000ll)       /* the most that the table's time advances between two messages */
-#define PRODUCER_RUNS (1u << 16)               /* per producer; equals a publish call's limit of unacked messages */
 #define INITIAL_PRODUCER_BUCKETS 16u                    /* buckets */
 
 /* What `producers_find` returns instead of an offset. */
@@ -38,22 +38,13 @@
 #define NUMBER_PASSED (-3)  /* it was refused, or acked long ago */
 #define NUMBER_UNKNOWN (-4) /* the producer is not in the table */
 
-#define MISSING (-1)
-
-typedef struct {
-    uint64_t number;
-    int64_t offset;
-} number_run;
-
 typedef struct producer {
     uint64_t id, next;
     int64_t timestamp; /* of its last message */
     int64_t end;       /* the offset after its last message */
     int64_t used;      /* the time of its last message, in the table's own time */
     struct producer *chain, *older, *newer;
-    number_run *runs; /* `count` of them from `first` on */
-    uint32_t first, count, capacity;
-    number_run only; /* inline storage for `runs` while one run is enough */
+    number_runs runs;
 } producer;
 
 typedef struct {
@@ -64,7 +55,15 @@ typedef struct {
     int64_t end;            /* the offset after the last message */
     int64_t clock, time;    /* at the last message: its timestamp, and the table's own time */
     int64_t removed_end, removed_until;
+    size_t runs_memory;
+    int64_t quiet_since; /* a monotonic time after the last message, or 0 if `producers_idle` has not run since */
 } known_producers;
+
+static inline size_t producers_memory(const known_producers *table)
+{
+    const size_t allocation = 16; /* what malloc adds */
+    return table->count * (sizeof(producer) + allocation) + table->slots * sizeof(producer *) + table->runs_memory;
+}
 
 static inline producer **producer_bucket(const known_producers *table, uint64_t id)
 {
@@ -102,8 +101,8 @@ static void producer_free(known_producers *table, producer *p)
         link = &(*link)->chain;
     *link = p->chain;
     producer_unlink(table, p);
-    if (p->runs != &p->only)
-        free(p->runs);
+    table->runs_memory -= runs_memory(&p->runs);
+    runs_clear(&p->runs);
     free(p);
     if (--table->count == 0) {
         free(table->buckets);
@@ -165,8 +164,6 @@ static producer *producer_new(known_producers *table, uint64_t id)
     if (p == NULL)
         return NULL;
     p->id = id;
-    p->runs = &p->only;
-    p->capacity = 1;
     producer **bucket = producer_bucket(table, id);
     p->chain = *bucket;
     *bucket = p;
@@ -175,30 +172,22 @@ static producer *producer_new(known_producers *table, uint64_t id)
     return p;
 }
 
-/* Appends a run. Returns -1 if out of memory. */
-static int producer_push(producer *p, uint64_t number, int64_t offset)
+/* Adds the newest messages of a producer, which will not resend those below `oldest`. Forgets the producer and returns
+ * -1 if out of memory. */
+static inline int producer_append(known_producers *table, producer *p, number_run run, uint64_t oldest)
 {
-    if (p->count == PRODUCER_RUNS) {
-        p->first++;
-        p->count--;
-    }
-    if (p->first + p->count == p->capacity) {
-        if (p->first > p->capacity / 2 || p->count == 0) {
-            memmove(p->runs, p->runs + p->first, p->count * sizeof *p->runs);
-        } else {
-            number_run *runs = malloc(2 * p->capacity * sizeof *runs);
-            if (runs == NULL)
-                return -1;
-            memcpy(runs, p->runs + p->first, p->count * sizeof *runs);
-            if (p->runs != &p->only)
-                free(p->runs);
-            p->runs = runs;
-            p->capacity *= 2;
-        }
-        p->first = 0;
-    }
-    p->runs[p->first + p->count++] = (number_run){number, offset};
-    return 0;
+    table->runs_memory -= runs_memory(&p->runs);
+    if (run.number < p->next)
+        runs_cut(&p->runs, run.number, UINT64_MAX);
+    if (run.number <= oldest)
+        runs_clear(&p->runs);
+    int status = runs_append(&p->runs, run);
+    runs_trim(&p->runs, oldest);
+    table->runs_memory += runs_memory(&p->runs);
+    p->next = run.number + run.length;
+    if (status < 0)
+        producer_forget(table, p);
+    return status;
 }
 
 static uint64_t producers_next(const known_producers *table, uint64_t id)
@@ -215,18 +204,8 @@ static int64_t producers_find(const known_producers *table, uint64_t id, uint64_
         return NUMBER_UNKNOWN;
     if (number >= p->next)
         return number == p->next ? NUMBER_NEXT : NUMBER_EARLY;
-    const number_run *runs = p->runs + p->first;
-    uint32_t low = 0, high = p->count; /* the run is before `high` */
-    while (low < high) {
-        uint32_t middle = low + (high - low) / 2;
-        if (runs[middle].number <= number)
-            low = middle + 1;
-        else
-            high = middle;
-    }
-    if (high == 0 || runs[high - 1].offset == MISSING)
-        return NUMBER_PASSED;
-    return runs[high - 1].offset + (int64_t)(number - runs[high - 1].number);
+    int64_t offset = runs_find(&p->runs, number);
+    return offset < 0 ? NUMBER_PASSED : offset;
 }
 
 /* Returns whether a message that is not in the table, and was first sent at the time `sent`, was never stored. */
@@ -254,6 +233,7 @@ static producer *producer_touch(known_producers *table, uint64_t id, int64_t now
         table->time += step < MAX_CLOCK_STEP ? (int64_t)step : MAX_CLOCK_STEP;
     }
     table->clock = now;
+    table->quiet_since = 0;
     while (table->count && table->oldest != p &&
            (table->time - table->oldest->used > PRODUCER_EXPIRY || (p == NULL && table->count >= PRODUCERS_MAX)))
         producer_forget(table, table->oldest);
@@ -285,23 +265,7 @@ static void producers_add(known_producers *table, uint64_t id, uint64_t number, 
     p->end = offset + 1;
     if (offset >= table->removed_end)
         producers_stored_by(table, timestamp);
-    while (p->count && p->runs[p->first + p->count - 1].number >= number)
-        p->count--;
-    const number_run *last = p->count ? &p->runs[p->first + p->count - 1] : NULL;
-    int follows = last != NULL && last->offset != MISSING && p->next == number &&
-                  last->offset + (int64_t)(number - last->number) == offset;
-    if (last != NULL && p->next < number && last->offset != MISSING && producer_push(p, p->next, MISSING) < 0) {
-        producer_forget(table, p);
-        return;
-    }
-    p->next = number + 1;
-    while (p->count > (uint32_t)follows &&
-           (p->count > 1 ? p->runs[p->first + 1].number : number) + unacked <= number) {
-        p->first++;
-        p->count--;
-    }
-    if (!follows && producer_push(p, number, offset) < 0)
-        producer_forget(table, p);
+    producer_append(table, p, (number_run){number, (uint64_t)offset, 1}, number > unacked ? number - unacked : 0);
 }
 
 /* Records that a number will never be stored, so that later numbers are accepted. */
@@ -311,31 +275,20 @@ static void producers_pass(known_producers *table, uint64_t id, uint64_t number,
     uint64_t next = p == NULL ? 0 : p->next;
     if (next > number || (next < number && unacked) || (p = producer_touch(table, id, now)) == NULL)
         return;
-    if ((p->count == 0 || p->runs[p->first + p->count - 1].offset != MISSING) &&
-        producer_push(p, p->next, MISSING) < 0)
-        return;
     p->next = number + 1;
 }
 
 /* Forgets the messages of a producer from an offset on. */
 static void producer_truncate(known_producers *table, producer *p, int64_t offset)
 {
-    uint32_t kept = p->count;
-    uint64_t next = p->next, end = p->next;
-    for (uint32_t i = p->count; i-- > 0; end = p->runs[p->first + i].number) {
-        const number_run *run = &p->runs[p->first + i];
-        if (run->offset == MISSING)
-            continue;
-        if (run->offset + (int64_t)(end - run->number) <= offset)
-            break;
-        kept = run->offset < offset ? i + 1 : i;
-        next = run->offset < offset ? run->number + (uint64_t)(offset - run->offset) : run->number;
-    }
+    table->runs_memory -= runs_memory(&p->runs);
+    uint64_t lowest = runs_cut(&p->runs, UINT64_MAX, (uint64_t)offset);
+    table->runs_memory += runs_memory(&p->runs);
     if (p->end > offset)
         p->end = offset;
-    p->count = kept;
-    p->next = next;
-    if (next == 0)
+    if (p->next > lowest)
+        p->next = lowest;
+    if (p->next == 0)
         producer_free(table, p);
 }
 
@@ -351,6 +304,25 @@ static void producers_truncate(known_producers *table, int64_t offset)
         producer_truncate(table, p, offset);
     }
     table->end = offset;
+}
+
+/* Returns for how long the oldest producer has been idle, or 0 if there is none. `now` is a monotonic time.
+ *
+ * While the partition stores nothing, its producers may be waiting for it, so that time counts only once it reaches
+ * PRODUCER_EXPIRY. */
+static int64_t producers_idle(known_producers *table, int64_t now)
+{
+    if (table->quiet_since == 0)
+        table->quiet_since = now;
+    int64_t quiet = now - table->quiet_since;
+    return table->count ? table->time - table->oldest->used + (quiet < PRODUCER_EXPIRY ? 0 : quiet) : 0;
+}
+
+/* Forgets the producers that have been idle for at least `idle`. */
+static void producers_forget_idle(known_producers *table, int64_t now, int64_t idle)
+{
+    while (table->count && producers_idle(table, now) >= idle)
+        producer_forget(table, table->oldest);
 }
 
 #endif
