@@ -49,6 +49,7 @@ from liftbridge.broker.services import BaseServerService, ServerProblem, Service
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.log import DiskBandwidthThrottle
+from liftbridge.log.deduplication import limit_producers
 from liftbridge.util.containment import contained, retrying, run_contained
 from liftbridge.util.prometheus import Kind, MetricFamilies
 
@@ -56,6 +57,8 @@ from liftbridge.util.prometheus import Kind, MetricFamilies
 LAST_ACKS_TIMEOUT = 2.0
 # How often the progress of replicas that are catching up is updated.
 CATCH_UP_POLL_INTERVAL = 2.0
+# How often the producer tables are fitted into their budget.
+PRODUCERS_INTERVAL = 5.0
 
 logger = logging.getLogger("liftbridge.streams")
 
@@ -78,6 +81,7 @@ class PartitionService(BaseServerService):
         cluster = services[ClusterService].cluster
         replication = services[ReplicationService]
         self._max_listed = config.http.metrics_max_partitions
+        self._producers_max_bytes = config.streams.producers_max_bytes
         self._sync_progress = storage.flusher.progress
         self._acks = connections.acks
         self._autopause = IdlePartitionPauser()
@@ -192,10 +196,17 @@ class PartitionService(BaseServerService):
         self.tasks.start_soon(retrying, "repair", self.transfer.pass_on_incomplete)
         self.tasks.start_soon(retrying, "manifest", self._recorder.run)
         self.tasks.start_soon(retrying, "expiry", self._expirer.run)
+        self.tasks.start_soon(retrying, "expiry", self._limit_producers)
         self.tasks.start_soon(retrying, "clocks", self._compare_clocks_early)
         self.tasks.start_soon(retrying, "monitoring", self._progress.run)
         self.tasks.start_soon(retrying, "cut_off", self._mark_cut_off)
         self.tasks.start_soon(retrying, "auto_pause", partial(self._autopause.run, self.pausing.pause_idle))
+
+    async def _limit_producers(self) -> None:
+        while True:
+            await trio.sleep_until(next_check(PRODUCERS_INTERVAL))
+            tables = [each.log.deduplication for each in self.streams if each.replica_log.is_open]
+            limit_producers(tables, self._producers_max_bytes, time.monotonic_ns())
 
     async def _wait_current(self) -> None:
         """Wait until the metadata is current, and this server's clock has been compared with the others."""
