@@ -1,11 +1,15 @@
 """Rebuilds a log's deduplication state when it opens: recent message ids and producer sequence numbers.
 
+Before retention, compaction or an erasure removes messages, the producer table up to them is saved
+(`saved_producers.py`). A log that opens begins with that table, and a follower that meets a gap gets its
+leader's. Both then learn the rest from their batches.
+
 Invariants:
 
 - The state knows every producer that has stored a message since the time `complete_since`. A damaged range
   may have held the last messages of any producer. All producers that last wrote before the end of that range
   therefore count as forgotten, and a message that they retry is refused rather than stored twice.
-- The same holds for a retry that may repeat a message which retention, compaction or an erasure has removed.
+- The same holds for a retry that may repeat a removed message which no saved table covers.
 - It knows the ids of all intact messages in the deduplication window. Those of a damaged range are added when
   the range is repaired.
 
@@ -16,6 +20,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 
 from liftbridge._log import (
@@ -25,12 +30,14 @@ from liftbridge._log import (
     DeduplicationState,
     LogError,
     LogSegment,
+    has_gaps_from,
     restore_deduplication,
 )
 from liftbridge.log.range_repair import ReplicaBatchRange, damage_of
 from liftbridge.log.recovery import DamagedLogRange
+from liftbridge.log.saved_producers import SavedProducers, epoch_below, read_producers, write_producers
 from liftbridge.log.segments import SealedSegment, rescan_active
-from liftbridge.log.state import LogState
+from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.util.quantities import INT64_MAX
 
 # Producer sequence numbers are loaded only from the messages of this period at the end of the log. A client
@@ -43,55 +50,120 @@ def load_deduplication(state: LogState) -> list[DamagedLogRange]:
 
     Blocks. Returns the damage that the index files have hidden from recovery.
     """
-    segments = state.segments
-    deduplication = state.deduplication
-    window = state.options.dedup_window_ns
-    now = time.time_ns()
-    newest = segments.active.last_timestamp
-    ids_since = min(now - window, newest) if window else INT64_MAX
-    # The period to load normally ends at the newest timestamp. If the clock was set back, that timestamp is
-    # in the future and more recent messages have lower ones, so the period ends at the current time instead.
-    deduplication.complete_since = max(min(newest, now) - _PRODUCERS_READ_NS, 0)
-    numbers_since = state.shared.clock.history.smallest_since(deduplication.complete_since)
-    damage: list[DamagedLogRange] = []
+    saved = read_producers(state)
+    loader = _Loader(state, state.deduplication, saved if saved and saved.describes(state.segments) else None)
+    loader.load_all()
+    return loader.damage
 
-    def learn(open_segment: Callable[[], LogSegment], scan: Callable[[], LogSegment]) -> bool:
+
+def save_producers(state: LogState, offset: int) -> None:
+    """Save the producer table, because messages of sealed segments below `offset` are about to be removed.
+
+    The table is read from the log, so appends can continue. Blocks. Raises OSError.
+    """
+    segments = state.segments
+    saved = read_producers(state)
+    if saved is not None and saved.end > segments.active.next_offset:
+        return  # it is the leader's, which this log is catching up with
+    if saved is not None and not saved.describes(segments):
+        saved = None
+    if saved is None or saved.end < offset:
+        table = DeduplicationState()
+        end = _Loader(state, table, saved).load_sealed(offset)
+        write_producers(state, SavedProducers(end, epoch_below(segments, end), *table.save_producers()))
+
+
+def load_with_producers(state: LogState, saved: SavedProducers) -> DeduplicationState:
+    """Store the table of this log's leader, and return it together with the producers of later messages.
+
+    Blocks. Nothing may be appended meanwhile, and the active segment has to be open.
+    """
+    with suppress(OSError):  # the table is asked for again when the log opens
+        write_producers(state, saved)
+    table = DeduplicationState()
+    _Loader(state, table, saved).load_all()
+    return table
+
+
+class _Loader:
+    """Fills an empty deduplication state from a saved table and the end of a log."""
+
+    def __init__(self, state: LogState, known: DeduplicationState, saved: SavedProducers | None) -> None:
+        self._clock = state.shared.clock
+        self._segments: SegmentSnapshot = state.segments
+        self._known = known
+        self._saved_end = 0 if saved is None else saved.end
+        self._now = time.time_ns()
+        self.damage: list[DamagedLogRange] = []
+        newest = self._segments.active.last_timestamp
+        self._ids_since = min(self._now - known.window, newest) if known.window else INT64_MAX
+        # The period to load normally ends at the newest timestamp. If the clock was set back, that timestamp
+        # is in the future and more recent messages have lower ones, so the period ends at the current time.
+        known.complete_since = max(min(newest, self._now) - _PRODUCERS_READ_NS, 0)
+        self._numbers_since = self._clock.history.smallest_since(known.complete_since)
+        if saved is not None:
+            known.load_producers(saved, self._numbers_since)
+        known.record_removed(self._segments.start, self._segments.active.created)
+
+    def load_all(self) -> None:
+        active = self._segments.active
+        self.load_sealed(active.base_offset)
+        stored_by = min(self._now, active.first_timestamp) if active.count else self._now
+        self._known.limit_removal_time(active.base_offset, stored_by)
+        if not self._learn(lambda: active, partial(rescan_active, active)):
+            self._known.complete_since = max(self._now, active.last_timestamp + 1)
+
+    def load_sealed(self, offset: int) -> int:
+        """Load the sealed segments that begin below an offset, and return where they end."""
+        segments = self._segments
+        files: list[SealedSegment | LogSegment] = [*segments.sealed, segments.active]
+        for sealed, next_segment in zip(segments.sealed, files[1:], strict=True):
+            if sealed.base_offset >= offset:
+                return sealed.base_offset
+            self._load_segment(sealed, next_segment.created)
+        return segments.active.base_offset
+
+    def _load_segment(self, sealed: SealedSegment, sealed_at: int) -> None:
+        known = self._known
+        summary = sealed.summary
+        since = self._ids_since
+        if sealed.next_offset > self._saved_end:
+            since = min(since, self._numbers_since)
+        complete = not sealed.damaged
+        if summary.last_timestamp >= since and summary.attributes & (
+            ATTRIBUTE_MESSAGE_IDS | ATTRIBUTE_NUMBERS
+        ):
+            complete = self._learn(sealed.open, partial(sealed.open, believe_index=False))
+        if self._has_unsaved_gaps(sealed):
+            known.record_removed(sealed.next_offset, sealed_at)
+        elif summary.count:
+            known.limit_removal_time(sealed.base_offset, summary.first_timestamp)
+        if not complete:
+            # The segment is damaged, so its last messages and their timestamps may be lost. Use the latest
+            # time at which they can have been stored.
+            end = max(self._segments.stored_until(sealed, self._clock), summary.last_timestamp + 1)
+            known.complete_since = max(known.complete_since, end)
+
+    def _has_unsaved_gaps(self, sealed: SealedSegment) -> bool:
+        has_gaps = sealed.summary.count < sealed.next_offset - sealed.base_offset
+        if has_gaps and sealed.base_offset < self._saved_end < sealed.next_offset:
+            with suppress(LogError, OSError):
+                return has_gaps_from(sealed.open(), self._saved_end)
+        return has_gaps
+
+    def _learn(self, open_segment: Callable[[], LogSegment], scan: Callable[[], LogSegment]) -> bool:
         """Load the intact batches of a segment, and return whether those are all."""
         try:
             try:
                 segment = open_segment()
-                restore_deduplication(segment, deduplication, ids_since, numbers_since)
+                restore_deduplication(segment, self._known, self._ids_since, self._numbers_since)
             except CorruptBatchError:
                 segment = scan()
-                damage.extend(damage_of(segment))
-                restore_deduplication(segment, deduplication, ids_since, numbers_since)
+                self.damage.extend(damage_of(segment))
+                restore_deduplication(segment, self._known, self._ids_since, self._numbers_since)
         except (LogError, OSError):
             return False
         return not segment.holes
-
-    files: list[SealedSegment | LogSegment] = [*segments.sealed, segments.active]
-    deduplication.record_removed(segments.start, segments.active.created)
-    for sealed, next_segment in zip(segments.sealed, files[1:], strict=True):
-        summary = sealed.summary
-        is_recent = summary.last_timestamp >= min(ids_since, numbers_since)
-        complete = not sealed.damaged
-        if is_recent and summary.attributes & (ATTRIBUTE_MESSAGE_IDS | ATTRIBUTE_NUMBERS):
-            complete = learn(sealed.open, partial(sealed.open, believe_index=False))
-        if summary.count < sealed.next_offset - sealed.base_offset:
-            deduplication.record_removed(sealed.next_offset, next_segment.created)
-        elif summary.count:
-            deduplication.limit_removal_time(summary.first_timestamp)
-        if not complete:
-            # The segment is damaged, so its last messages and their timestamps may be lost. Use the latest
-            # time at which they can have been stored.
-            end = max(segments.stored_until(sealed, state.shared.clock), summary.last_timestamp + 1)
-            deduplication.complete_since = max(deduplication.complete_since, end)
-    deduplication.limit_removal_time(
-        min(now, segments.active.first_timestamp) if segments.active.count else now
-    )
-    if not learn(lambda: segments.active, partial(rescan_active, segments.active)):
-        deduplication.complete_since = max(now, newest + 1)
-    return damage
 
 
 def limit_producers(tables: Iterable[DeduplicationState], max_bytes: int, now: int) -> None:

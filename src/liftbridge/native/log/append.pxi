@@ -143,7 +143,7 @@ cdef class LogAppender:
             active = state.active if state.is_usable() and state.read_only is None else self._appendable()
             self.used = True
             # If this replica was the leader before, it may have recorded ids of messages that it never appended.
-            known.truncate(active.next_offset)
+            forget_unappended(known, active.next_offset)
             if self._opener is None:
                 self._opener = self._state.codecs.plain()
             while at < received.number:

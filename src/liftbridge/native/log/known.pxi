@@ -40,8 +40,10 @@ cdef extern from "native/log/producers.h" nogil:
     ctypedef struct known_producers:
         uint32_t count
         int64_t complete_since
+        int64_t end
         int64_t removed_end
         int64_t removed_until
+        int64_t saved_end
 
     uint64_t PLACE_NUMBER(uint64_t place)
     uint64_t PLACE_UNACKED(uint64_t place)
@@ -54,11 +56,16 @@ cdef extern from "native/log/producers.h" nogil:
     void producers_truncate(known_producers* table, int64_t offset)
     void producers_complete_since(known_producers* table, int64_t since)
     bint producers_rule_out(const known_producers* table, uint64_t producer, int64_t sent)
-    void producers_stored_by(known_producers* table, int64_t timestamp)
+    void producers_removed(known_producers* table, int64_t end, int64_t until)
+    void producers_stored_by(known_producers* table, int64_t offset, int64_t timestamp)
     void producers_clear(known_producers* table)
     size_t producers_memory(const known_producers* table)
     int64_t producers_idle(known_producers* table, int64_t now)
     void producers_forget_idle(known_producers* table, int64_t now, int64_t idle)
+
+cdef extern from "native/log/saved_producers.h" nogil:
+    size_t producers_save(const known_producers* table, uint8_t* out)
+    int producers_load(known_producers* table, const uint8_t* data, size_t size, int64_t since)
 
 cdef extern from "native/log/known_messages.h" nogil:
     const char* known_learn(
@@ -151,12 +158,46 @@ cdef class DeduplicationState:
 
     def record_removed(self, int64_t end, int64_t until):
         """Record that unseen messages below the offset `end`, stored by the time `until`, were removed."""
-        (<known_producers*> self.producers).removed_end = end
-        (<known_producers*> self.producers).removed_until = until
+        producers_removed(<known_producers*> self.producers, end, until)
 
-    def limit_removal_time(self, int64_t timestamp):
-        """Record that all removed messages were stored by this time."""
-        producers_stored_by(<known_producers*> self.producers, timestamp)
+    def limit_removal_time(self, int64_t offset, int64_t timestamp):
+        """Record that the messages below an offset were stored by this time."""
+        producers_stored_by(<known_producers*> self.producers, offset, timestamp)
+
+    @property
+    def unsaved_removals_end(self) -> int:
+        """The offset after the last unseen removed message, or 0 if a saved table has covered it."""
+        cdef known_producers* table = <known_producers*> self.producers
+        return table.removed_end if table.removed_end > table.saved_end else 0
+
+    def save_producers(self) -> tuple:
+        """Return the fields of `SavedProducers` from `complete_since` on."""
+        cdef known_producers* table = <known_producers*> self.producers
+        cdef bytes saved = PyBytes_FromStringAndSize(NULL, producers_save(table, NULL))
+        producers_save(table, <uint8_t*> PyBytes_AS_STRING(saved))
+        return table.complete_since, table.removed_end, table.removed_until, saved
+
+    def load_producers(self, saved, int64_t since):
+        """Fill the empty table with those `SavedProducers` that have a message from the time `since` on."""
+        cdef known_producers* table = <known_producers*> self.producers
+        cdef int64_t complete_since = max(table.complete_since, saved.complete_since)
+        cdef bytes data = saved.table
+        cdef const uint8_t* start = data
+        cdef size_t size = len(data)
+        cdef int status
+        with nogil:
+            status = producers_load(table, start, size, since)
+        if status < 0:
+            producers_clear(table)
+            return
+        table.complete_since = complete_since
+        table.end = table.saved_end = saved.end
+        table.removed_end = saved.removed_end
+        table.removed_until = saved.removed_until
+
+    def take_producers(self, DeduplicationState other not None):
+        """Exchange the producer table for that of `other`."""
+        self.producers, other.producers = other.producers, self.producers
 
     def next_number(self, uint64_t producer) -> int:
         """Return the number after the last one of a producer, or 0 if it is not known."""
@@ -251,12 +292,20 @@ cdef class DeduplicationState:
         producers_pass(<known_producers*> self.producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), now)
 
 
+cdef int forget_unappended(DeduplicationState known, int64_t next_offset) except -1:
+    """Like `truncate`, but keep a saved table that the log has yet to catch up with."""
+    cdef known_producers* table = <known_producers*> known.producers
+    ids_truncate(<known_ids*> known.ids, next_offset)
+    producers_truncate(table, max(next_offset, table.saved_end))
+    return 0
+
+
 cdef int record_removals(DeduplicationState known, const batch_info* info) except -1:
     """Record whether the newest batch of a log lacks records."""
     if info.count < batch_next(info) - info.base_offset:
         known.record_removed(batch_next(info), time.time_ns())
     elif info.count:
-        producers_stored_by(<known_producers*> known.producers, info.base_timestamp)
+        producers_stored_by(<known_producers*> known.producers, info.base_offset, info.base_timestamp)
     return 0
 
 
@@ -270,7 +319,7 @@ cdef int load_deduplication(
     cdef const char* reason
     cdef known_ids* ids = <known_ids*> known.ids if info.attributes & kinds & BATCH_IDS else NULL
     cdef known_producers* producers = NULL
-    if info.attributes & kinds & BATCH_NUMBERS:
+    if info.attributes & kinds & BATCH_NUMBERS and batch_next(info) > (<known_producers*> known.producers).saved_end:
         producers = <known_producers*> known.producers
     with nogil:
         reason = known_learn(ids, producers, records, info)

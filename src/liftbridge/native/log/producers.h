@@ -15,6 +15,8 @@
  *   the table is new, unless it first sent its message before `complete_since`.
  * - Messages that were removed before the table could learn them lie below `removed_end`, and were stored by
  *   `removed_until`. They may be the last ones of any producer that has stored nothing since.
+ * - What the table knows of the offsets below `saved_end` comes from a saved table, so neither the batches nor the gaps
+ *   there change it.
  * - Idle producers expire by the table's own time, which advances by at most MAX_CLOCK_STEP per message. So a jump of
  *   the clock, or a new leader with a fast clock, does not expire a producer that still waits for its ack.
  */
@@ -55,6 +57,7 @@ typedef struct {
     int64_t end;            /* the offset after the last message */
     int64_t clock, time;    /* at the last message: its timestamp, and the table's own time */
     int64_t removed_end, removed_until;
+    int64_t saved_end;
     size_t runs_memory;
     int64_t quiet_since; /* a monotonic time after the last message, or 0 if `producers_idle` has not run since */
 } known_producers;
@@ -217,10 +220,19 @@ static int producers_rule_out(const known_producers *table, uint64_t id, int64_t
     return sent > table->removed_until || (p == NULL ? 0 : p->end) >= table->removed_end;
 }
 
-/* Notes that everything before the newest message was stored by its timestamp. */
-static inline void producers_stored_by(known_producers *table, int64_t timestamp)
+/* Notes that unseen messages below the offset `end`, which were stored by the time `until`, are removed. */
+static inline void producers_removed(known_producers *table, int64_t end, int64_t until)
 {
-    if (table->removed_until > timestamp)
+    if (end > table->saved_end) {
+        table->removed_end = end;
+        table->removed_until = until;
+    }
+}
+
+/* Notes that the messages below `offset` were stored by the time `timestamp`. */
+static inline void producers_stored_by(known_producers *table, int64_t offset, int64_t timestamp)
+{
+    if (offset >= table->removed_end && table->removed_until > timestamp)
         table->removed_until = timestamp;
 }
 
@@ -263,8 +275,7 @@ static void producers_add(known_producers *table, uint64_t id, uint64_t number, 
         return;
     }
     p->end = offset + 1;
-    if (offset >= table->removed_end)
-        producers_stored_by(table, timestamp);
+    producers_stored_by(table, offset, timestamp);
     producer_append(table, p, (number_run){number, (uint64_t)offset, 1}, number > unacked ? number - unacked : 0);
 }
 
@@ -297,6 +308,8 @@ static void producers_truncate(known_producers *table, int64_t offset)
 {
     if (table->removed_end > offset)
         table->removed_end = offset;
+    if (table->saved_end > offset)
+        table->saved_end = offset;
     if (table->end <= offset)
         return;
     for (producer *p = table->newest, *older; p != NULL; p = older) {

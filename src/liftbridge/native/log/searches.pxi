@@ -185,3 +185,32 @@ def restore_deduplication(
                 position += info.length
     finally:
         free(w.data)
+
+
+def has_gaps_from(LogSegment segment not None, int64_t offset) -> bool:
+    """Return whether a segment lacks records from an offset on, at which no batch may be cut.
+
+    Raises CorruptBatchError, OSError.
+    """
+    cdef window w
+    cdef batch_info info
+    cdef const uint8_t* batch
+    cdef uint64_t position
+    cdef int64_t count = 0
+    cdef _SegmentReadContext bodies = _SegmentReadContext(segment.codec)
+    if segment.index.count == 0:
+        return offset < segment.next_offset
+    segment._open_window(&w, segment.end, WINDOW_AHEAD, False, bodies)
+    try:
+        position = segment._begin_at(&w, segment.index.entry_at(offset))
+        while position < segment.end:
+            with nogil:
+                batch = window_batch(&w, position, &info)
+            if batch == NULL or not window_follows(&w, position, &info):
+                _raise_for(&w, segment.path)
+            if info.base_offset >= offset:
+                count += info.count
+            position += info.length
+        return count < segment.next_offset - offset
+    finally:
+        free(w.data)
