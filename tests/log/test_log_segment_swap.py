@@ -225,7 +225,7 @@ def test_full_disk_leaves_the_log_unchanged(tmp_path, monkeypatch):
         with pytest.raises(OSError, match="space"):
             compact(log)
     assert log.failed is None
-    assert (stored(tmp_path), names(tmp_path)) == (before, there)
+    assert (stored(tmp_path), names(tmp_path)) == (before, there | {"producers"})
     keyed(log, (b"a", b"still usable"))
     compact(log)
     assert len(stored(tmp_path)) < len(before)
@@ -265,7 +265,7 @@ def test_compacted_segment_with_read_errors_is_not_used(tmp_path, monkeypatch):
         patch.setattr("liftbridge.log.compaction.scan_batches", damage_and_scan)
         with pytest.raises(OSError, match="does not read back"):
             compact(log)
-    assert (stored(tmp_path), names(tmp_path)) == (before, there)
+    assert (stored(tmp_path), names(tmp_path)) == (before, there | {"producers"})
     log.close()
 
 

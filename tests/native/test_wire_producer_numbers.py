@@ -361,6 +361,8 @@ def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, see
 @pytest.mark.parametrize("removal", ["erasure", "purge"])
 @pytest.mark.parametrize("replica", ["restarted", "caught up", "caught up and restarted"])
 def test_retry_of_a_removed_message_is_not_stored_again(tmp_path, removal, replica):
+    """Without a saved table, as after a release before 0.8.0 has removed it."""
+
     def leading(log, name):
         receiver = Receiver(tmp_path / name, deduplication=log.deduplication, next_offset=log.next_offset)
         receiver.log = log
@@ -376,6 +378,7 @@ def test_retry_of_a_removed_message_is_not_stored_again(tmp_path, removal, repli
         log.maintenance.erase([1, 2], DiskBandwidthThrottle(0))
     else:
         log.maintenance.drop_before(3)
+    (log.directory / "producers").unlink()
     assert publish(receiver, 3, 0, now=time.time_ns()) == 3
     if "caught up" in replica:
         source, log = log, Log.open(tmp_path / "second", **of_log)

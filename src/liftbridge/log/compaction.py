@@ -50,6 +50,7 @@ from liftbridge._log import (
     scan_batches,
 )
 from liftbridge.log.compaction_state import CompactedSegment, CompactionState, read_state, write_state
+from liftbridge.log.deduplication import save_producers
 from liftbridge.log.errors import LogClosedError
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.options import LogOptions
@@ -161,7 +162,9 @@ class CompactionRun:
         measured = self._measure(keys, limit, removal, now_ns)
         removed = merged = 0
         self.log.compacted_end = max(self.log.compacted_end, limit)
-        for group in self._groups(measured):
+        if groups := self._groups(measured):
+            save_producers(self.log, groups[-1][-1].sealed.next_offset)
+        for group in groups:
             self._rewrite(group, keys, now_ns)
             removed += sum(each.removed for each in group)
             merged += len(group) - 1
@@ -189,6 +192,7 @@ class CompactionRun:
         """
         keys = CompactionKeyMap(self.options.compact_memory_bytes, 0, os.urandom(16))
         keys.erase(offsets)
+        save_producers(self.log, sealed.next_offset)
         at = self.sealed.index(sealed)
         before = PreviousBatchInfo.of(self.sealed[at - 1].summary) if at else PreviousBatchInfo()
         self._rewrite([_SegmentCompactionEstimate(sealed, before, sealed.size, len(offsets))], keys, now_ns)

@@ -67,7 +67,7 @@ _INDEX_NAME = re.compile(r"[0-9]{20}\.index")
 _DERIVED_NAME = re.compile(r"[0-9]{20}\.(?:summary|keys)")
 _SWAP = ".swap"
 _TEMPORARY_SUFFIXES = (".tmp", ".cleaned")
-_NOTES = (*OLD_NOTES, "compaction", "erased", "erased-keys", "sync-failed")  # the other known files
+_NOTES = (*OLD_NOTES, "compaction", "erased", "erased-keys", "producers", "sync-failed")  # known files
 _ADVICE_MISSING = (
     "start the server, which copies the messages from any replica that has them, or restore the files. "
     "Otherwise give them up with `liftbridge log repair`"

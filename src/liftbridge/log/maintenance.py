@@ -18,7 +18,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -27,12 +27,14 @@ from liftbridge._log import (
     CLOCK_TOLERANCE_NS,
     SEGMENT_HEADER_BYTES,
     CorruptBatchError,
+    DeduplicationState,
     LogSegment,
     truncation_boundary,
 )
 from liftbridge.core.offset_ranges import joined, without
 from liftbridge.log.compaction import NO_REMOVAL, CompactionResult, CompactionRun, DeletionRemoval
 from liftbridge.log.compaction_state import read_state, truncate_state, write_state
+from liftbridge.log.deduplication import load_with_producers, save_producers
 from liftbridge.log.erasure import ErasureResult, erase_keys, erase_records, forget_erased_keys, unerased_keys
 from liftbridge.log.errors import CleaningStoppedError
 from liftbridge.log.files import is_disk_full, remove_segment
@@ -42,6 +44,7 @@ from liftbridge.log.range_repair import ReplicaBatchRange, SegmentRepairOperatio
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.retention import RetentionPlanner
+from liftbridge.log.saved_producers import decode_producers, encode_producers, read_producers
 from liftbridge.log.segment_shift import begin_shift, can_shift, finish_shift
 from liftbridge.log.segment_swap import swap_steps
 from liftbridge.log.segments import PreviousBatchInfo, SealedSegment, open_segment, scan_to, write_segment
@@ -224,6 +227,9 @@ class LogMaintenance:
         If the first remaining segment is oversized, it is shortened.
         """
         state = self._state
+        if ends := [each.next_offset for each in state.segments.sealed if self._is_cut_by(each, offset)]:
+            with suppress(OSError):  # a full disk must not keep retention from freeing it
+                save_producers(state, ends[-1])
         with state.lock:
             state.check_usable()
             sealed = state.segments.sealed
@@ -453,6 +459,27 @@ class LogMaintenance:
             state.deduplication.record_removed(offset, fresh.created)
             writer.replace_segments((), fresh)
             state.replacements += 1
+
+    # ---- producers of removed messages ----
+
+    def export_producers(self) -> bytes:
+        """Return the saved producer table for a follower, or b"" if there is none. Blocks."""
+        saved = read_producers(self._state)
+        is_usable = saved is not None and saved.describes(self._state.segments)
+        return encode_producers(self._state, saved) if saved and is_usable else b""
+
+    def import_producers(self, content: bytes, removed_end: int) -> DeduplicationState | None:
+        """Return the argument for `take_producers`, if the leader's table covers the offsets below
+        `removed_end`. Nothing may be appended meanwhile. Blocks. Raises OSError, LogError."""
+        state = self._state
+        saved = decode_producers(state, content)
+        if saved is None or saved.end < removed_end:
+            return None
+        with self._preempting_compaction():
+            with state.lock:
+                state.check_usable()
+                self._writer.open_active()
+            return load_with_producers(state, saved)
 
     # ---- compaction ----
 

@@ -26,7 +26,7 @@ LOG_FILES = {
     "segment-and-manifest": ("{last}.log", "{last}.index"),
     "indexes": ("*.index",),
     "directory": ("*",),
-    "notes": ("start", "start.copy", "compaction", "erased", "incomplete"),
+    "notes": ("start", "start.copy", "compaction", "erased", "incomplete", "producers"),
     "derived": ("*.keys", "*.summary"),
 }
 # Patterns below the data directory.
