@@ -236,6 +236,7 @@ class BatchReceiver:
     link: FollowerLinkEnd | None
     _linked: Any  # a LinkedPartition while there is a link
     _stopped: bool
+    _asked_removals_end: int
     def __init__(
         self, server: object, partition: object, listener: object, machine: FollowerSteadyState
     ) -> None: ...

@@ -76,6 +76,7 @@ async def replicating() -> AsyncIterator[tuple[PartitionReplicator, Following]]:
             leader.peers,
             PartitionLeaderLease(2.0),
             lambda: 1,
+            ask_producers=None,  # it follows nobody
             max_lag=10.0,
         )
         await made.nursery.start(replicator.run)

@@ -3,13 +3,17 @@
 Invariants:
 - The protocol core (`core/replication/follower.py`) approves every change to the log, and is notified when
   the change is done.
-- The fetcher has no fetch session while a thread truncates the log, so nothing is appended meanwhile.
+- The fetcher has no fetch session while a thread truncates the log or reads its producers, so nothing is
+  appended meanwhile.
+- After a gap, it reports no position until it has asked for the producers of the removed messages. A replica
+  therefore knows them before it can lead.
 - A stopped fetcher starts no further work on the log. The partition's next role must wait for `idle`.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Protocol
@@ -24,7 +28,7 @@ from liftbridge.broker.replication.replica import (
     isolated,
     key_of,
 )
-from liftbridge.core.metadata.model import PartitionRecord
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.replication.follower import (
     Action,
     FailReplicaAction,
@@ -41,6 +45,8 @@ from liftbridge.native._replication import BatchReceiver, LinkedPartition
 RETRY_DELAY = 0.5
 # How often a follower that has more committed messages than its leader checks whether that was repaired.
 CONFLICT_RETRY_DELAY = 2.0
+# For how long a leader that has sent no producers is not asked again, even about further gaps.
+PRODUCERS_RETRY_DELAY = 10.0
 
 logger = logging.getLogger("liftbridge.replication")
 
@@ -50,6 +56,7 @@ class FetcherOwnerInterface(Protocol):
 
     broker: str
     other_appends: int
+    ask_producers: Callable[[str, PartitionKey], Awaitable[bytes | None]]
 
     @property
     def broker_epoch(self) -> int: ...
@@ -64,7 +71,16 @@ class ReplicaFetcher(BatchReceiver):
     reports the progress.
     """
 
-    __slots__ = ("_answered_at", "_broker_epoch", "_idle", "_rejected", "asked", "key", "leader")
+    __slots__ = (
+        "_answered_at",
+        "_broker_epoch",
+        "_idle",
+        "_producers_due",
+        "_rejected",
+        "asked",
+        "key",
+        "leader",
+    )
 
     machine: FollowerStateMachine
     partition: ReplicatedLog
@@ -85,7 +101,10 @@ class ReplicaFetcher(BatchReceiver):
         self.key = key_of(partition)
         self.asked = trio.current_time()  # when the last session was started
         self._answered_at = self.asked  # when `stalled_for` last found the leader responsive
-        self._idle: trio.Event | None = None  # set when the running truncation ends; otherwise None
+        self._idle: trio.Event | None = None  # set when the running work on the log ends; otherwise None
+        self._producers_due = -math.inf  # when the leader may be asked for its producers again
+        # An earlier leader's producers may reach beyond this log, where the new one has other messages.
+        partition.log.deduplication.truncate(partition.log.next_offset)
         self._rejected = False  # whether a rejection of the leader's data has been logged
 
     def follows(self, metadata: PartitionRecord) -> bool:
@@ -114,6 +133,8 @@ class ReplicaFetcher(BatchReceiver):
 
     def begin(self) -> None:
         """Start a session with the leader, if possible."""
+        if self.link is not None and self._idle is None:
+            self._copy_producers()
         if self.link is not None and self._idle is None:
             self.asked = trio.current_time()
             self.link.send(self._linked, self.machine.begin())
@@ -197,6 +218,7 @@ class ReplicaFetcher(BatchReceiver):
                 if kept := await trio.to_thread.run_sync(log.maintenance.set_aside, action.offset):
                     logger.info(KEPT_ASIDE, self.partition, "the truncated messages", kept)
                 await trio.to_thread.run_sync(cut, action.offset)
+            self._asked_removals_end = 0
             self.partition.truncated()
             role.truncated()
         except (OSError, LogError) as error:
@@ -206,13 +228,45 @@ class ReplicaFetcher(BatchReceiver):
             self._idle = None
         self.begin()
 
+    def _copy_producers(self) -> None:
+        """Interrupt the session to ask for the producers of removed messages, if there are new ones."""
+        removed_end = self.partition.log.deduplication.unsaved_removals_end
+        if removed_end <= self._asked_removals_end:
+            return
+        if self.partition.stream.mirror is not None:
+            self._asked_removals_end = removed_end  # its gaps are its source's, and may come all the time
+        elif trio.current_time() >= self._producers_due:
+            self.machine.end_session()
+            self._spawn(partial(self._import_producers, removed_end))
+            self._idle = trio.Event()
+
+    async def _import_producers(self, removed_end: int) -> None:
+        assert self._idle is not None
+        log = self.partition.log
+        try:
+            content = await self._server.ask_producers(self.leader, self.key)
+            table = None
+            if content is not None:
+                self._asked_removals_end = removed_end
+                table = await trio.to_thread.run_sync(log.maintenance.import_producers, content, removed_end)
+            if table is None:
+                self._producers_due = trio.current_time() + PRODUCERS_RETRY_DELAY
+            elif not self._stopped:
+                log.deduplication.take_producers(table)
+        except (OSError, LogError) as error:
+            self.partition.fail(f"the log could not be read: {error}")
+        finally:
+            self._idle.set()
+            self._idle = None
+        self.begin()
+
     @property
     def is_idle(self) -> bool:
-        """Whether no truncation is running."""
+        """Whether no thread works on the log."""
         return self._idle is None
 
     async def idle(self) -> None:
-        """Wait for the end of a truncation."""
+        """Wait until no thread works on the log."""
         while self._idle is not None:
             await self._idle.wait()
 

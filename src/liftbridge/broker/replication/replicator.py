@@ -74,6 +74,7 @@ class PartitionReplicator:
         peers: PeerLinkManager,
         lease: PartitionLeaderLease,
         broker_epoch: Callable[[], int],
+        ask_producers: Callable[[str, PartitionKey], Awaitable[bytes | None]],
         *,
         max_lag: float,
         max_idle: float = math.inf,
@@ -83,6 +84,7 @@ class PartitionReplicator:
 
         Arguments:
             broker_epoch: returns the broker epoch of this process, or 0 while it is not registered.
+            ask_producers: returns a server's saved producer table of a partition.
             max_lag: for how long an in-sync replica may lag, in seconds.
             max_idle: for how long a follower without new data may be silent, in seconds.
             fill_rate: bytes per second for all replicas that are not in sync. 0 for no limit.
@@ -91,6 +93,7 @@ class PartitionReplicator:
         self.broker = controller.broker
         self._peers = peers
         self._broker_epoch = broker_epoch
+        self.ask_producers = ask_producers
         self._idle_report_interval = min(
             max_lag * IDLE_REPORT_FRACTION, max(max_idle, MIN_IDLE_REPORT_INTERVAL)
         )

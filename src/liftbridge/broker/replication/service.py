@@ -13,6 +13,7 @@ from functools import partial
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
+from liftbridge.broker.replication.producer_transfer import SAVED_PRODUCERS, answer_producers, ask_producers
 from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator, Spend
 from liftbridge.broker.replication.range_transfer import READ_RANGE, LogRepairRequestHandler
 from liftbridge.broker.replication.repairer import FINDERS, DamagedLogRepairer
@@ -42,6 +43,7 @@ class ReplicationService(BaseServerService):
             cluster.peers,
             cluster.lease,
             cluster.broker_epoch,
+            partial(ask_producers, cluster.requests),
             max_lag=config.replica_max_lag_time / 1e9,
             max_idle=config.replica_max_idle_wait / 1e9,
             fill_rate=config.replica_fill_max_rate,
@@ -99,6 +101,7 @@ class ReplicationService(BaseServerService):
         requests = self._cluster_service.cluster.requests
         damaged = partial(self.repairer.report, finder="replica")
         requests.serve(READ_RANGE, LogRepairRequestHandler(find, damaged).answer)
+        requests.serve(SAVED_PRODUCERS, partial(answer_producers, find))
         return ReplicaRangeComparator(requests, find, spend, damaged)
 
     def add_metrics(self, found: MetricFamilies) -> None:

@@ -209,6 +209,10 @@ class FollowerStateMachine(FollowerSteadyState):
         self._answered = False
         return self._report()
 
+    def end_session(self) -> None:
+        """Ignore the leader and report nothing, until `begin` is called."""
+        self._session = None
+
     # -- messages from the leader
 
     def _handle_deposed_leader(self) -> Action:

@@ -5,13 +5,14 @@
 
 
 cdef class BatchReceiver:
-    """The base of `ReplicaFetcher`, which defines `_act`, `_reject` and `_report_failed_append`."""
+    """The base of `ReplicaFetcher`, which defines `_act`, `_reject`, `_copy_producers` and `_report_failed_append`."""
 
-    cdef readonly object partition, _log, _listener, _server
+    cdef readonly object partition, _log, _deduplication, _listener, _server
     cdef readonly FollowerSteadyState machine
     cdef public FollowerLinkEnd link
     cdef public LinkedPartition _linked
     cdef public bint _stopped
+    cdef public int64_t _asked_removals_end
 
     def __init__(self, server, partition, listener, FollowerSteadyState machine not None):
         self._server = server
@@ -19,6 +20,7 @@ cdef class BatchReceiver:
         self._listener = listener
         self.machine = machine
         self._log = partition.log
+        self._deduplication = self._log.deduplication
 
     def receive(self, message, bytes payload not None) -> None:
         """Handle a message of the leader. An unexpected exception takes only this partition offline."""
@@ -57,6 +59,8 @@ cdef class BatchReceiver:
                 self._listener.appended(received, count)
         self._server.other_appends += 1
         self.machine.on_appended()
+        if self._deduplication.unsaved_removals_end > self._asked_removals_end:
+            (<object> self)._copy_producers()
         if not self.partition.acks_need_sync:
             self.report_progress()
         self.partition.request_sync(self._log)

@@ -8,7 +8,7 @@ import itertools
 import uuid
 from types import SimpleNamespace
 
-from liftbridge._log import gap_batches
+from liftbridge._log import DeduplicationState, gap_batches
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.follower import FollowerStateMachine
 from liftbridge.native._replication import (
@@ -47,6 +47,7 @@ class Log:
         self.start_offset = self.next_offset = self.synced_offset = self.last_epoch = 0
         self.epochs = self.holes = ()
         self.writer = self
+        self.deduplication = DeduplicationState()
 
     def append_batches(self, received, count):
         for first, next_offset, epoch, _ in list(received)[-count:]:
