@@ -23,8 +23,6 @@ KEEPALIVE = (
     ("grpc.http2.ping_timeout_ms", 1000 * KEEPALIVE_SECONDS),
     ("grpc.http2.max_pings_without_data", 0),
 )
-# As the manual advises. grpcio 1.86 can block forever when it retries a call that has met a GOAWAY.
-NO_RETRIES = ("grpc.enable_retries", 0)
 
 
 class _Call:
@@ -52,7 +50,7 @@ class _Call:
 @asynccontextmanager
 async def open_balanced_call(network: Network, chance: random.Random) -> AsyncIterator[BatchCall]:
     server = chance.choice(network.all)
-    with network.channel(server, *KEEPALIVE, NO_RETRIES) as channel:
+    with network.channel(server, *KEEPALIVE) as channel:
         call = _Call(Api(channel), server.server_id)
         try:
             yield call
