@@ -131,10 +131,16 @@ class FailoverService(BaseServerService):
             cluster.sessions.transition(SessionEvent.DECLINE_LEADERSHIPS)
         elif self._fit_polls > GRACE_POLLS:
             cluster.sessions.transition(SessionEvent.ACCEPT_LEADERSHIPS)
-        if impairment > Impairment.NO_NATS and self._controller.consensus.core.is_leader:
-            await self._pass_on_controller(await self._fit_others())
         cluster.registration.set_impairment(impairment)
-        cluster.lease.set_suspended(is_suspended=cluster.registration.is_stepping_aside())
+        is_stepping_aside = cluster.registration.is_stepping_aside()
+        cluster.lease.set_suspended(is_suspended=is_stepping_aside)
+        # The registration comes first. On a slow disk, it would wait until the new term is stored.
+        if (
+            impairment > Impairment.NO_NATS
+            and not is_stepping_aside
+            and self._controller.consensus.core.is_leader
+        ):
+            await self._pass_on_controller(await self._fit_others())
         if impairment and not self._controller.state.in_effect(IMPAIRMENTS_LEVEL):
             await self._withdraw_as_leader()
 

@@ -40,11 +40,15 @@ from liftbridge.core.replication.follower import (
 )
 from liftbridge.core.replication.messages import FetchAcceptedResponse, ToFollower
 from liftbridge.log import LogError
+from liftbridge.log.files import is_disk_full
 from liftbridge.native._replication import BatchReceiver, LinkedPartition
 
 RETRY_DELAY = 0.5
 # How often a follower that has more committed messages than its leader checks whether that was repaired.
 CONFLICT_RETRY_DELAY = 2.0
+# The delay after a full disk, while no commit waits for this replica. Each attempt costs batches, but
+# tells the follower what retention has removed.
+DISK_FULL_RETRY_DELAY = 5.0
 # For how long a leader that has sent no producers is not asked again, even about further gaps.
 PRODUCERS_RETRY_DELAY = 10.0
 
@@ -100,7 +104,7 @@ class ReplicaFetcher(BatchReceiver):
         self.leader = leader
         self.key = key_of(partition)
         self.asked = trio.current_time()  # when the last session was started
-        self._answered_at = self.asked  # when `stalled_for` last found the leader responsive
+        self._answered_at = self.asked  # when the leader was last found responsive
         self._idle: trio.Event | None = None  # set when the running work on the log ends; otherwise None
         self._producers_due = -math.inf  # when the leader may be asked for its producers again
         # An earlier leader's producers may reach beyond this log, where the new one has other messages.
@@ -124,12 +128,16 @@ class ReplicaFetcher(BatchReceiver):
 
     def connected(self, link: LinkToLeader | None) -> None:
         """Restart the fetch session on a new link to the leader. `link` is None if the link was lost."""
+        self._use_link(link)
+        self.begin()
+
+    def _use_link(self, link: LinkToLeader | None) -> None:
+        """Make the leader forget the session on the present link, and use `link` for the next one."""
         if self.link is not None:
             self.link.forget(self._linked)
         self.link = None if self._stopped else link
         # `_linked` forms a reference cycle with this fetcher. Clear it, so that the log is freed promptly.
         self._linked = None if self.link is None else LinkedPartition(self.key, self)
-        self.begin()
 
     def begin(self) -> None:
         """Start a session with the leader, if possible."""
@@ -179,10 +187,18 @@ class ReplicaFetcher(BatchReceiver):
         self._spawn(self._begin_later)
 
     def _report_failed_append(self, error: Exception) -> None:
+        reason = f"the batches cannot be stored: {error}"
+        is_full = isinstance(error, OSError) and is_disk_full(error)
         if self.partition.log.failed is not None:
             self.partition.fail(f"the log failed: {error}")
+        elif is_full and self._server.broker not in self.partition.metadata.isr:
+            self._log_rejection(reason)
+            self._answered_at = trio.current_time()
+            self.machine.end_session()
+            self._use_link(self.link)  # the leader would go on sending the whole backlog
+            self._spawn(partial(self._begin_later, DISK_FULL_RETRY_DELAY))
         else:
-            self._reject(f"the batches cannot be stored: {error}")
+            self._reject(reason)
 
     def _spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a task. An error in it affects this partition only."""

@@ -57,6 +57,8 @@ ISR_CHECK_INTERVAL = 0.5
 REPAIR_RETRY_DELAY = 5.0
 # How often a link without credit checks its partitions that are held back.
 CREDIT_POLL_INTERVAL = 0.1
+# An impaired follower stays out of sync, where each send costs Python code. It gets fewer and larger ones.
+IMPAIRED_SEND_INTERVAL = 0.01
 
 logger = logging.getLogger("liftbridge.replication")
 
@@ -80,6 +82,7 @@ class FollowerLink(BatchSender):
         self.window = CatchUpWindow()
         self.early_fetches: dict[PartitionKey, tuple[LinkedPartition, FetchPosition]] = {}
         self._woken = AutoResetEvent()
+        self._rests_until = -math.inf
 
     def on_first_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None:
         """Handle a fetch position for which this link has no session in that leader epoch."""
@@ -107,7 +110,11 @@ class FollowerLink(BatchSender):
 
     def _catch_up_delay(self) -> float:
         """Return the seconds until a partition that is held back may send, or infinity if there is none."""
-        return self._led.throttle.delay(self._led.now(), self.window.size) if self.held_back else math.inf
+        return self._turn_delay() if self.held_back else math.inf
+
+    def _turn_delay(self) -> float:
+        now = self._led.now()
+        return max(self._led.throttle.delay(now, self.window.size), self._rests_until - now)
 
     async def run(self) -> None:
         """Send what cannot be sent in a read cycle, until cancelled."""
@@ -142,7 +149,7 @@ class FollowerLink(BatchSender):
             turns.remove(partition)
             return
         is_catching_up = self.link.broker not in followers.machine.isr.committed
-        if is_catching_up and self._led.throttle.delay(self._led.now(), self.window.size) > 0:
+        if is_catching_up and self._turn_delay() > 0:
             turns.remove(partition)
             self.held_back[partition] = None
             return
@@ -154,6 +161,8 @@ class FollowerLink(BatchSender):
         if is_catching_up:
             if more:
                 self.held_back[partition] = None
+            elif sent and self.link.broker in self._led.unneeded(followers.partition):
+                self._rests_until = self._led.now() + IMPAIRED_SEND_INTERVAL
             self._led.count_catch_up(sent)
 
 
@@ -289,14 +298,14 @@ class LedPartitionRegistry(SendCycle):
             async for followers in in_slices(candidates):
                 with isolated(followers.partition):
                     followers.record_live_links()
-                    change = followers.machine.propose(now, self._unneeded(followers.partition))
+                    change = followers.machine.propose(now, self.unneeded(followers.partition))
                     if change is not None:
                         proposals.append((followers, change))
             async with trio.open_nursery() as nursery:
                 for first in range(0, len(proposals), MAX_ISR_CHANGES):
                     nursery.start_soon(self._alter, proposals[first : first + MAX_ISR_CHANGES])
 
-    def _unneeded(self, partition: ReplicatedLog) -> list[str]:
+    def unneeded(self, partition: ReplicatedLog) -> list[str]:
         """Return the impaired brokers that stay out of a partition's ISR."""
         metadata = partition.metadata
         brokers = self._controller.state.registry
