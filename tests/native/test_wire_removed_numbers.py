@@ -130,6 +130,15 @@ def test_table_of_a_truncated_history_is_not_used(replicas):
     assert replica.publish(1, 0, age=RESENT) == IN_DOUBT
 
 
+def test_table_of_a_truncated_history_is_not_used_when_the_log_begins_after_it(replicas):
+    for replica, start in zip(replicas, (2, 10), strict=True):
+        remove_two(replica)
+        replica.log.maintenance.truncate(0)
+        replica.log.maintenance.begin_at(start)
+        replica.restart()
+        assert replica.publish(1, 0, age=RESENT) == IN_DOUBT
+
+
 def test_follower_that_leads_before_it_has_caught_up_stores_what_it_lacks(replicas):
     leader, follower = replicas
     assert [leader.publish(producer, 0, b"%d" % producer) for producer in range(1, 13)] == list(range(12))

@@ -27,6 +27,7 @@ from liftbridge.log.header import SegmentHeader
 from liftbridge.log.manifest import UNKNOWN_START, Manifest
 from liftbridge.log.range_repair import undamaged_parts
 from liftbridge.log.recovery import DamagedLogRange, recover
+from liftbridge.log.segment_shift import finish_shifts
 from liftbridge.log.segments import CodecFactory, SealedSegment, key_slots, pieces
 from liftbridge.log.set_aside import DAMAGED_SUFFIX
 from liftbridge.util.durable_files import sync_directory
@@ -62,6 +63,7 @@ def repair(
     promised = manifest.promise_of((stream_id, partition))
     if promised.start == UNKNOWN_START:
         # Retention may have removed what precedes the first file, and nobody has accepted that as a loss.
+        finish_shifts(directory, [each.name for each in directory.glob("*")])
         bases = (int(each.stem) for each in directory.glob(f"*{SEGMENT_SUFFIX}") if each.stem.isdecimal())
         promised = promised._replace(start=min(bases, default=UNKNOWN_START))
     found = recover(

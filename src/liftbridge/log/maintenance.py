@@ -45,7 +45,7 @@ from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.retention import RetentionPlanner
 from liftbridge.log.saved_producers import decode_producers, encode_producers, read_producers
-from liftbridge.log.segment_shift import begin_shift, can_shift, finish_shift
+from liftbridge.log.segment_shift import begin_shift, can_shift, finish_shift, try_overwriting
 from liftbridge.log.segment_swap import swap_steps
 from liftbridge.log.segments import PreviousBatchInfo, SealedSegment, open_segment, scan_to, write_segment
 from liftbridge.log.set_aside import damaged_files, delete_due, deletion_time, set_aside
@@ -264,6 +264,7 @@ class LogMaintenance:
         except OSError as error:
             if not (is_disk_full(error) and state.shared.may_shift() and can_shift(old, position)):
                 raise
+            try_overwriting(old)
             new = self._shift(sealed, old, position, start)
         else:
             self._install_copy(cleaned, new)
@@ -278,7 +279,7 @@ class LogMaintenance:
         with self._reader.opening:
             state.check_usable()
             path = begin_shift(old, position, start)
-            sealed.is_shifted = True
+            state.shifted_start = start
             state.shared.open_segments.forget(sealed)
             try:
                 new, _ = open_segment(finish_shift(path), os.O_RDONLY, state.codecs, PreviousBatchInfo())

@@ -149,17 +149,17 @@ class LogReader(ActiveSegmentReader):
         self, segments: SegmentSnapshot, offset: int, nowait: bool, read: Callable[[], _Result]
     ) -> _Result | None:
         """Return `read()`, or None if a shift of the segment with `offset` has outdated `segments`."""
-        sealed = segments.holder(offset)
+        segment = segments.holder(offset) or segments.active
         try:
             result = read()
         except CorruptBatchError:
-            if sealed is None or not sealed.is_shifted:
+            if segment.base_offset >= self._state.shifted_start:
                 raise
         else:
-            if sealed is None or not sealed.is_shifted:
+            if segment.base_offset >= self._state.shifted_start:
                 return result
         if nowait:
-            raise BlockingIOError(f"{sealed.path} is being shortened")
+            raise BlockingIOError(f"{segment.path} is being shortened")
         with self.opening:
             self._state.check_usable()
         return None
@@ -495,18 +495,9 @@ class LogReader(ActiveSegmentReader):
             if not segments.start <= offset < segments.active.next_offset:
                 return None
             if (segment := self._open_segment_at(segments, offset, nowait=False)) is not None:
-                break
-        position, _ = truncation_boundary(segment, offset)
-        while position < segment.end:
-            first, next_offset, _, _, size = batch_at(segment, position)
-            if next_offset > offset:
-                return (
-                    (segment.path, position, segment.read(position, BATCH_HEADER))
-                    if first <= offset
-                    else None
-                )
-            position += size
-        return None
+                find = partial(_batch_with, segment, offset)
+                if (found := self._unless_shifted(segments, offset, False, find)) is not None:
+                    return found[0] if found else None
 
     def damage_at(self, offset: int) -> list[DamagedLogRange]:
         """Read the segment with this offset, and return its damage. Blocks. Raises OSError, LogError."""
@@ -639,6 +630,17 @@ def _find_time(timestamp_ns: int, strict: bool, segment: LogSegment) -> int:
         if first < next_offset == (segment.next_offset if found < 0 else found):
             raise CorruptBatchError(segment.path, position, reason, first, next_offset)
     return found
+
+
+def _batch_with(segment: LogSegment, offset: int) -> list[tuple[Path, int, bytes]]:
+    """Return the result of `LogReader.batch_with` in a list, which is empty if there is none."""
+    position, _ = truncation_boundary(segment, offset)
+    while position < segment.end:
+        first, next_offset, _, _, size = batch_at(segment, position)
+        if next_offset > offset:
+            return [(segment.path, position, segment.read(position, BATCH_HEADER))] if first <= offset else []
+        position += size
+    return []
 
 
 def _missing_file_error(sealed: SealedSegment) -> CorruptBatchError:

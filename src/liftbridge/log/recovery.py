@@ -65,7 +65,7 @@ from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import SegmentSummary, ends_with, load_index, read_summary, try_write_index
 from liftbridge.log.manifest import UNKNOWN_START, Manifest, ManifestEntry
 from liftbridge.log.migration import with_old_notes
-from liftbridge.log.segment_shift import finish_shift, is_shift_name
+from liftbridge.log.segment_shift import finish_shifts
 from liftbridge.log.segment_swap import CLEANED_SUFFIX, SWAP_SUFFIX, finish_swaps
 from liftbridge.log.segments import (
     CodecFactory,
@@ -313,9 +313,7 @@ class _LogRecovery:
             names = self._names()
         except (FileNotFoundError, NotADirectoryError):
             names = []
-        if shifts := list(filter(is_shift_name, names)):
-            for name in shifts:
-                finish_shift(self.directory / name)
+        if finish_shifts(self.directory, names):
             names = self._names()
         if not create and not any(map(_is_evidence_of_log, names)):
             raise LogMissingError(f"the files in {self.directory} are gone")

@@ -5,8 +5,8 @@ the integers of `SavedProducers` as i64, the table (`native/log/saved_producers.
 everything before. Integers are little-endian. Replicas send each other the same bytes.
 
 Invariants:
-- A table is used only if the log still has the history that it describes. Truncations therefore need not
-  remove the file, and neither do releases that ignore it.
+- A table is used only if the log still has the history that it describes, and all later messages. A
+  truncation removes the file, because that history cannot be verified once the log begins after it.
 - Without the file, retries are refused where it would have allowed them. Nothing is stored twice.
 
 Tests: tests/native/test_wire_removed_numbers.py.
@@ -47,7 +47,7 @@ class SavedProducers(NamedTuple):
     def describes(self, segments: SegmentSnapshot) -> bool:
         """Return whether the log has or had the same messages below `end`."""
         if self.end <= segments.start:
-            return True
+            return self.end == segments.start
         return self.end <= segments.active.next_offset and self.epoch == epoch_below(segments, self.end)
 
 
@@ -79,6 +79,12 @@ def read_producers(state: LogState) -> SavedProducers | None:
         return decode_producers(state, (state.directory / PRODUCERS_NAME).read_bytes())
     except OSError:
         return None
+
+
+def truncate_producers(state: LogState, offset: int) -> None:
+    """Remove the file if it describes messages from `offset` on. The caller syncs the directory."""
+    if (saved := read_producers(state)) is not None and offset < saved.end:
+        (state.directory / PRODUCERS_NAME).unlink()
 
 
 def write_producers(state: LogState, saved: SavedProducers) -> None:

@@ -10,6 +10,7 @@ Invariants:
 
 - A step overwrites only bytes that are removed, or that an earlier step has durably copied. Recovery can
   therefore repeat the step that a crash has interrupted, and completes the shift.
+- A shift begins only if the file can be overwritten without free space, which copy-on-write prevents.
 - Releases before 0.8.0 do not know the name, so only a directory of format version 9 may have such a file.
 
 All functions block, and raise OSError.
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -44,10 +46,23 @@ def can_shift(segment: LogSegment, position: int) -> bool:
     return is_worthwhile and os.fstat(segment.fileno()).st_nlink == 1 and has_valid_header(segment)
 
 
+def try_overwriting(segment: LogSegment) -> None:
+    """Write a segment's own bytes again. On a full disk, that fails wherever a shift would fail halfway."""
+    with segment.path.open("r+b", buffering=0) as file:
+        for at in range(0, segment.end, READ_CHUNK_BYTES):
+            write_all(file.fileno(), os.pread(file.fileno(), READ_CHUNK_BYTES, at), at)
+        sync_data(file.fileno())
+
+
 def begin_shift(segment: LogSegment, position: int, base_offset: int) -> Path:
     """Rename a segment for `finish_shift`. The batch at `position` has the offset `base_offset`."""
     final = segment_path(segment.path.parent, base_offset)
     return segment.path.rename(_shift_path(final, position, segment.end - position, 0))
+
+
+def finish_shifts(directory: Path, names: Iterable[str]) -> bool:
+    """Complete the interrupted shifts among the `names` of a log's files. Return whether there were any."""
+    return bool([finish_shift(directory / name) for name in filter(is_shift_name, names)])
 
 
 def finish_shift(path: Path) -> Path:

@@ -105,7 +105,6 @@ class SealedSegment:
         created: when this server created it (ns). All records of earlier segments were stored before this
             time.
         older_than: all its records are older than this time (ns), although its last timestamp may be later.
-        is_shifted: its file is being overwritten (`segment_shift.py`), so what was read from it is void.
     """
 
     path: Path
@@ -116,7 +115,6 @@ class SealedSegment:
     damaged: bool = False
     created: int = MAX_TIMESTAMP
     older_than: int = field(default=MAX_TIMESTAMP, init=False)
-    is_shifted: bool = field(default=False, init=False)
 
     @classmethod
     def of(cls, segment: LogSegment, codecs: CodecFactory) -> SealedSegment:

@@ -84,6 +84,8 @@ class LogState(LogAppendState):
         erased_keys: the same for whole keys.
         compacted_end: the highest offset up to which a compaction has begun to rewrite the log.
         replacements: the number of truncations and repairs so far.
+        shifted_start: where the latest shift (`segment_shift.py`) lets the log begin. What was read from a
+            segment with a lower base offset is void.
         failed: why the log accepts no more changes, or None.
         read_only: why appends are refused for now, or None: a read-only file system or an unlinked segment.
         lock: held during each change. Only a truncation waits for the disk while it holds the lock.
@@ -101,6 +103,7 @@ class LogState(LogAppendState):
         "promise",
         "replacements",
         "shared",
+        "shifted_start",
         "stream_id",
     )
 
@@ -135,6 +138,7 @@ class LogState(LogAppendState):
         self.erased_keys = _NO_KEYS
         self.compacted_end = 0
         self.replacements = 0
+        self.shifted_start = 0
 
     def header(self, base_offset: int, created: int, end_offset: int = -1) -> SegmentHeader:
         # If the clock is wrong only between two of its periodic checks, earlier segments would seem old.

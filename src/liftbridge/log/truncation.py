@@ -32,6 +32,7 @@ from liftbridge._log import CorruptBatchError, LogSegment
 from liftbridge.log.compaction_state import truncate_state
 from liftbridge.log.files import index_path, remove_derived, segment_path, sync_data
 from liftbridge.log.recovery import MISSING
+from liftbridge.log.saved_producers import truncate_producers
 from liftbridge.log.segments import (
     PreviousBatchInfo,
     SealedSegment,
@@ -69,6 +70,7 @@ class LogTruncationOperation:
         log.shared.with_reserve(partial(truncate_state, log.directory, holder.base_offset))
         index_path(active.path).unlink(missing_ok=True)
         count, position, start, lost = self._find_cut(files, offset)
+        truncate_producers(log, start)
         self._sync(files[:count])
         log.promise.withdraw_from(start)
         log.promise.store()  # even if the entry is unchanged, because an earlier attempt may have lowered it
@@ -178,6 +180,8 @@ def begin_anew(log: LogState, offset: int) -> LogSegment:
     directory = log.directory
     old = [*(each.path for each in log.segments.sealed), log.segments.active.path]
     truncate_state(directory, 0)
+    truncate_producers(log, 0)
+    log.shifted_start = 0
     for path in old:
         index_path(path).unlink(missing_ok=True)
     sync_directory(directory)

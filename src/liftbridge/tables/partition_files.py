@@ -30,6 +30,7 @@ from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import load_index, read_summary
 from liftbridge.log.manifest import UNKNOWN_START, ManifestEntry
 from liftbridge.log.migration import OLD_NOTES, with_old_notes
+from liftbridge.log.segment_shift import is_shift_name
 from liftbridge.log.segments import scan_through, scan_to
 from liftbridge.native._table import PartitionScanCursor
 
@@ -80,7 +81,10 @@ class PartitionSegmentReader:
 
         A `.swap` file, which compaction writes, replaces the segment files in its offset range.
         """
-        names = sorted(each.name for each in self.directory.iterdir() if _SEGMENT_NAME.fullmatch(each.name))
+        names = sorted(each.name for each in self.directory.iterdir())
+        if any(map(is_shift_name, names)):
+            raise LogError("retention is shortening a segment; try again, or start the server to finish it")
+        names = list(filter(_SEGMENT_NAME.fullmatch, names))
         files = {int(name[:20]): self.directory / name for name in names if name.endswith(".log")}
         for path in [self.directory / name for name in names if name.endswith(".swap")]:
             try:

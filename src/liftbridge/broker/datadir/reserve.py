@@ -13,10 +13,11 @@ The calls block. Use them in worker threads.
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
+
+from liftbridge.log.files import is_disk_full
 
 RESERVE_FILE = "reserve"
 # Enough for thousands of metadata journal entries, which take a few hundred bytes each.
@@ -25,8 +26,6 @@ STEP_BYTES = 64 << 10
 # The reserve grows only when this multiple of its size is free, so that it does not fill the disk itself.
 MIN_FREE_FACTOR = 8
 
-_FULL = (errno.ENOSPC, errno.EDQUOT)
-
 
 def write_with_reserve(data_dir: Path, write: Callable[[], object]) -> None:
     """Call `write`, releasing more of the reserve and retrying as long as it fails on a full disk."""
@@ -34,7 +33,7 @@ def write_with_reserve(data_dir: Path, write: Callable[[], object]) -> None:
         try:
             write()
         except OSError as error:  # noqa: PERF203 (a retry loop)
-            if error.errno not in _FULL or not _release(data_dir):
+            if not is_disk_full(error) or not _release(data_dir):
                 raise
         else:
             return

@@ -69,7 +69,7 @@ from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, BurstLogger, in_slices
 from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
-from liftbridge.core.metadata.features import replicates_paused
+from liftbridge.core.metadata.features import SHIFT_LEVEL, replicates_paused
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key
 from liftbridge.core.metadata.operations import DeleteStreamOperation, FinishUpgradeOperation, Operation
@@ -89,8 +89,6 @@ MAX_OPEN_LOGS = 32768
 OPEN_FILES_POLL_INTERVAL = 1.0
 # How long a pause waits for messages that are on their way to the partition.
 DRAIN_TIMEOUT = 10.0
-# From this feature level on, recovery completes the shift of a segment (`log/segment_shift.py`).
-SHIFT_LEVEL = 9
 
 
 class ReplicaManager:

@@ -105,6 +105,8 @@ GAPS_LEVEL = 8
 GROUPS_LEVEL = 9
 # From this level on, a broker that is slow or cannot store messages leaves the in-sync replicas.
 IMPAIRMENTS_LEVEL = 9
+# From this level on, recovery completes the shift of a segment (`log/segment_shift.py`).
+SHIFT_LEVEL = 9
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0", 9: "0.8.0"}

@@ -1,5 +1,5 @@
 /*
- * Encodes a producer table for the file `producers`, whose header is described in log/deduplication.py.
+ * Encodes a producer table for the file `producers`, whose header is described in log/saved_producers.py.
  *
  * The producers follow each other, the oldest first. Each is a `saved_producer` and its chunks (number_runs.h), with
  * little-endian integers.
