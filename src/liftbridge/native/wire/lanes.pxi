@@ -66,6 +66,8 @@ cdef class Part:
         self.owner.inflight_cost += cost
         if table.budget is not None:
             table.budget.held += cost
+            if cost < 0 and table.budget.has_waiters:
+                table.budget.serve_waiters()
         return table.shares.charge(self.share, cost)
 
     cdef inline const PartEntry* first_entry(self) noexcept:

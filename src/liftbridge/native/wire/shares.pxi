@@ -2,7 +2,7 @@
 #
 # A lane's share has two limits:
 # - Its window is what its leader acks within TARGET_DELAY at the current rate, so under overload a message waits about
-#   that long. A lane that gets no answers has no rate, and so no window.
+#   that long. A lane that gets no answers has no rate, and is limited only by memory.
 # - It may hold as much memory as all lanes together leave free. However many lanes fail, some is left for the others.
 #
 # Further requests stay unread, and flow control slows their clients down. broker/publishing/admission.py lets the

@@ -23,6 +23,8 @@ from liftbridge.protocol.reasons import Reason
 
 from .errors import RpcFailedError, rpc_error
 
+_MAX_GZIP_RATIO = 1032
+
 
 class StreamCarrier(Protocol):
     """What a stream needs of its connection. `connection.py` documents the members."""
@@ -133,7 +135,11 @@ class Http2MessageStream(GrpcCallStream):
         self._check_message(flag, length)
         size = PREFIX_SIZE + length
         # The size of a compressed message is known only when it is too late to wait.
-        memory = size + copies * self.max_message if flag else max(size, copies * length)
+        memory = (
+            size + copies * min(self.max_message, _MAX_GZIP_RATIO * length)
+            if flag
+            else max(size, copies * length)
+        )
         is_reserved = self.reserve(memory)
         self.was_delayed |= not is_reserved
         return is_reserved and self.waiting >= size

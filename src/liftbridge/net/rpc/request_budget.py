@@ -90,7 +90,8 @@ class RequestBudget(SharedBufferBudget):
             if not self.has_waiters:
                 await self._shortage.wait()
             self._shortage = trio.Event()
-            self.is_watched = self.has_granted = False
+            self.is_watched = False
+            self.has_granted = not self.has_waiters  # a later waiter gets a period of its own
             holders = [each for each in self._connections if each.budget is self]
             for connection in holders:
                 connection.reset_progress()
