@@ -15,8 +15,8 @@ A controller needs links to only a majority, but fences all servers that it cann
 the one whose loss replication tolerates, it passes its role to a voter that reaches more servers.
 
 Invariants:
-- Work moves only after another server has just proven that it is fit, so nothing moves if all share the
-  failure. The exception is a failed journal, because this server learns nothing until that is reopened.
+- A server begins to give up its work only after another has just proven that it is fit, so nothing moves if
+  all share the failure. The exception is a failed journal, because it learns nothing until that is reopened.
 - A server that has given up its work declines leaderships until it is fit again. The controller then waits
   some minutes before it moves them back (`core/metadata/controller_decisions.py`).
 
@@ -149,6 +149,7 @@ class FailoverService(BaseServerService):
         fitness = self._fitness
         others: list[Condition] = []
         round_trips = [math.inf]
+        silent: list[str] = []
 
         async def ask(broker: str) -> None:
             began = trio.current_time()
@@ -159,11 +160,15 @@ class FailoverService(BaseServerService):
                 round_trips.append(trio.current_time() - began)
             elif answer.declined and not fitness.own_condition().can_store:
                 others.append(Condition())  # an older version, which can still prove that it is fit
+            elif not answer.declined:
+                silent.append(broker)
 
         if fitness.is_suspect:
             async with trio.open_nursery() as nursery:
                 for broker in self._serving_others():
                     nursery.start_soon(ask, broker)
+        if silent and not others:
+            return fitness.verdict.impairment  # a network that has become even slower is no recovery
         fitness.round_trip = min(round_trips)
         finding = judge(fitness.own_condition(), others, fitness.verdict.impairment)
         is_supported = self._controller.state.in_effect(IMPAIRMENTS_LEVEL) or not finding.is_slowness

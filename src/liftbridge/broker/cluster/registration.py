@@ -28,6 +28,7 @@ from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.broker_operations import Impairment, RegisterBrokerOperation, ShutdownKind
 from liftbridge.core.metadata.features import IMPAIRMENTS_LEVEL, TOPOLOGY_LEVEL
 from liftbridge.core.metadata.impairments import can_step_aside
+from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
@@ -49,8 +50,13 @@ class BrokerRegistrationTask:
     """
 
     def __init__(
-        self, controller: MetadataController, record: RegisterBrokerOperation, is_unfit: Callable[[], bool]
+        self,
+        controller: MetadataController,
+        record: RegisterBrokerOperation,
+        is_unfit: Callable[[], bool],
+        lease: PartitionLeaderLease,
     ) -> None:
+        self._lease = lease
         self._controller = controller
         self._record = record
         self._is_unfit = is_unfit
@@ -100,6 +106,8 @@ class BrokerRegistrationTask:
         backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
             if self._needs_registration():
+                if self.is_stepping_aside():
+                    self._lease.set_suspended(is_suspended=True)  # until `failover.py` sees the result
                 record = replace(self._record, unfit=self._is_unfit())
                 try:
                     await self._controller.register(record, is_update=self.epoch is not None)

@@ -5,8 +5,8 @@ Invariants:
   the change is done.
 - The fetcher has no fetch session while a thread truncates the log or reads its producers, so nothing is
   appended meanwhile.
-- After a gap, it reports no position until it has asked for the producers of the removed messages. A replica
-  therefore knows them before it can lead.
+- After a gap, it reports no position until it has asked for the producers of the removed messages. Without
+  an answer, it refuses their retries if it comes to lead.
 - A stopped fetcher starts no further work on the log. The partition's next role must wait for `idle`.
 """
 
@@ -86,6 +86,7 @@ class ReplicaFetcher(BatchReceiver):
         "leader",
     )
 
+    link: LinkToLeader | None
     machine: FollowerStateMachine
     partition: ReplicatedLog
     _server: FetcherOwnerInterface
