@@ -82,6 +82,27 @@ def test_client_continues_with_a_renewed_token(files, server, tmp_path, backend,
     assert asked == [] or (asked[-1] == second and len(asked) < 5)
 
 
+def test_publisher_waits_for_a_token_that_comes_late(files, server, tmp_path):
+    name, tokens, asked = fresh(), [], []
+
+    def late_token():
+        asked.append(tokens[-1] if len(asked) > 4 else tokens[0])
+        return asked[-1]
+
+    async def scenario():
+        tokens.append(await in_thread(issue, files, server))
+        tls = lc.tls_context(ca=files.directory / "ca.pem")
+        async with lc.connect(server.address, tls=tls, token=late_token) as client:
+            await client.create_stream(name)
+            async with client.publisher(name) as publisher:
+                await (await publisher.send(b"one"))
+                tokens.append(await in_thread(issue, files, server))
+                await in_thread(revoke, files, server, keep=tokens[-1])
+                assert (await (await publisher.send(b"two"))).offset == 1
+
+    run("asyncio", scenario)
+
+
 def test_subscription_waits_for_a_token_that_comes_late(files, server, tmp_path):
     name, path = fresh(), tmp_path / "token"
 

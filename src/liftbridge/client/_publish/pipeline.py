@@ -97,6 +97,7 @@ class PublishPipeline:
     async def run(self) -> None:
         """Serve one call after another, until cancelled."""
         outage: RetryBudget | None = None
+        was_answered = False  # then the token has worked, and its replacement may be on its way
         while True:
             try:
                 while not self._outbox.outstanding:
@@ -109,7 +110,11 @@ class PublishPipeline:
                 if self._main.is_ending:
                     self._ended.set()
                     continue
-                if error.code in _FATAL_STATUSES and not self._main.has_response:
+                may_be_renewed = (
+                    error.code is StatusCode.UNAUTHENTICATED and self._router.renews_token and was_answered
+                )
+                was_answered |= self._main.has_response
+                if error.code in _FATAL_STATUSES and not (self._main.has_response or may_be_renewed):
                     self._outbox.refuse_all(error)
                     continue
                 if error.code is StatusCode.RESOURCE_EXHAUSTED:
@@ -219,7 +224,7 @@ class PublishPipeline:
 
     def _on_overdue(self, now: float) -> None:
         """Handle the messages whose acks are overdue. Raises RpcError to end the main call."""
-        text = f"no ack came in {self._settings.ack_timeout:g} s"
+        text = f"no ack came in {self._settings.ack_timeout:g} s (see `liftbridge cluster status`)"
         may_resend = self._settings.at_least_once or self._outbox.numbered
         late: set[GrpcClientConnection | None] = set()
         for future in [future for future in self._outbox.in_flight.values() if future.deadline <= now]:
