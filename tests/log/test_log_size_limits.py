@@ -194,8 +194,8 @@ def test_failed_shift_is_reported_and_completed_by_recovery(tmp_path, monkeypatc
     log = open_log(tmp_path, retention_max_messages=40)
     fill(log, 100)
     with monkeypatch.context() as patch:
-        for module in size_limits, segment_shift:
-            patch.setattr(module, "write_all", full)
+        patch.setattr(size_limits, "write_all", full)
+        patch.setattr(segment_shift, "sync_directory", full)
         with pytest.raises(LogFailedError, match="No space"):
             log.maintenance.retain(0, 100)
     log.close()

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Protocol, TypeVar
 
 from liftbridge.log.clock import TimestampCorrector
 from liftbridge.log.manifest import Manifest
 from liftbridge.log.open_files import OpenLogFileLimiter
 from liftbridge.log.segments import OpenSegmentCache
+
+T = TypeVar("T")
+
+
+class WithReserve(Protocol):
+    def __call__(self, write: Callable[[], T]) -> T: ...
 
 
 class SharedLogResources:
@@ -23,5 +30,5 @@ class SharedLogResources:
         self.clock = TimestampCorrector()
         self.open_files = OpenLogFileLimiter()
         self.open_segments = OpenSegmentCache()
-        self.with_reserve: Callable[[Callable[[], object]], object] = lambda write: write()
+        self.with_reserve: WithReserve = lambda write: write()
         self.may_shift: Callable[[], bool] = lambda: True

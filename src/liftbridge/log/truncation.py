@@ -49,6 +49,9 @@ from liftbridge.log.set_aside import set_aside
 from liftbridge.log.state import LogState
 from liftbridge.util.durable_files import sync_directory
 
+# A larger copy would use up the reserve, which deleting a stream needs.
+_MAX_RESERVED_BYTES = 1 << 20
+
 
 @dataclass(frozen=True)
 class LogTruncationOperation:
@@ -104,11 +107,15 @@ class LogTruncationOperation:
         if not removed and not (cut and cut.summary.count):
             return None
         if cut is None:
-            return set_aside(log.directory, start, removed)
+            return log.shared.with_reserve(partial(set_aside, log.directory, start, removed))
         old = active if cut.path == active.path else cut.open()
         header = log.header(start, cut.created, old.end_offset).encode(key_slots(old))
-        end = pieces(old, position, min(old.end, old.size))
-        return set_aside(log.directory, start, removed, chain([header], end))
+        end = min(old.end, old.size)
+
+        def keep() -> Path:
+            return set_aside(log.directory, start, removed, chain([header], pieces(old, position, end)))
+
+        return log.shared.with_reserve(keep) if end - position <= _MAX_RESERVED_BYTES else keep()
 
     def _find_cut(self, files: list[SealedSegment], offset: int) -> tuple[int, int, int, bool]:
         """Locate the truncation point for `offset`.

@@ -16,6 +16,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 from liftbridge.log.files import is_disk_full
 
@@ -26,17 +27,17 @@ STEP_BYTES = 64 << 10
 # The reserve grows only when this multiple of its size is free, so that it does not fill the disk itself.
 MIN_FREE_FACTOR = 8
 
+T = TypeVar("T")
 
-def write_with_reserve(data_dir: Path, write: Callable[[], object]) -> None:
+
+def write_with_reserve(data_dir: Path, write: Callable[[], T]) -> T:
     """Call `write`, releasing more of the reserve and retrying as long as it fails on a full disk."""
     while True:
         try:
-            write()
+            return write()
         except OSError as error:  # noqa: PERF203 (a retry loop)
             if not is_disk_full(error) or not _release(data_dir):
                 raise
-        else:
-            return
 
 
 def is_short(data_dir: Path, free: int) -> bool:

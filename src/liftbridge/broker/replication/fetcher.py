@@ -239,7 +239,10 @@ class ReplicaFetcher(BatchReceiver):
             self.partition.truncated()
             role.truncated()
         except (OSError, LogError) as error:
-            self.partition.fail(f"the log could not be truncated at offset {action.offset}: {error}")
+            reason = f"the log could not be truncated at offset {action.offset}: {error}"
+            if isinstance(error, OSError) and is_disk_full(error):
+                reason += "; it keeps a copy of what it removes, so free space on this disk by other means"
+            self.partition.fail(reason)
         finally:
             self._idle.set()
             self._idle = None

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -102,6 +102,23 @@ def _command(options: argparse.Namespace) -> int:
     return run(options, _subscribe, endless=endless, retry_forever=options.follow, streaming=True)
 
 
+async def _note_uncommitted(
+    client: lc.Client, info: StreamInfo, partitions: Sequence[int], output: CommandOutput
+) -> None:
+    """Say why the end of a partition may not be reached soon, and how to stop before it."""
+    for number in partitions:
+        known = info.partitions.get(number)
+        if known is None or known.paused or len(known.isr) == len(known.replicas):
+            continue
+        with suppress(lc.RpcError):  # the subscription reports it
+            found = await client.partition(info.name, number)
+            if 0 <= found.high_watermark < found.newest_offset:
+                output.note(
+                    f"partition {number} lacks in-sync replicas, so this may wait for its last messages "
+                    f"to be committed; `--partition {number} --to {found.high_watermark}` stops before them"
+                )
+
+
 async def _subscribe(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     start, stop = check_positions(options, reverse=options.reverse)
     count = options.count
@@ -118,6 +135,8 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Com
     if merged or isinstance(start, (int, LastNStartPosition)) or isinstance(stop, int):
         ends = await newest_offsets(client, info, partitions)
         check_offsets(start, stop, ends, (lambda text: None) if options.reverse else output.note)
+    if stop == "latest" and not options.reverse:
+        await _note_uncommitted(client, info, partitions, output)
     starts = await reading.starts(start, partitions, ends)
     printer = _MessagePrinter(output, formatter_of(options, several=several), filters.matches, count)
     if start == "latest_per_key" and stop is None:
