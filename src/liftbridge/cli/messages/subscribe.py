@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from liftbridge.client import Message, StartPosition, StopPosition, StreamInfo
 
 _LIVENESS_POLL_INTERVAL = 0.5  # seconds
+_COMMIT_PATIENCE = 2.0
 
 
 def parser() -> argparse.ArgumentParser:
@@ -103,19 +104,19 @@ def _command(options: argparse.Namespace) -> int:
 
 
 async def _note_uncommitted(
-    client: lc.Client, info: StreamInfo, partitions: Sequence[int], output: CommandOutput
+    client: lc.Client, stream: str, partitions: Sequence[int], output: CommandOutput
 ) -> None:
-    """Say why the end of a partition may not be reached soon, and how to stop before it."""
-    for number in partitions:
-        known = info.partitions.get(number)
-        if known is None or known.paused or len(known.isr) == len(known.replicas):
-            continue
-        with suppress(lc.RpcError):  # the subscription reports it
-            found = await client.partition(info.name, number)
-            if 0 <= found.high_watermark < found.newest_offset:
+    """Say if the end of a partition is not reached because its last messages are not being committed."""
+    with suppress(lc.RpcError):  # the subscriptions report that
+        await trio.sleep(_COMMIT_PATIENCE)
+        before = [await client.partition(stream, number) for number in partitions]
+        await trio.sleep(_COMMIT_PATIENCE)
+        for each in before:
+            last = (await client.partition(stream, each.id)).high_watermark
+            if 0 <= last < each.newest_offset:
                 output.note(
-                    f"partition {number} lacks in-sync replicas, so this may wait for its last messages "
-                    f"to be committed; `--partition {number} --to {found.high_watermark}` stops before them"
+                    f"the last messages of partition {each.id} are not committed (see `liftbridge cluster "
+                    f"status`); `--partition {each.id} --to {last}` stops before them"
                 )
 
 
@@ -135,15 +136,18 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Com
     if merged or isinstance(start, (int, LastNStartPosition)) or isinstance(stop, int):
         ends = await newest_offsets(client, info, partitions)
         check_offsets(start, stop, ends, (lambda text: None) if options.reverse else output.note)
-    if stop == "latest" and not options.reverse:
-        await _note_uncommitted(client, info, partitions, output)
     starts = await reading.starts(start, partitions, ends)
     printer = _MessagePrinter(output, formatter_of(options, several=several), filters.matches, count)
     if start == "latest_per_key" and stop is None:
         reading.behind = set(partitions)
     with reading.progress(output):
-        async with reporting_outages(reading.subscriptions), trio.open_nursery() as readers:
+        async with (
+            reporting_outages(reading.subscriptions) as reports,
+            trio.open_nursery() as readers,
+        ):
             printer.on_limit = readers.cancel_scope.cancel
+            if stop == "latest":
+                reports.start_soon(_note_uncommitted, client, info.name, partitions, output)
             if merged:
                 await reading.print_stored(starts, ends, printer)
                 starts = reading.live_starts(starts, ends)
@@ -379,11 +383,11 @@ def _has_stored(start: StartPosition, newest: int) -> bool:
 
 
 @asynccontextmanager
-async def reporting_outages(subscriptions: Sequence[lc.Subscription]) -> AsyncIterator[None]:
+async def reporting_outages(subscriptions: Sequence[lc.Subscription]) -> AsyncIterator[trio.Nursery]:
     """Report on standard error when subscriptions lose their server and when they reconnect."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_report_outages, subscriptions)
-        yield
+        yield nursery
         nursery.cancel_scope.cancel()
 
 
