@@ -15,7 +15,7 @@ A controller needs links to only a majority, but fences all servers that it cann
 the one whose loss replication tolerates, it passes its role to a voter that reaches more servers.
 
 Invariants:
-- A server begins to give up its work only after another has just proven that it is fit, so nothing moves if
+- A server begins to give up its work only after another has just shown that it is fit, so nothing moves if
   all share the failure. The exception is a failed journal, because it learns nothing until that is reopened.
 - A server that has given up its work declines leaderships until it is fit again. The controller then waits
   some minutes before it moves them back (`core/metadata/controller_decisions.py`).
@@ -121,8 +121,11 @@ class FailoverService(BaseServerService):
 
     async def _check_impairment(self) -> None:
         verdict = self._fitness.verdict
-        due = verdict.observe(await self._judge())
-        if due is not verdict.impairment and (not due or await self._fit_others()):
+        finding = await self._judge()
+        # On a slow network, each comparison takes the time of several polls.
+        delay = min(self._fitness.round_trip, CONDITION_TIMEOUT) if finding is Impairment.SLOW_NETWORK else 0
+        due = verdict.observe(finding, 1 + int(delay / POLL_INTERVAL))
+        if due is not verdict.impairment and (not due or await self._successors(due)):
             verdict.accept(due)
             self._log_verdict()
         cluster = self._cluster
@@ -140,9 +143,20 @@ class FailoverService(BaseServerService):
             and not is_stepping_aside
             and self._controller.consensus.core.is_leader
         ):
-            await self._pass_on_controller(await self._fit_others())
+            await self._pass_on_controller(await self._successors(impairment))
         if impairment and not self._controller.state.in_effect(IMPAIRMENTS_LEVEL):
             await self._withdraw_as_leader()
+
+    async def _successors(self, impairment: Impairment) -> Collection[str]:
+        """Return the servers that may take over from this one.
+
+        A slow network delays their proofs, and makes them unready if it is the controller's. The comparison
+        has shown that they are fit otherwise.
+        """
+        if impairment is not Impairment.SLOW_NETWORK:
+            return await self._fit_others()
+        registry = self._controller.state.registry
+        return [each for each in self._serving_others() if not registry.impairment(each)]
 
     async def _judge(self) -> Impairment:
         """Compare this server with the others, which are asked only if it may be impaired."""

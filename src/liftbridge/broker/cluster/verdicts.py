@@ -86,10 +86,13 @@ class Verdict:
         self._misses = FORGIVEN_POLLS  # and in which none has
         self._probation = FIRST_PROBATION_POLLS
 
-    def observe(self, finding: Impairment) -> Impairment:
-        """Count the result of a poll, and return the impairment that is due. `accept` puts it into effect."""
+    def observe(self, finding: Impairment, polls: int = 1) -> Impairment:
+        """Count a result that has taken the time of `polls`, and return the impairment that is due.
+
+        `accept` puts it into effect.
+        """
         if finding is not Impairment.NONE:
-            self._matches += 1
+            self._matches += polls
             return finding if self._matches >= GRACE_POLLS else self.impairment
         if self._matches and self.impairment is not Impairment.NONE:
             self._misses = 0
