@@ -25,6 +25,7 @@ from liftbridge.client._util.background import protected
 from liftbridge.client.errors import (
     ConsumerFencedError,
     ConsumerReplacedError,
+    CursorsDisabledError,
     LiftbridgeError,
     NotFoundError,
     PartitionPausedError,
@@ -274,7 +275,8 @@ class MemberDriver:
                 if self.member.cooperative:  # a revocation ends this early
                     await anyio.sleep(RETRY_DELAY)
                 return
-            if is_temporary(error) or isinstance(error, NotFoundError | PartitionPausedError):
+            may_return = isinstance(error, NotFoundError | PartitionPausedError)
+            if is_temporary(error) or (may_return and not isinstance(error, CursorsDisabledError)):
                 cause = error.message if isinstance(error, RpcError) else error  # without its advice
                 logger.warning("consumer %s: %s; trying again", self._settings.consumer, cause)
                 await anyio.sleep(RETRY_DELAY)
