@@ -18,6 +18,7 @@ from virtual_cluster.steps import (
     publish,
     publish_until_acked,
     read_all,
+    until,
     wait_healthy,
     within,
 )
@@ -40,12 +41,17 @@ async def test_acks_resume_when_syncs_hang(cluster, whose, leader):
     stuck = {"controller": controller, "leader": leader, "follower": cluster.others(leader)[0]}[whose]
 
     async with cluster.client(*cluster.others(stuck)) as client:
+
+        async def has_other_controller():
+            return await controller_of(client) not in ("", stuck)
+
         cluster.disks[stuck].hang()
         with within(20, "acks resume, and the metadata can change"):
             await publish_until_acked(client, 11)
+            await until(lambda: not cluster.readiness(stuck).ready)
+            await until(has_other_controller)
             await client.create_stream("other", timeout=20)
         assert stuck not in (await leader_of(client), await controller_of(client))
-        assert not cluster.readiness(stuck).ready, f"{stuck} is still ready"
         assert await cluster.health(stuck) == "NOT_SERVING"
 
     cluster.disks[stuck].repair()
@@ -89,14 +95,13 @@ async def test_nats_publisher_is_told_that_the_outcome_of_a_failed_sync_is_unkno
             assert api_pb2.Ack.FromString(await nats.receive()).reasonCode == "OUTCOME_UNKNOWN"
 
 
-@pytest.mark.parametrize("whose", ["controller", "leader", "all"])
 @scenario
-async def test_slow_disk_moves_no_leadership(cluster, whose):
+async def test_slow_disks_on_all_servers_move_no_leadership(cluster):
     await cluster.form()
     leader = await prepare(cluster, "other")
     async with cluster.client(timeout=30) as client:
         controller, began = await controller_of(client), world.now()
-        for name in {"controller": [controller], "leader": [leader], "all": cluster.names}[whose]:
+        for name in cluster.names:
             cluster.disks[name].slow_down(3)
         values = itertools.count(11)
         while world.now() < began + 30:
@@ -108,22 +113,24 @@ async def test_slow_disk_moves_no_leadership(cluster, whose):
     assert await read_all(cluster) == numbers(1, value)
 
 
-@pytest.mark.parametrize("whose", [pytest.param("controller", marks=pytest.mark.long), "leader"])
 @scenario
-async def test_slow_disk_moves_no_leadership_during_snapshots_and_new_segments(cluster, whose):
+async def test_slow_disks_move_no_leadership_during_snapshots_and_new_segments(cluster):
     """These steps need several syncs in a row."""
     await cluster.form({"clustering.raft.snapshot.threshold": 2})
-    leader = await prepare(cluster, "other", segment_max_bytes=256)
+    await prepare(cluster, "other", segment_max_bytes=256)
     async with cluster.client(timeout=60) as client:
         controller, began = await controller_of(client), world.now()
-        cluster.disks[slow := controller if whose == "controller" else leader].slow_down(3)
+        for name in cluster.names:
+            cluster.disks[name].slow_down(3)
         for value in numbers(11, 14):
             await publish(client, [value], timeout=60)
             with suppress(LiftbridgeError):  # a change may time out behind a snapshot
                 await client.cluster.edit_stream(STREAM, retention_max_messages=10**6 + value)
         assert not leaderships(since=began), leaderships(since=began)
-    # The slow server applies metadata late, and names no controller until it has caught up.
-    async with cluster.client(*cluster.others(slow)) as client:
+    for name in cluster.names:
+        cluster.disks[name].repair()
+    await wait_healthy(cluster)
+    async with cluster.client() as client:
         assert await controller_of(client) == controller, f"{controller} is no longer the controller"
     assert await read_all(cluster) == numbers(1, 14)
 

@@ -229,7 +229,7 @@ async def test_call_that_waits_for_its_producers_numbers_notices_a_deletion(clus
     await prepare(cluster, "s2")
     async with cluster.client() as client:
         await client.cluster.add_partitions(STREAM, 2)
-    await stop(cluster, "s2")
+    cluster.kill("s2")  # it remains the leader until its session expires
     async with open_call("s3", "PublishBatches", **batch(0, 7)) as call:
         await trio.sleep(1)
         await rpc("s1", "DeleteStream", name=STREAM)

@@ -77,7 +77,7 @@ async def test_nothing_moves_if_no_replica_has_nats(cluster, how):
     for name in cluster.names:
         cluster.lose_nats(name, how)
     await trio.sleep(20)
-    assert not any(cluster.readiness(name).ready for name in cluster.names)
+    assert all(cluster.readiness(name).ready for name in cluster.names), "a balancer would lock readers out"
     assert await read_all(cluster) == numbers(1, 10)
 
     cluster.network.heal()

@@ -267,7 +267,8 @@ def test_keyed_streams_of_0_5_work_during_the_upgrade_and_a_rollback_keeps_the_h
         assert list(upgrade.disabled) == [
             "the agreed removal of tombstones and expired messages",
             "producer numbers with PARTITION_BY_KEY, listening for messages that another stream acks",
-            "keeping the partitions of a broken Consume call for its timeout",
+            "keeping the partitions of a broken Consume call for its timeout, committing without a slow or "
+            "full server",
             "giving up lost messages on all replicas, erasing keys, ordered queues",
             "the agreed handover in consumer groups, the Consume call",
             "skipping a message for a group",

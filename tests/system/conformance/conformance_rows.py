@@ -429,7 +429,8 @@ OPERATIONS = _area(
         "",
         "`PERMISSION_DENIED`; the original has `UNKNOWN` with the same text. `SetCursor` needs no right to "
         "`__cursors`, to which only servers publish; `CreateStream` checks the NATS subject, too; "
-        "with `groups.enabled`, a group's cursors need its `JoinConsumerGroup`",
+        "with `groups.enabled`, a group's cursors need its `JoinConsumerGroup`; `PublishAsync` ends with "
+        "`UNAUTHENTICATED` when its [token](../operations/security.md#tokens) has expired",
     ),
     (
         "ACL reload",

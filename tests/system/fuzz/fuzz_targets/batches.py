@@ -71,7 +71,7 @@ def open_call(options: int, kind: PublishCallKind):
     limit = 1 if options & SMALL_PAYLOADS else publish.MAX_MESSAGE
     upstream = publish.upstream(limit, is_open=not options & NO_NATS)
     call = AckRouter(b"ns.ack.x").open(
-        SimpleNamespace(answered=lambda: None), publish.routes(), upstream, kind
+        SimpleNamespace(answered=lambda: None, end_soon=lambda: None), publish.routes(), upstream, kind
     )
     if options & RESTRICTED:
         call.restrict({b"strict": ("PERMISSION_DENIED", "not allowed")}.get, PermittedRoutes())
