@@ -10,7 +10,7 @@ registration. Applying the registration changes all its partitions at once:
 | cannot store | an unimpaired or slow replica | the minimum ISR |
 
 A slow disk does not matter to a stream whose acks wait for no sync, and nothing matters to a paused
-partition.
+partition. A slow broker to which a partition is moving joins the ISR last, so that the move completes.
 
 Invariants:
 - A broker leaves an ISR exactly if its leader would not admit it (`is_needed`). So it returns as soon as
@@ -42,6 +42,9 @@ def is_needed(
         return True
     required = partition.required_isr(guarantees)
     if impairment.is_slowness:
+        awaited = (each for each in partition.adding if each not in partition.isr)
+        if broker in partition.adding and all(map(brokers.impairment, awaited)):
+            return True
         required = max(required, (len(partition.replicas) - len(partition.adding)) // 2 + 1)
     others = _active_others(broker, partition, brokers)
     return sum(brokers.impairment(each) < impairment for each in others) < required
