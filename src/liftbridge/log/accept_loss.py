@@ -62,8 +62,9 @@ def repair(
     """
     promised = manifest.promise_of((stream_id, partition))
     if promised.start == UNKNOWN_START:
-        # Retention may have removed what precedes the first file, and nobody has accepted that as a loss.
+        # A segment whose shift was interrupted has another name, and would not count as the first file.
         finish_shifts(directory, [each.name for each in directory.glob("*")])
+        # Retention may have removed what precedes the first file, and nobody has accepted that as a loss.
         bases = (int(each.stem) for each in directory.glob(f"*{SEGMENT_SUFFIX}") if each.stem.isdecimal())
         promised = promised._replace(start=min(bases, default=UNKNOWN_START))
     found = recover(

@@ -10,7 +10,7 @@ Invariants:
 
 - A step overwrites only bytes that are removed, or that an earlier step has durably copied. Recovery can
   therefore repeat the step that a crash has interrupted, and completes the shift.
-- A shift begins only if the file can be overwritten without free space, which copy-on-write prevents.
+- A shift begins only if the file can be overwritten. With copy-on-write, that needs free space.
 - Releases before 0.8.0 do not know the name, so only a directory of format version 9 may have such a file.
 
 All functions block, and raise OSError.
@@ -62,7 +62,10 @@ def begin_shift(segment: LogSegment, position: int, base_offset: int) -> Path:
 
 def finish_shifts(directory: Path, names: Iterable[str]) -> bool:
     """Complete the interrupted shifts among the `names` of a log's files. Return whether there were any."""
-    return bool([finish_shift(directory / name) for name in filter(is_shift_name, names)])
+    shifts = list(filter(is_shift_name, names))
+    for name in shifts:
+        finish_shift(directory / name)
+    return bool(shifts)
 
 
 def finish_shift(path: Path) -> Path:

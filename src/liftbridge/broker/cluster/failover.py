@@ -125,7 +125,7 @@ class FailoverService(BaseServerService):
         # On a slow network, each comparison takes the time of several polls.
         delay = min(self._fitness.round_trip, CONDITION_TIMEOUT) if finding is Impairment.SLOW_NETWORK else 0
         due = verdict.observe(finding, 1 + int(delay / POLL_INTERVAL))
-        if due is not verdict.impairment and (not due or await self._successors(due)):
+        if due is not verdict.impairment and (not due or await self._replacements(due)):
             verdict.accept(due)
             self._log_verdict()
         cluster = self._cluster
@@ -143,11 +143,11 @@ class FailoverService(BaseServerService):
             and not is_stepping_aside
             and self._controller.consensus.core.is_leader
         ):
-            await self._pass_on_controller(await self._successors(impairment))
+            await self._pass_on_controller(await self._replacements(impairment))
         if impairment and not self._controller.state.in_effect(IMPAIRMENTS_LEVEL):
             await self._withdraw_as_leader()
 
-    async def _successors(self, impairment: Impairment) -> Collection[str]:
+    async def _replacements(self, impairment: Impairment) -> Collection[str]:
         """Return the servers that may take over from this one.
 
         A slow network delays their proofs, and makes them unready if it is the controller's. The comparison

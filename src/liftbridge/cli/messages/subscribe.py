@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from liftbridge.client import Message, StartPosition, StopPosition, StreamInfo
 
 _LIVENESS_POLL_INTERVAL = 0.5  # seconds
-_COMMIT_PATIENCE = 2.0
+_COMMIT_CHECK_DELAY = 2.0
 
 
 def parser() -> argparse.ArgumentParser:
@@ -108,9 +108,9 @@ async def _note_uncommitted(
 ) -> None:
     """Say if the end of a partition is not reached because its last messages are not being committed."""
     with suppress(lc.RpcError):  # the subscriptions report that
-        await trio.sleep(_COMMIT_PATIENCE)
+        await trio.sleep(_COMMIT_CHECK_DELAY)
         before = [await client.partition(stream, number) for number in partitions]
-        await trio.sleep(_COMMIT_PATIENCE)
+        await trio.sleep(_COMMIT_CHECK_DELAY)
         for each in before:
             last = (await client.partition(stream, each.id)).high_watermark
             if 0 <= last < each.newest_offset:

@@ -275,8 +275,8 @@ class MemberDriver:
                 if self.member.cooperative:  # a revocation ends this early
                     await anyio.sleep(RETRY_DELAY)
                 return
-            may_return = isinstance(error, NotFoundError | PartitionPausedError)
-            if is_temporary(error) or (may_return and not isinstance(error, CursorsDisabledError)):
+            is_missing_or_paused = isinstance(error, NotFoundError | PartitionPausedError)
+            if is_temporary(error) or (is_missing_or_paused and not isinstance(error, CursorsDisabledError)):
                 cause = error.message if isinstance(error, RpcError) else error  # without its advice
                 logger.warning("consumer %s: %s; trying again", self._settings.consumer, cause)
                 await anyio.sleep(RETRY_DELAY)

@@ -97,7 +97,7 @@ class PublishPipeline:
     async def run(self) -> None:
         """Serve one call after another, until cancelled."""
         outage: RetryBudget | None = None
-        was_answered = False  # then the token has worked, and its replacement may be on its way
+        was_answered = False  # once a token has worked, a rejection is retried until its replacement arrives
         while True:
             try:
                 while not self._outbox.outstanding:

@@ -23,7 +23,7 @@ from liftbridge.protocol.reasons import Reason
 
 from .errors import RpcFailedError, rpc_error
 
-_MAX_GZIP_RATIO = 1032
+_MAX_GZIP_RATIO = 1032  # deflate cannot compress any input further
 
 
 class StreamCarrier(Protocol):
@@ -135,11 +135,8 @@ class Http2MessageStream(GrpcCallStream):
         self._check_message(flag, length)
         size = PREFIX_SIZE + length
         # The size of a compressed message is known only when it is too late to wait.
-        memory = (
-            size + copies * min(self.max_message, _MAX_GZIP_RATIO * length)
-            if flag
-            else max(size, copies * length)
-        )
+        max_decompressed = min(self.max_message, _MAX_GZIP_RATIO * length)
+        memory = size + copies * max_decompressed if flag else max(size, copies * length)
         is_reserved = self.reserve(memory)
         self.was_delayed |= not is_reserved
         return is_reserved and self.waiting >= size
